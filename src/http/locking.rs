@@ -174,7 +174,7 @@ impl Config {
                 head.extensions.insert(Unguarded { kind: error.kind() });
                 Ok(None)
             }
-            _ => Err(Rejection::from_acquire(error, locker.settings(), locker.metrics().typical_hold())),
+            _ => Err(Rejection::from_acquire(error, locker.settings(), locker.context.typical_hold.get())),
         }
     }
 

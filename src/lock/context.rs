@@ -16,6 +16,7 @@ use crate::lock::keeper::Keeper;
 use crate::lock::metered_store::MeteredStore;
 use crate::lock::queue::{Queues, Requester};
 use crate::lock::settings::LockSettings;
+use crate::lock::typical_hold::TypicalHold;
 use crate::store::OwnerToken;
 use crate::telemetry::{HotKeys, LockMetrics, LockNames, StoreMetrics};
 
@@ -55,11 +56,12 @@ pub(crate) struct LockContext {
     pub(crate) engine: Arc<Engine>,
     pub(crate) settings: LockSettings,
     pub(crate) metrics: LockMetrics,
+    pub(crate) typical_hold: Arc<TypicalHold>,
 }
 
 impl LockContext {
     pub(crate) fn register_metrics(&self) {
-        let Self { engine, settings, metrics } = self;
+        let Self { engine, settings, metrics, .. } = self;
         metrics.once_per_recorder(|| engine.names.used(metrics.name(), settings.ttl(), settings.max_wait()));
     }
 

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::yield_now;
@@ -108,6 +109,7 @@ impl Locker {
         // Settings that were valid stay valid without this limit.
         context.settings = context.settings.to_builder().max_hold(None).build().unwrap_or(context.settings);
         context.metrics = context.metrics.of_leader();
+        context.typical_hold = Arc::default();
         context.engine.names.elects_leader(context.metrics.name());
         self.with_context(context)
     }

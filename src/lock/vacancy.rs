@@ -17,7 +17,7 @@ const WHILE_WATCHED: u32 = 4;
 /// Returns when a place of `key` may be free, or if the store fails. Asks the store after each
 /// `pause`, and when the lock is due to expire, because Redis can report an expiry late.
 pub(super) async fn until_vacant(context: &LockContext, key: &LockKey, pause: Duration) {
-    let LockContext { engine, settings, metrics } = context;
+    let LockContext { engine, settings, metrics, .. } = context;
     let (key, timeout) = (context.prefixed(key), settings.command_timeout());
     let wake_ups = WakeUps::new(&key, &OwnerToken::random(), timeout);
     // The queue of this process can refuse a lock that is free in the store. The caller must not

@@ -1,7 +1,6 @@
 //! The metrics of a lock name.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
@@ -34,8 +33,6 @@ struct Shared {
     is_leader: bool,
     clock: Clock,
     registered: OncePerRecorder,
-    /// A moving average of hold times, in nanoseconds; 0 before the first hold has ended.
-    typical_hold: AtomicU64,
     series: CachedHandle<Series>,
 }
 
@@ -86,7 +83,6 @@ impl LockMetrics {
             is_leader,
             clock,
             registered: OncePerRecorder::default(),
-            typical_hold: AtomicU64::new(0),
             series: CachedHandle::default(),
         }))
     }
@@ -154,17 +150,6 @@ impl LockMetrics {
             _ if self.is_leader() => Timed::releases(self.name(), outcome).count.increment(1),
             ReleaseOutcome::Released => self.series(now).released.record(held_for),
             _ => Timed::releases(self.name(), outcome).record(held_for),
-        }
-        let average = self.typical_hold().map_or(held_for, |typical| (typical * 7 + held_for) / 8);
-        let nanos = u64::try_from(average.as_nanos()).unwrap_or(u64::MAX).max(1);
-        self.0.typical_hold.store(nanos, Ordering::Relaxed);
-    }
-
-    /// Moving average of the last hold times, over all keys; `None` before the first hold has ended.
-    pub(crate) fn typical_hold(&self) -> Option<Duration> {
-        match self.0.typical_hold.load(Ordering::Relaxed) {
-            0 => None,
-            nanos => Some(Duration::from_nanos(nanos)),
         }
     }
 
