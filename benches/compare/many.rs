@@ -60,10 +60,10 @@ async fn acquire(ours: &Ours, name: &'static str, locks: usize) -> Vec<LockGuard
     held
 }
 
-/// Memory of this process. `NaN` where the system has no `/proc`.
+/// Memory of this process, without the pages of its code. `NaN` where the system has no `/proc`.
 fn resident_bytes() -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let kilobytes = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
     kilobytes.map_or(f64::NAN, |kilobytes| kilobytes * 1024.0)
 }
