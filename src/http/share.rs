@@ -119,16 +119,16 @@ pub(crate) fn stops_on_loss(held: &HeldLock) -> bool {
 struct OtherLocks(Vec<HeldLock>);
 
 /// All locks that a request holds.
-pub(crate) fn locks_of(extensions: &Extensions) -> Vec<HeldLock> {
+pub(crate) fn locks_of(extensions: &Extensions) -> impl Iterator<Item = &HeldLock> {
     let outer = extensions.get::<OtherLocks>().into_iter().flat_map(|OtherLocks(locks)| locks);
-    extensions.get::<HeldLock>().into_iter().chain(outer).cloned().collect()
+    extensions.get::<HeldLock>().into_iter().chain(outer)
 }
 
 /// A share in the lock of an outer layer, if it is the lock that `locker` would acquire for `key`.
 ///
 /// The inner request can outlive the outer handler, for example in a background task, so it gets its own share.
 pub(crate) fn find(extensions: &Extensions, locker: &Locker, key: &LockKey) -> Option<KeptLock> {
-    locks_of(extensions).iter().find(|held| locker.holds(held, key)).and_then(HeldLock::keep)
+    locks_of(extensions).find(|held| locker.holds(held, key)).and_then(HeldLock::keep)
 }
 
 /// Makes `held` the lock that the handler sees.

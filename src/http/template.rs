@@ -14,12 +14,12 @@ pub(crate) struct KeyTemplate {
     parts: Vec<Part>,
 }
 
-/// The text between two colons, with at most one parameter.
+/// The text between two colons, with at most one parameter. The fixed text is escaped.
 #[derive(Clone)]
 struct Part {
-    before: String,
+    before: Vec<u8>,
     parameter: Option<Parameter>,
-    after: String,
+    after: Vec<u8>,
 }
 
 #[derive(Clone)]
@@ -74,11 +74,11 @@ impl KeyTemplate {
             if index > 0 {
                 key.push(b':');
             }
-            escape_into(&mut key, part.before.as_bytes());
+            key.extend_from_slice(&part.before);
             if let Some(parameter) = &part.parameter {
                 parameter.write(value_of(&parameter.name)?.as_ref(), &mut key)?;
             }
-            escape_into(&mut key, part.after.as_bytes());
+            key.extend_from_slice(&part.after);
         }
         LockKey::from_escaped(key)
     }
@@ -88,6 +88,12 @@ fn refuse(template: &str, rule: &str) -> ConfigError {
     ConfigError::new("key template", format!("{template:?} {rule}"))
 }
 
+fn escaped(text: &str) -> Vec<u8> {
+    let mut escaped = Vec::new();
+    escape_into(&mut escaped, text.as_bytes());
+    escaped
+}
+
 impl Part {
     fn new(part: &str) -> Result<Self, &'static str> {
         if part.is_empty() {
@@ -95,7 +101,7 @@ impl Part {
         }
         let (before, rest) = part.split_at(part.find(['{', '}']).unwrap_or(part.len()));
         if rest.is_empty() {
-            return Ok(Self { before: before.to_owned(), parameter: None, after: String::new() });
+            return Ok(Self { before: escaped(before), parameter: None, after: Vec::new() });
         }
         let Some((name, after)) = rest.strip_prefix('{').and_then(|rest| rest.split_once('}')) else {
             return Err("has unbalanced braces, or a colon inside them");
@@ -107,7 +113,7 @@ impl Part {
             return Err("has a parameter without a plain name: write {path} also for the route's {*path}");
         }
         let parameter = Parameter { name: name.to_owned(), normalize: None };
-        Ok(Self { before: before.to_owned(), parameter: Some(parameter), after: after.to_owned() })
+        Ok(Self { before: escaped(before), parameter: Some(parameter), after: escaped(after) })
     }
 }
 

@@ -18,7 +18,10 @@ pub(super) struct QueueKey {
 
 impl QueueKey {
     pub(super) fn new(key: &LockKey) -> Self {
-        Self { hash: SEED.hash_one(key), key: key.clone() }
+        // Only the bytes: `Hash` would add their length.
+        let mut hasher = SEED.build_hasher();
+        hasher.write(key.as_bytes());
+        Self { hash: hasher.finish(), key: key.clone() }
     }
 }
 

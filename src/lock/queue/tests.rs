@@ -144,10 +144,12 @@ fn lock_is_handed_over_until_the_turns_of_this_process_are_over() {
     let head = rig.first("a");
     let _waiters: Vec<_> = (0..3).map(|_| rig.behind("a")).collect();
     let now = rig.clock.now();
-    let head = head.successor(|| now).expect("a request waits").into_head().expect("unused");
-    let head = head.successor(|| now).expect("a request waits").into_head().expect("unused");
-    let mut head = head.successor(|| now).expect_err("two turns are over");
-    head.released(now, Duration::from_millis(1));
+    let mut head = Some(head);
+    for _ in 0..2 {
+        head = Successor::of(&mut head, || now).expect("a request waits").into_head();
+    }
+    assert!(Successor::of(&mut head, || now).is_none(), "two turns are over");
+    head.as_mut().expect("still the head").released(now, Duration::from_millis(1));
     drop(head);
 }
 

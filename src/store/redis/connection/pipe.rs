@@ -295,7 +295,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 self.writing.set_position(0);
                 self.writing.get_mut().clear();
                 std::mem::swap(self.writing.get_mut(), &mut queue.commands);
-                self.waiting.append(&mut queue.waiting);
+                if self.waiting.is_empty() {
+                    std::mem::swap(&mut self.waiting, &mut queue.waiting);
+                } else {
+                    self.waiting.append(&mut queue.waiting);
+                }
                 queue.unanswered = self.waiting.len();
                 drop(queue);
                 self.keep_ticking(cx);
