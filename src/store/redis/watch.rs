@@ -57,8 +57,12 @@ impl KeyWatch for RedisWatch {
             };
             // A borrowed connection reports nothing. But the tries of the watch keep it from being closed
             // as idle, which would end the renewals.
-            let borrowed =
-                || Err(StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection"));
+            let borrowed = || {
+                let error =
+                    StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection");
+                // The keys of other nodes stay watched.
+                Err(if self.router.cluster().is_some() { error.not_fault_of_store() } else { error })
+            };
             let tracking = reply
                 .link
                 .tracking

@@ -646,3 +646,16 @@ async fn nodes_that_belong_to_another_cluster_now_are_not_followed() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn full_node_does_not_close_the_watch_of_other_nodes() {
+    let cluster = Cluster::without_replicas().await;
+    let locker = locker(&cluster, LONG, secs(5));
+    acquire(&locker, KEYS[1]).await.release().await.unwrap();
+    cluster.nodes[1].config_set("maxclients", "1").await;
+    let _guards = (acquire(&locker, KEYS[0]).await, acquire(&locker, KEYS[1]).await);
+    let before = cluster.nodes[0].connections_received().await;
+    tokio::time::sleep(secs(2)).await;
+    let opened = cluster.nodes[0].connections_received().await - before;
+    assert!(opened <= 6, "{opened} connections to a healthy node");
+}
