@@ -246,3 +246,13 @@ async fn last_connection_to_a_full_server_is_not_closed_as_idle_while_a_lock_is_
     sleep(secs(5)).await;
     guard.release().await.unwrap();
 }
+
+#[tokio::test]
+async fn locks_work_if_the_refusal_of_evalsha_does_not_name_it() {
+    let redis = RedisServer::start().await;
+    check_works(&front(&redis, |words, _| match words {
+        ["EVALSHA", ..] => Verdict::Refuse("ERR unknown command".to_owned()),
+        _ => Verdict::Pass,
+    }))
+    .await;
+}

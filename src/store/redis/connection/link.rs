@@ -167,24 +167,31 @@ impl Link {
         let is_native = !in_full && (!request.is_delete() || has_delifeq());
         let mut call =
             Call { number: fastrand::u32(..), in_full: in_full || !self.evalsha.is_on(), is_native };
+        let mut was_refused = false;
         loop {
             match self.transport.send(request, call).await {
                 // Not loaded first: a `SCRIPT FLUSH` in between would make the second call fail too.
                 Ok(Value::ServerError(error)) if !call.in_full && error.code() == "NOSCRIPT" => {
                     call.in_full = true
                 }
-                Ok(Value::ServerError(error))
-                    if !call.in_full && error.to_string().to_lowercase().contains("evalsha") =>
+                // `EVALSHA` is refused, or a command inside the script, which then fails again.
+                Ok(reply @ Value::ServerError(_))
+                    if !call.in_full && request.is_script(call) && is_refused(&reply) =>
                 {
-                    self.evalsha.turn_off();
-                    call.in_full = true;
+                    (call.in_full, was_refused) = (true, true);
                 }
                 // The script also tells whether there is another holder.
                 reply if request.is_delete() && call.is_native && !self.has_deleted(&reply) => {
                     reply?;
                     call.is_native = false;
                 }
-                reply => return read(request, call, reply?),
+                reply => {
+                    let reply = read(request, call, reply?);
+                    if was_refused && reply.is_ok() {
+                        self.evalsha.turn_off();
+                    }
+                    return reply;
+                }
             }
         }
     }
@@ -211,6 +218,13 @@ impl Link {
         }
         error
     }
+}
+
+fn is_refused(reply: &Value) -> bool {
+    refusal(reply).is_some_and(|error| {
+        error.kind() == StoreErrorKind::NoPermission && error.is_forbidden()
+            || error.to_string().to_lowercase().contains("evalsha")
+    })
 }
 
 fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Result<Value, StoreError> {
