@@ -16,11 +16,13 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use redis::{RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
+use tokio::task::unconstrained;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 use tokio_util::task::AbortOnDropHandle;
@@ -99,6 +101,7 @@ impl Pipe {
             waker: None,
             tracking,
             is_flushed: true,
+            write_error: None,
         };
         let driver = Arc::new(Mutex::new(driver));
         let writer = Arc::downgrade(&driver) as _;
@@ -173,10 +176,12 @@ struct Driver<S> {
     /// The last reply, if it was an error. A server that refuses a connection sends one before it closes it.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
-    /// Of its task, while that runs.
+    /// Of its task, while callers may write.
     waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
+    /// Of a write in the task of a caller. Nothing is written after it, because TLS would repeat bytes.
+    write_error: Option<io::Error>,
 }
 
 impl Shared {
@@ -211,9 +216,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Writer for Driver<S> {
     fn write_if_idle(&mut self) -> Option<()> {
         let waker = self.waker.take_if(|_| self.waiting.is_empty())?;
         // If the socket takes only a part, the task of the connection is woken for the rest.
-        let written = self.poll_write(&mut Context::from_waker(&waker));
+        if let Poll::Ready(error) = self.poll_write(&mut Context::from_waker(&waker)) {
+            self.write_error = Some(error);
+            return None;
+        }
         self.waker = Some(waker);
-        written.is_pending().then_some(())
+        Some(())
     }
 }
 
@@ -233,7 +241,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<RedisError> {
         // Before the first look at the queue, so that no command is missed.
         self.shared.driver.register(cx.waker());
-        let written = self.poll_write(cx);
+        let written = self.write_error.take().map_or_else(|| self.poll_write(cx), Poll::Ready);
         // Also after an error, because replies may have arrived before the connection was closed.
         match (self.poll_read(cx), written) {
             (Poll::Pending, Poll::Ready(error)) => Poll::Ready(self.ended(error)),
@@ -317,7 +325,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn keep_ticking(&mut self, cx: &mut Context<'_>) {
         if self.tick.as_ref().is_none_or(|tick| tick.is_elapsed()) {
             let mut tick = Box::pin(sleep(TICK));
-            let _ = tick.as_mut().poll(cx);
+            // Without a budget, the task would not start the timer.
+            let _ = unconstrained(tick.as_mut()).poll_unpin(cx);
             self.tick = Some(tick);
         }
     }

@@ -134,3 +134,34 @@ async fn command_reaches_the_server_through_a_stream_that_buffers() {
     timeout(Duration::from_secs(1), server.read_exact(&mut read)).await.expect("a flush").expect("a command");
     assert_eq!(&read, b"*1\r\n$4\r\nPING\r\n");
 }
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_written_after_a_failed_write_of_a_caller() {
+    /// Fails once, as a socket does while the system has no buffers.
+    struct FailsOnce(bool);
+
+    impl AsyncWrite for FailsOnce {
+        fn poll_write(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bytes: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            let has_failed = std::mem::replace(&mut self.0, true);
+            Poll::Ready(if has_failed { Ok(bytes.len()) } else { Err(io::Error::other("no buffers")) })
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    let (client, _server) = duplex(4);
+    let pipe = Pipe::new(tokio::io::join(client, FailsOnce(false)), None);
+    tokio::task::yield_now().await;
+    let error = timeout(Duration::from_secs(1), ping(&pipe)).await.expect("an end").expect_err("no reply");
+    assert!(error.to_string().contains("no buffers"), "{error}");
+}
