@@ -1,10 +1,8 @@
 //! What the acquisitions and held locks of a locker share.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -15,9 +13,9 @@ use crate::lock::flights::Flights;
 use crate::lock::keeper::Keeper;
 use crate::lock::metered_store::MeteredStore;
 use crate::lock::queue::{Queues, Requester};
+use crate::lock::removals::Removals;
 use crate::lock::settings::LockSettings;
 use crate::lock::typical_hold::TypicalHold;
-use crate::store::OwnerToken;
 use crate::telemetry::{HotKeys, LockMetrics, LockNames, StoreMetrics};
 
 /// If the head of a queue reports nothing for `command_timeout` and this time, the next request passes it.
@@ -37,8 +35,7 @@ pub(crate) struct Engine {
     pub(crate) prefix: Vec<u8>,
     /// Acquisitions, held locks, clean-ups, and handlers that outlive their locks and clients. Closed when the locker shuts down.
     pub(crate) tasks: TaskTracker,
-    /// Tokens that clean-ups are removing. Those that are kept for longer are not among them.
-    pub(super) removed: Mutex<HashSet<OwnerToken>>,
+    pub(super) removals: Arc<Removals>,
     /// Ends waiting when the locker shuts down.
     pub(crate) shutdown: CancellationToken,
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::waiting::{Waiting, overtime};
+use super::waiting::Waiting;
 use super::{Acquired, Acquisition};
 use crate::clock::Moment;
 use crate::error::AcquireError;
@@ -60,7 +60,7 @@ impl Acquisition<'_> {
             }
             let max_attempts = context.settings.tuning().max_attempts;
             let is_last = max_attempts.is_some_and(|most| self.attempts >= most);
-            let give_up = give_up + overtime(context, &error);
+            let give_up = if is_connecting(&error) { give_up + self.overtime() } else { give_up };
             if is_last || now >= give_up || !self.may_succeed_later(&error) {
                 return Err(error);
             }
@@ -107,11 +107,11 @@ impl Acquisition<'_> {
             }
             Ok(Acquire::Held(holder)) => {
                 self.attempt_in_doubt = earlier || !self.unanswered.is_empty();
-                self.found_held();
                 if holder.remaining().is_none() {
                     self.context.metrics.no_expiry(&self.key, &holder);
                 }
-                Err(AcquireError::Contended(holder))
+                let error = AcquireError::Contended(holder);
+                Err(if self.attempts == 1 { self.refused(error) } else { error })
             }
             Err(error) => {
                 self.attempt_in_doubt = earlier || error.is_unresolved();
@@ -140,11 +140,7 @@ impl Acquisition<'_> {
 
     fn may_succeed_later(&self, error: &AcquireError) -> bool {
         match error {
-            // A token of this process that is being removed, perhaps of the same job, does not mean that another one runs it.
-            AcquireError::Contended(holder) => {
-                let is_removed = |token| self.context.engine.removed.lock().contains(token);
-                !self.unless_held || holder.token().is_some_and(is_removed)
-            }
+            AcquireError::Contended(_) => !self.unless_held,
             AcquireError::Store(error) => error.kind().is_transient(),
             _ => false,
         }
@@ -156,4 +152,9 @@ impl Acquisition<'_> {
         let wake_ups = self.head.as_mut().map_or_else(new, |head| head.wake_ups(new));
         Waiting::new(wake_ups, settings.backoff(self.token.seed()))
     }
+}
+
+/// Whether the attempt has failed because its connection is still being opened.
+fn is_connecting(error: &AcquireError) -> bool {
+    matches!(error, AcquireError::Store(error) if error.is_inconclusive() && error.kind() == StoreErrorKind::Timeout)
 }

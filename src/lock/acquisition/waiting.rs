@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, join_all};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::clock::Moment;
 use crate::error::AcquireError;
-use crate::key::LockKey;
 use crate::lock::backoff::Backoff;
-use crate::lock::context::{Engine, LockContext};
+use crate::lock::context::Engine;
 use crate::lock::queue::WakeUps;
-use crate::store::StoreErrorKind;
 use crate::telemetry::WakeCause;
 
 /// Processes that wait for a lock learn of its release at the same moment. They ask for it at random moments within this
@@ -67,27 +63,4 @@ impl Waiting {
             }
         }
     }
-}
-
-/// The end of the releases of `key` that their holders have not waited for, if there are any.
-pub(super) fn own_releases(context: &LockContext, key: &LockKey) -> Option<BoxFuture<'static, ()>> {
-    let LockContext { engine, settings, .. } = context;
-    let holders = key.places().into_iter().flat_map(|place| engine.queues.holders_of(&place));
-    let releases: Vec<_> = holders.filter_map(|holder| holder.upgrade()?.unawaited_release()).collect();
-    (!releases.is_empty()).then(|| timeout(settings.command_timeout(), join_all(releases)).map(drop).boxed())
-}
-
-/// How long an acquisition may continue after `max_wait`, because neither a holder nor an outage has
-/// caused `error`: its connection is still being opened, or a failed release is being repeated.
-pub(super) fn overtime(context: &LockContext, error: &AcquireError) -> Duration {
-    let attempts = match error {
-        AcquireError::Store(error) if error.is_inconclusive() && error.kind() == StoreErrorKind::Timeout => 3,
-        AcquireError::Contended(holder)
-            if holder.token().is_some_and(|token| context.engine.removed.lock().contains(token)) =>
-        {
-            2
-        }
-        _ => 0,
-    };
-    context.settings.command_timeout() * attempts
 }

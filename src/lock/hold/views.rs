@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use futures_util::future::BoxFuture;
-
 use super::Hold;
 use crate::clock::Moment;
 use crate::error::LostReason;
@@ -65,18 +63,6 @@ impl LocalHolder for Hold {
             remaining: self.lost_at().since(now),
             fencing_token: self.fencing_token.get().copied(),
             failed_renewals: self.failed_renewals.load(Ordering::Relaxed),
-        })
-    }
-
-    fn unawaited_release(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        let is_pending = |hold: &Self| hold.is_released() && hold.is_unawaited.load(Ordering::Acquire);
-        is_pending(&self).then(|| {
-            Box::pin(async move {
-                let closed = self.loss.notified();
-                if is_pending(&self) {
-                    closed.await;
-                }
-            }) as _
         })
     }
 

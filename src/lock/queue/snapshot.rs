@@ -3,8 +3,6 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-
 use super::{Head, QueueKey, Queues, Requester};
 use crate::clock::Moment;
 use crate::key::LockKey;
@@ -20,10 +18,6 @@ pub(crate) trait LocalHolder: Observer {
     /// If the future of its release is no longer polled, lets the release continue in the background. Returns whether there is
     /// a release under way.
     fn ensure_release(self: Arc<Self>, now: Moment) -> bool;
-    /// The end of a release that is under way although its holder has continued.
-    fn unawaited_release(self: Arc<Self>) -> Option<BoxFuture<'static, ()>> {
-        None
-    }
 }
 
 /// A lock that was held when it was looked at.

@@ -3,20 +3,26 @@
 use axum::Router;
 use axum::body::Body;
 use axum::routing::get;
+use futures_util::future::join_all;
 use http::{Request, StatusCode};
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
-use tower_redis_lock::telemetry::names::RELEASES;
-use tower_redis_lock::{LockKey, LockLayer, Locker, MemoryStore, ReleaseMode};
+use tower_redis_lock::telemetry::names::{CONTENTION, RELEASES};
+use tower_redis_lock::{LockKey, LockLayer, Locker, MemoryStore, OwnerLabel, RedisStore, ReleaseMode};
 
 use crate::doubles::recorded::Recorded;
 use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
 use crate::doubles::{key, locker, quick};
 use crate::support::eventually::{eventually, ms, secs};
+use crate::support::redis_server::RedisServer;
 
 async fn send(locker: &Locker, key: &LockKey) -> StatusCode {
-    let layer = LockLayer::new(locker.clone(), key.clone()).release(ReleaseMode::Background);
+    send_with(ReleaseMode::Background, locker, key).await
+}
+
+async fn send_with(mode: ReleaseMode, locker: &Locker, key: &LockKey) -> StatusCode {
+    let layer = LockLayer::new(locker.clone(), key.clone()).release(mode);
     let app = Router::new().route("/", get(async || "done").route_layer(layer));
     app.oneshot(Request::new(Body::empty())).await.unwrap().status()
 }
@@ -61,6 +67,7 @@ async fn failed_release_is_counted_and_repeated() {
     assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 0);
     assert!(store.memory().is_empty());
     assert_eq!(recorded.sum(RELEASES, &[("outcome", "error")]), 1.0);
+    assert_eq!(recorded.sum(CONTENTION, &[]), 0.0);
 }
 
 #[test]
@@ -72,4 +79,130 @@ fn lock_is_released_if_the_runtime_of_the_request_stops_running() {
     let app = Router::new().route("/", get(|| tokio::time::sleep(ms(400))).route_layer(layer));
     idle.block_on(app.oneshot(Request::new(Body::empty()))).unwrap();
     runtime().block_on(eventually("the release", secs(10), async || store.is_empty()));
+}
+
+const MODES: [ReleaseMode; 2] = [ReleaseMode::BeforeResponse, ReleaseMode::Background];
+
+#[tokio::test(start_paused = true)]
+async fn next_request_is_not_refused_if_the_repeated_release_ends_during_its_attempt() {
+    let store = ScriptedStore::new();
+    store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(5))]);
+    store.always(Op::Acquire, Act::LateReply(ms(10)));
+    let locker = locker(store, quick());
+    for _ in 0..2 {
+        assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_request_is_not_refused_if_the_release_is_not_answered() {
+    for mode in MODES {
+        let store = ScriptedStore::new();
+        store.next(Op::Release, [Act::LoseReply]);
+        let locker = locker(store, quick());
+        for _ in 0..2 {
+            assert_eq!(send_with(mode, &locker, &key("k")).await, StatusCode::OK, "{mode:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_request_is_not_refused_while_the_release_of_its_place_is_repeated() {
+    let (store, key) = (ScriptedStore::new(), key("k").at_most(2.try_into().unwrap()));
+    let _other = locker(store.clone(), quick()).acquire(&key).await.unwrap();
+    tokio::time::sleep(ms(10)).await;
+    store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(5))]);
+    let locker = locker(store, quick());
+    for _ in 0..2 {
+        assert_eq!(send(&locker, &key).await, StatusCode::OK);
+    }
+}
+
+/// Each client sends one request after the other, and one request may wait.
+async fn check_clients_fit(key: LockKey, clients: usize) {
+    for mode in MODES {
+        let locker = locker(ScriptedStore::distant(ms(1)), quick().max_wait(secs(1)).max_waiters(1));
+        let layer = LockLayer::new(locker, key.clone()).release(mode);
+        let start = Instant::now();
+        // Handlers that run at the same time end together.
+        let handler = move || tokio::time::sleep(ms(20 - start.elapsed().as_millis() as u64 % 20));
+        let app = Router::new().route("/", get(handler).route_layer(layer));
+        join_all((0..clients).map(async |_| {
+            for number in 0..50 {
+                let response = app.clone().oneshot(Request::new(Body::empty())).await.unwrap();
+                assert_eq!(response.status(), StatusCode::OK, "{mode:?}, request {number}");
+                tokio::time::sleep(ms(1)).await;
+            }
+        }))
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_is_not_full_because_of_a_lock_that_is_being_released() {
+    check_clients_fit(key("k"), 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn queue_is_not_full_because_of_places_that_are_being_released() {
+    check_clients_fit(key("k").at_most(4.try_into().unwrap()), 4).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn free_place_is_acquired_without_waiting_for_the_release_of_another() {
+    let (store, key) = (ScriptedStore::distant(ms(10)), key("k").at_most(100.try_into().unwrap()));
+    let locker = locker(store, quick());
+    for _ in 0..2 {
+        let start = Instant::now();
+        assert_eq!((send(&locker, &key).await, start.elapsed()), (StatusCode::OK, ms(20)));
+    }
+}
+
+#[test]
+fn next_request_is_not_refused_if_the_runtime_of_the_last_one_stops_during_the_release() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (first, second) = (runtime(), runtime());
+    let mut redis = second.block_on(RedisServer::start());
+    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "p:").unwrap();
+    // Loads the script.
+    first.block_on(send_with(ReleaseMode::BeforeResponse, &locker, &key("other")));
+    assert_eq!(first.block_on(send(&locker, &key("k"))), StatusCode::OK);
+    // The release is written, and its answer is not read.
+    second.block_on(redis.pause());
+    first.block_on(async { tokio::time::sleep(ms(1)).await });
+    redis.resume();
+    second.block_on(redis.until_no_key("p:k", secs(10)));
+    assert_eq!(second.block_on(send(&locker, &key("k"))), StatusCode::OK);
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_of_the_second_try_survives_the_clean_up_of_a_late_hand_over() {
+    let store = ScriptedStore::distant(ms(10));
+    let locker = locker(store.clone(), quick().max_wait(ms(1))).with_owner(OwnerLabel::new("pod-1").unwrap());
+    assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
+    let guard = locker.acquire(&key("k")).await.unwrap();
+    tokio::time::sleep(secs(2)).await;
+    let holder = locker.holder(&key("k")).await.unwrap().unwrap();
+    assert_eq!(holder.token().unwrap().label(), Some("pod-1"));
+    guard.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_holder_refuses_at_once_while_a_release_is_repeated() {
+    let store = ScriptedStore::new();
+    store.always(Op::Release, Act::LoseReply);
+    let (ours, theirs) = (locker(store.clone(), quick()), locker(store, quick()));
+    assert_eq!(send_with(ReleaseMode::BeforeResponse, &ours, &key("k")).await, StatusCode::OK);
+    let (_other, start) = (theirs.acquire(&key("k")).await.unwrap(), Instant::now());
+    assert_eq!((send(&ours, &key("k")).await, start.elapsed()), (StatusCode::CONFLICT, ms(0)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_keeps_failing_delays_the_refusal_by_three_commands() {
+    let store = ScriptedStore::new();
+    store.always(Op::Release, Act::Fail(StoreErrorKind::Connect));
+    let locker = locker(store, quick().ttl(secs(30)).command_timeout(ms(100)));
+    assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
+    let start = Instant::now();
+    assert_eq!((send(&locker, &key("k")).await, start.elapsed()), (StatusCode::CONFLICT, ms(300)));
 }
