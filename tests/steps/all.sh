@@ -17,7 +17,7 @@ install_programs_for() { # STEP...
       dashboards | incidents)
         programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm)
         ;;
-      package | upgrade) programs+=("${redis[@]}" git=git python3=python3) ;;
+      package | upgrade) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
       links) programs+=(python3=python3) ;;
       scripts | licences) programs+=(git=git) ;;
     esac

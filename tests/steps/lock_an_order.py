@@ -3,14 +3,15 @@
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from servers import post, redis, service
+from servers import post, redis, redis_with_tls, service
 
 
-def main(program: str) -> None:
+def main(program: str, scheme: str = "redis") -> None:
+    tls = scheme == "rediss"
     with (
-        redis() as store,
-        service(store, program) as first,
-        service(store, program) as second,
+        redis_with_tls() if tls else redis() as store,
+        service(store, program, tls=tls) as first,
+        service(store, program, tls=tls) as second,
         ThreadPoolExecutor() as pool,
     ):
         answers = sorted(pool.map(post, [first, second], ["/orders/42/ship?work_ms=3000"] * 2))

@@ -28,6 +28,19 @@ quick_start() { # [SED_COMMAND for the dependencies]
   python3 tests/steps/lock_an_order.py "$outside/target/debug/quick-start"
 }
 
+# Changes the last quick start: its TLS is a feature of `redis`, and `tls-rustls` is off.
+quick_start_with_own_tls() {
+  local app=$outside/quick-start
+  cat >>"$app/Cargo.toml" <<'END'
+redis = { version = "1", default-features = false, features = ["tls-rustls-insecure", "tokio-rustls-comp"] }
+rustls = { version = "0.23", default-features = false, features = ["ring", "std", "tls12"] }
+END
+  sed -i 's|RedisStore::new(&\(.*\))?;|RedisStore::from_client(\&redis::Client::open(\1)?);|' "$app/src/main.rs"
+  cp Cargo.lock "$app"
+  (cd "$app" && cargo build)
+  python3 tests/steps/lock_an_order.py "$outside/target/debug/quick-start" rediss
+}
+
 step_package() {
   build_outside
   cargo package --allow-dirty --no-verify --quiet
@@ -49,6 +62,8 @@ step_package() {
   grep '^tower-redis-lock' "$outside/empty/Cargo.toml"
   echo "the quick start, from the package"
   quick_start
+  echo "the quick start, with TLS of the redis crate"
+  quick_start_with_own_tls
   echo "the quick start, from the last commit"
   quick_start "s|^tower-redis-lock = .*|tower-redis-lock = { git = \"file://$PWD\" }|"
 }

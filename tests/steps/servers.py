@@ -38,17 +38,29 @@ def running(command: list[str], port: int, **environment: str) -> Iterator[None]
 
 
 @contextmanager
-def redis() -> Iterator[int]:
+def redis(*options: str, port_option: str = "--port") -> Iterator[int]:
     port = free_port()
-    command = ["redis-server", "--bind", HOST, "--port", str(port), "--save", ""]
+    command = ["redis-server", "--bind", HOST, *options, port_option, str(port), "--save", ""]
     with tempfile.TemporaryDirectory() as folder, running([*command, "--dir", folder], port):
         yield port
 
 
 @contextmanager
-def service(redis_port: int, *command: str) -> Iterator[int]:
+def redis_with_tls() -> Iterator[int]:
+    """Accepts only TLS, and has a self-signed certificate."""
+    with tempfile.TemporaryDirectory() as folder:
+        key, certificate = f"{folder}/key.pem", f"{folder}/certificate.pem"
+        sign = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=redis"]
+        subprocess.run([*sign, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+        files = ["--tls-key-file", key, "--tls-cert-file", certificate, "--tls-auth-clients", "no"]
+        with redis(*files, "--port", "0", port_option="--tls-port") as port:
+            yield port
+
+
+@contextmanager
+def service(redis_port: int, *command: str, tls: bool = False) -> Iterator[int]:
     port = free_port()
-    url = f"redis://{HOST}:{redis_port}/"
+    url = f"rediss://{HOST}:{redis_port}/#insecure" if tls else f"redis://{HOST}:{redis_port}/"
     with running(list(command), port, LISTEN=f"{HOST}:{port}", REDIS_URL=url):
         yield port
 
