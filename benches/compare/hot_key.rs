@@ -140,7 +140,7 @@ pub(crate) async fn measure_one_client(server: &Server, plan: &Plan, report: &mu
     };
     let mut contenders =
         [Contender::new("one key", || run(1)), Contender::new("changing keys", || run(u32::MAX))];
-    interleave(&mut contenders, plan.rounds(11)).await;
+    interleave(&mut contenders, plan.rounds(25)).await;
     let [same, changing] = contenders.map(|contender| contender.samples);
     report.ratio("one client, one key: locks per second, ratio to changing keys", ratio(&same, &changing));
 }

@@ -70,7 +70,6 @@ fn resident_bytes() -> f64 {
 
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     let mut rows = Vec::new();
-    let (mut most_memory, mut all_lost) = (0.0_f64, 0.0);
     for locks in [1_000, 10_000, 100_000] {
         let mut process = Child::start(&["many", &server.url(), "0", &locks.to_string()]).await;
         let (before, start) = (scripts(server).await, Instant::now());
@@ -78,13 +77,9 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         let per_second = (scripts(server).await - before) / start.elapsed().as_secs_f64();
         let [memory, another, lost] = process.ask().await;
         rows.push([locks as f64, memory, another, per_second, lost].map(short).into());
-        most_memory = most_memory.max(memory);
-        all_lost += lost;
     }
     let head = ["locks", "bytes for each", "one more, µs", "commands per second", "lost"];
     report.table("many", head.map(str::to_owned).into(), rows);
-    report.figure("many locks: bytes for each", most_memory);
-    report.figure("many locks: lost", all_lost);
 }
 
 /// How many scripts Redis has run: one for each renewal, and one with which the watch sees the renewed key again.

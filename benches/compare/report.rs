@@ -78,7 +78,7 @@ pub(crate) fn table<T>(title: &str, contenders: &[Contender<'_, T>], columns: &[
 
 pub(crate) fn short(value: f64) -> String {
     match value.abs() {
-        magnitude if magnitude >= 100.0 => format!("{value:.0}"),
+        magnitude if magnitude >= 100.0 || magnitude == 0.0 => format!("{value:.0}"),
         magnitude if magnitude >= 10.0 => format!("{value:.1}"),
         _ => format!("{value:.2}"),
     }

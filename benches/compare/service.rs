@@ -166,13 +166,13 @@ async fn compare(
         services.push((*lock, Service::start(url, lock).await));
     }
     // Short, because the speed of a machine can change within seconds.
-    let span = plan.span(Duration::from_millis(300));
+    let span = plan.span(Duration::from_millis(200));
     let mut rows = Vec::new();
     for &load in loads {
         let contender = |(lock, service)| Contender::new(lock, move || Service::run(service, load, span));
         let mut contenders: Vec<_> =
             services.iter().map(|(lock, service)| (*lock, service)).map(contender).collect();
-        interleave(&mut contenders, plan.rounds(11)).await;
+        interleave(&mut contenders, plan.rounds(25)).await;
         let (unlocked, theirs) = (contenders[0].median(|sample| sample.p50), &contenders[1]);
         for (number, contender) in contenders.iter().enumerate() {
             let median = |value: fn(&Sample) -> f64| contender.median(value);

@@ -11,8 +11,8 @@ use uuid::Uuid;
 
 use crate::peers::{Handwritten, Ours, Peer};
 use crate::plan::Plan;
-use crate::report::{Report, short};
-use crate::rounds::{Contender, interleave, warm_up};
+use crate::report::{Report, ratio, short};
+use crate::rounds::{Contender, interleave, quantile, warm_up};
 use crate::server::Server;
 
 const INSTANCES: usize = 3;
@@ -99,10 +99,11 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     ];
     warm_up(&contenders).await;
     interleave(&mut contenders, plan.rounds(9)).await;
-    let medians = contenders.each_ref().map(|contender| (contender.name, contender.median(|took| *took)));
-    let [(_, ours), _, (_, handwritten)] = medians;
-    let rows = medians.map(|(name, took)| vec![name.to_owned(), short(took), short(took / handwritten)]);
-    let head = ["", "last of 200 callers after the fill, ms", "ratio to hand-written"];
+    let [.., handwritten] = &contenders;
+    let rows = contenders.each_ref().map(|contender| {
+        let [median, worst] = [0.5, 1.0].map(|share| short(quantile(contender.samples.clone(), share)));
+        vec![contender.name.to_owned(), median, worst, ratio(&contender.samples, &handwritten.samples)]
+    });
+    let head = ["", "last of 200 callers after the fill, ms", "worst round, ms", "ratio to hand-written"];
     report.table("single_flight", head.map(str::to_owned).into(), rows.into());
-    report.figure("single flight: last of 200 callers after the fill, ms", ours);
 }
