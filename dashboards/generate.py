@@ -342,7 +342,7 @@ def overview():
                  [("text", None)], 1)),
         (4, stat("Time to get a lock (p99)", "99 % of the acquired locks took at most this long, waiting included.",
                  quantile("0.99", "acquire_duration_seconds", more=outcome("acquired")), "s", [("green", None), ("yellow", 0.25)])),
-        (4, stat("Found their lock taken", "Contention: the share of requests whose first attempt found the lock held. They wait, "
+        (4, stat("Found their lock taken", "Contention: the share of requests that found the lock held. They wait, "
                  "and most of them get it.", contention_ratio(), "percentunit", [("text", None)], 1)),
         (4, stat("Failed requests", "Share of requests whose client gets an error instead of the handler's response, or gives up. "
                  "'Failed requests by status' shows why.", failed_ratio(), "percentunit",
@@ -365,7 +365,7 @@ def overview():
                   [(quantile(q, "acquire_duration_seconds", more=outcome("acquired")), name)
                    for q, name in (("0.5", "p50"), ("0.99", "p99"))]
                   + [(limit_of("acquire_timeout_seconds", "acquire_duration_seconds"), "wait limit")], "s", limit="wait limit", legend="list")),
-        (8, lines("Contention by lock", "Share of requests whose first attempt found the lock held. Most of them get it later. "
+        (8, lines("Contention by lock", "Share of requests that found the lock held. Most of them get it later. "
                   "0 after a deployment: the keys may be unique for each request.",
                   [(contention_ratio("lock"), "{{lock}}")], "percentunit", links=DETAIL_LINK, legend="list")),
     )
@@ -546,7 +546,7 @@ def detail():
         9,
         (8, lines("Acquisitions by instance", "Finished acquisitions per second.",
                   [(rate("acquisitions_total", "instance"), "{{instance}}")], "reqps", fill=10)),
-        (8, lines("Contention by instance", "Share of acquisitions whose first attempt found the lock held.",
+        (8, lines("Contention by instance", "Share of acquisitions that found the lock held.",
                   [(contention_ratio("instance"), "{{instance}}")], "percentunit", top=1)),
         (8, lines("Held and waiting by instance", "Locks held and acquisitions under way. A held line that never "
                   "comes back to zero without traffic is a leak.",

@@ -25,21 +25,29 @@ struct State {
 /// A token that is being removed.
 pub(super) struct Leaving {
     pub(super) token: OwnerToken,
+    pub(super) by: RemovedBy,
     ended: SetOnce<()>,
     removals: Arc<Removals>,
     /// The whole key, also if the token has one of its places, and a number.
     id: (LockKey, u64),
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum RemovedBy {
+    Release,
+    CleanUp,
+}
+
 /// Lists a token until it is dropped.
 pub(super) struct Removal(Arc<Leaving>);
 
 impl Removals {
-    pub(super) fn start(self: &Arc<Self>, key: &LockKey, token: &OwnerToken) -> Removal {
+    pub(super) fn start(self: &Arc<Self>, key: &LockKey, token: &OwnerToken, by: RemovedBy) -> Removal {
         let mut state = self.0.lock();
         state.last_id += 1;
         let leaving = Arc::new(Leaving {
             token: token.clone(),
+            by,
             ended: SetOnce::new(),
             removals: Arc::clone(self),
             id: (key.whole().clone(), state.last_id),
@@ -60,6 +68,10 @@ impl Removals {
 }
 
 impl Leaving {
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.initialized()
+    }
+
     /// Waits until the token is removed, or that was given up.
     pub(super) async fn ended(&self) {
         self.ended.wait().await;

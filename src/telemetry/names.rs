@@ -50,7 +50,7 @@ catalogue! {
     ACQUIRE_DURATION = "tower_lock_acquire_duration_seconds", Histogram(lock, outcome: AcquisitionOutcome),
         "Time from the call to the outcome, including the wait in the queue.";
     CONTENTION = "tower_lock_contention_total", Counter(lock),
-        "Acquisitions whose first attempt found the lock held, regardless of their outcome.";
+        "Acquisitions that found the lock held, regardless of their outcome.";
     WAITING = "tower_lock_waiting", Gauge(lock),
         "Acquisitions under way.";
     QUEUE_DEPTH = "tower_lock_queue_depth", Histogram(lock),

@@ -55,9 +55,7 @@ impl Acquisition<'_> {
                 }
                 Err(error) => error,
             };
-            if let Some(head) = &self.head {
-                head.refused(error.clone(), now);
-            }
+            self.refused(&error, now);
             let max_attempts = context.settings.tuning().max_attempts;
             let is_last = max_attempts.is_some_and(|most| self.attempts >= most);
             let give_up = if is_connecting(&error) { give_up + self.overtime() } else { give_up };
@@ -67,6 +65,7 @@ impl Acquisition<'_> {
             let waiting = waiting.get_or_insert_with(|| Box::new(self.waiting()));
             // Boxed, because the first attempt usually succeeds.
             let cause = Box::pin(waiting.until_free(engine, &error, give_up, now)).await;
+            self.leaving.retain(|leaving| !leaving.has_ended());
             cause.into_iter().for_each(|cause| self.metrics.woken(cause));
             now = engine.clock.now();
             pause = self.head.as_ref().map_or(Duration::ZERO, |head| head.pause_at(now));
@@ -110,8 +109,7 @@ impl Acquisition<'_> {
                 if holder.remaining().is_none() {
                     self.context.metrics.no_expiry(&self.key, &holder);
                 }
-                let error = AcquireError::Contended(holder);
-                Err(if self.attempts == 1 { self.refused(error) } else { error })
+                Err(AcquireError::Contended(holder))
             }
             Err(error) => {
                 self.attempt_in_doubt = earlier || error.is_unresolved();
@@ -136,6 +134,20 @@ impl Acquisition<'_> {
             StoreErrorKind::Timeout,
             "lock was granted too late to be used",
         )))
+    }
+
+    /// Counts a refusal of the store, and tells those who wait behind this request.
+    fn refused(&mut self, error: &AcquireError, now: Moment) {
+        let is_leaving = !self.causes(error).is_empty();
+        if matches!(error, AcquireError::Contended(_)) && !is_leaving {
+            self.found_held();
+        }
+        match &self.head {
+            // There may be places for them in a moment.
+            Some(head) if is_leaving && self.key.has_limit() => head.competes(now),
+            Some(head) => head.refused(error.clone(), now),
+            None => {}
+        }
     }
 
     fn may_succeed_later(&self, error: &AcquireError) -> bool {

@@ -206,3 +206,24 @@ async fn release_that_keeps_failing_delays_the_refusal_by_three_commands() {
     let start = Instant::now();
     assert_eq!((send(&locker, &key("k")).await, start.elapsed()), (StatusCode::CONFLICT, ms(300)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn next_request_is_not_refused_after_a_hand_over_to_a_request_that_has_left() {
+    let (store, key) = (ScriptedStore::new(), key("k"));
+    store.always(Op::Release, Act::Slow(ms(10)));
+    store.always(Op::HandOver, Act::Slow(ms(10)));
+    let locker = locker(store, quick());
+    assert_eq!(send(&locker, &key).await, StatusCode::OK);
+    tokio::time::timeout(ms(1), locker.acquire_within(&key, secs(1))).await.unwrap_err();
+    assert_eq!(send(&locker, &key).await, StatusCode::OK);
+}
+
+#[tokio::test(start_paused = true)]
+async fn clients_whose_attempts_overtake_their_releases_get_their_places() {
+    let (store, key) = (ScriptedStore::new(), key("k").at_most(2.try_into().unwrap()));
+    store.always(Op::Release, Act::Slow(ms(10)));
+    let locker = locker(store, quick().max_wait(secs(1)).max_waiters(0));
+    for _ in 0..10 {
+        assert_eq!(join_all([send(&locker, &key), send(&locker, &key)]).await, [StatusCode::OK; 2]);
+    }
+}
