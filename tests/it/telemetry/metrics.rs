@@ -410,7 +410,9 @@ async fn events_are_exported_after_the_exporter_dropped_idle_series() {
     let _recording = set_default_local_recorder(&*recorder);
     let locker = orders(&ScriptedStore::new());
     let held = locker.acquire(&key("held")).await.unwrap();
-    eventually("the series to be dropped", secs(10), async || !handle.render().contains(HELD)).await;
+    for name in [HELD, ACQUISITIONS] {
+        eventually("the series to be dropped", secs(10), async || !handle.render().contains(name)).await;
+    }
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
     let metrics = Metrics::parse(&handle.render());
     assert_eq!(
