@@ -13,6 +13,7 @@ use crate::lock::flights::Flights;
 use crate::lock::keeper::Keeper;
 use crate::lock::metered_store::MeteredStore;
 use crate::lock::queue::{Queues, Requester};
+use crate::lock::release_tasks::ReleaseTasks;
 use crate::lock::removals::Removals;
 use crate::lock::settings::LockSettings;
 use crate::lock::typical_hold::TypicalHold;
@@ -35,6 +36,7 @@ pub(crate) struct Engine {
     pub(crate) prefix: Vec<u8>,
     /// Acquisitions, held locks, clean-ups, and handlers that outlive their locks and clients. Closed when the locker shuts down.
     pub(crate) tasks: TaskTracker,
+    pub(super) release_tasks: ReleaseTasks,
     pub(super) removals: Arc<Removals>,
     /// Ends waiting when the locker shuts down.
     pub(crate) shutdown: CancellationToken,

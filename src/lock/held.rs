@@ -288,7 +288,7 @@ impl KeptLock {
     /// Releases the lock on the connection of the requests, and does not wait for the answer.
     pub(crate) fn start_release(mut self) {
         self.is_returned = true;
-        Arc::clone(&self.held.hold).start_release();
+        self.held.hold.start_release();
     }
 
     /// As [`LockGuard::release`](crate::LockGuard::release).
