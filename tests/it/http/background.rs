@@ -227,3 +227,44 @@ async fn clients_whose_attempts_overtake_their_releases_get_their_places() {
         assert_eq!(join_all([send(&locker, &key), send(&locker, &key)]).await, [StatusCode::OK; 2]);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_ends_the_wait_for_the_last_release() {
+    let (store, key) = (ScriptedStore::new(), key("k"));
+    store.always(Op::Release, Act::Slow(ms(500)));
+    let (locker, start) = (locker(store.clone(), quick()), Instant::now());
+    assert_eq!(send(&locker, &key).await, StatusCode::OK);
+    let next = async { (send(&locker, &key).await, start.elapsed()) };
+    let shutdown = async {
+        tokio::time::sleep(ms(10)).await;
+        locker.shutdown(secs(1)).await.unfinished()
+    };
+    assert_eq!(tokio::join!(next, shutdown), ((StatusCode::SERVICE_UNAVAILABLE, ms(10)), 0));
+    assert!(store.memory().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_during_the_last_release_is_not_reported_as_a_conflict() {
+    for outage in [Act::Hang, Act::Fail(StoreErrorKind::Connect)] {
+        let store = ScriptedStore::new();
+        store.next(Op::Acquire, [Act::Do]);
+        for op in [Op::Acquire, Op::Release, Op::CleanUp] {
+            store.always(op, outage);
+        }
+        let locker = locker(store, quick().ttl(secs(30)));
+        assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
+        assert_eq!(send(&locker, &key("k")).await, StatusCode::SERVICE_UNAVAILABLE, "{outage:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_that_panics_in_one_release_leaves_no_lock_behind() {
+    let store = ScriptedStore::new();
+    store.next(Op::Release, [Act::Slow(ms(20)), Act::Panic(ms(10)), Act::Slow(ms(20))]);
+    let locker = locker(store.clone(), quick().ttl(secs(600)));
+    for name in ["a", "b", "c", "a", "b", "c"] {
+        assert_eq!(send(&locker, &key(name)).await, StatusCode::OK, "{name}");
+    }
+    assert_eq!(locker.shutdown(secs(5)).await.unfinished(), 0);
+    assert!(store.memory().is_empty());
+}
