@@ -650,7 +650,8 @@ async fn nodes_that_belong_to_another_cluster_now_are_not_followed() {
 #[tokio::test]
 async fn full_node_does_not_close_the_watch_of_other_nodes() {
     let cluster = Cluster::without_replicas().await;
-    let locker = locker(&cluster, LONG, secs(5));
+    // The redirect from this node opens the lasting connection to the other one, before that is full.
+    let locker = locker_at(&format!("redis-cluster://{}", cluster.nodes[0].addr()), LONG, secs(5));
     acquire(&locker, KEYS[1]).await.release().await.unwrap();
     cluster.nodes[1].config_set("maxclients", "1").await;
     let _guards = (acquire(&locker, KEYS[0]).await, acquire(&locker, KEYS[1]).await);
