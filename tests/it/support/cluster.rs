@@ -75,7 +75,22 @@ impl Cluster {
             })
             .await;
         }
+        cluster.until_replicating().await;
         cluster
+    }
+
+    /// A replica whose link is up gets commands only after its next acknowledgement, up to a second later.
+    async fn until_replicating(&self) {
+        let (masters, replicas) = self.nodes.split_at(3);
+        for master in &masters[..replicas.len()] {
+            let () = master.command(&["FLUSHALL"]).await;
+        }
+        for replica in replicas {
+            eventually("the first replicated command", secs(30), async || {
+                replica.command::<String>(&["INFO", "commandstats"]).await.contains("cmdstat_flushall")
+            })
+            .await;
+        }
     }
 
     /// Moves the slot of `b` from the first master to the second: as a whole if the servers can do that, else key by key.
