@@ -12,7 +12,7 @@ use http::StatusCode;
 
 use crate::support::environment::number_from;
 use crate::support::eventually::{eventually, ms, secs};
-use crate::support::footprint::Footprint;
+use crate::support::footprint::{Footprint, check_no_leaked_threads};
 use crate::support::history::{History, now_us};
 use crate::support::http::{Answer, logged_holdings};
 use crate::support::orders_process::{Orders, RunningOrders, ship_path};
@@ -266,4 +266,5 @@ async fn run(url: fn(&str) -> String) {
     let end = Footprint::of(&chaos.instances[0].orders).await;
     say(&format!("at the end:   {end}"));
     end.check_since(&start);
+    check_no_leaked_threads(&chaos.instances[0].orders).await;
 }

@@ -13,7 +13,6 @@ const REQUESTS: usize = 200;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Footprint {
     memory_kib: u64,
-    threads: u64,
     connections: u64,
     files: u64,
     series: u64,
@@ -47,7 +46,6 @@ impl Footprint {
         let (sockets, files): (Vec<_>, Vec<_>) = links.partition(|link| is_socket(link.clone()));
         Self {
             memory_kib: number("VmRSS:"),
-            threads: number("Threads:"),
             connections: sockets.len() as u64,
             files: files.len() as u64,
             series: orders.metrics().await.series() as u64,
@@ -59,7 +57,6 @@ impl Footprint {
     pub(crate) fn check_since(&self, start: &Self) {
         let limits = [
             ("memory in KiB", self.memory_kib, start.memory_kib * 5 / 4 + 4096),
-            ("threads", self.threads, start.threads),
             ("connections", self.connections, start.connections + 4),
             ("files", self.files, start.files),
             ("series", self.series, start.series),
@@ -75,13 +72,32 @@ impl Footprint {
     }
 }
 
+/// Asserts that an idle process returns to its permanent threads.
+///
+/// Others come and go: tokio keeps the thread of a name lookup for 10 s, and the log starts a writer on demand.
+pub(crate) async fn check_no_leaked_threads(orders: &RunningOrders) {
+    let workers = std::thread::available_parallelism().expect("the number of cores").get();
+    let permanent = workers + ["main", "keeper", "metrics-upkeep"].len();
+    let start = Instant::now();
+    loop {
+        let threads = std::fs::read_dir(format!("/proc/{}/task", orders.pid())).expect("a running process");
+        let names: Vec<_> = threads
+            .filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("comm")).ok())
+            .collect();
+        if names.len() == permanent {
+            return;
+        }
+        assert!(start.elapsed() < secs(60), "expected {permanent} threads, found:\n{}", names.concat());
+        tokio::time::sleep(ms(100)).await;
+    }
+}
+
 impl fmt::Display for Footprint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { memory_kib, threads, connections, files, series, latency } = self;
+        let Self { memory_kib, connections, files, series, latency } = self;
         write!(
             f,
-            "{:.1} MiB, {threads} threads, {connections} connections, {files} other files, {series} series, {latency:.1?} for a \
-             request",
+            "{:.1} MiB, {connections} connections, {files} other files, {series} series, {latency:.1?} for a request",
             *memory_kib as f64 / 1024.0
         )
     }

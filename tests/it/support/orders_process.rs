@@ -116,6 +116,7 @@ impl Orders {
         for (name, value) in &self.options {
             command.args([name, value]);
         }
+        command.env_remove("TOKIO_WORKER_THREADS");
         command.envs(self.environment);
         const HOW: &str = "build it with: cargo build --example orders";
         if let Some(pipe) = &self.log_pipe {
