@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 
+use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::OwnerToken;
 
@@ -34,7 +35,8 @@ pub(super) struct Leaving {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RemovedBy {
-    Release,
+    /// The holder has returned at this time.
+    Release(Moment),
     CleanUp,
 }
 
@@ -75,6 +77,16 @@ impl Leaving {
     /// Waits until the token is removed, or that was given up.
     pub(super) async fn ended(&self) {
         self.ended.wait().await;
+    }
+}
+
+impl Removal {
+    /// When the holder has returned, if this is its release.
+    pub(super) fn left(&self) -> Option<Moment> {
+        match self.0.by {
+            RemovedBy::Release(left) => Some(left),
+            RemovedBy::CleanUp => None,
+        }
     }
 }
 

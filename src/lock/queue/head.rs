@@ -52,7 +52,7 @@ impl QueueHead {
         let Some(Parts { queues, key, id, .. }) = &self.0 else { return };
         let mut state = queues.0.state.lock();
         let Some(Queue { head: Head::Competing(head), turns, .. }) = state.led_by(key, *id) else { return };
-        turns.refused();
+        turns.contended();
         head.refusals += 1;
         head.reports_by = now + head.requester.reports_every;
         let earlier = head.refusal.replace(error);
@@ -113,11 +113,14 @@ impl QueueHead {
     }
 
     /// Makes the next waiter the head, unless other processes are to get their turn.
-    pub(super) fn pass_on(&mut self, now: impl FnOnce() -> Moment) -> Option<Waiter> {
+    pub(super) fn pass_on(&mut self, left: Option<Moment>, now: impl FnOnce() -> Moment) -> Option<Waiter> {
         let parts = self.0.as_mut()?;
         let limit = parts.queues.0.turn_limit;
         parts.next(|queue| {
-            let now = now();
+            let (now, (_, next)) = (now(), queue.line.as_ref()?.waiters.first_key_value()?);
+            if left.is_none_or(|left| next.requester.since < left) {
+                queue.turns.contended();
+            }
             queue.turns.hand_over(now, limit).then_some((now, Duration::ZERO))
         })
     }

@@ -146,9 +146,9 @@ fn lock_is_handed_over_until_the_turns_of_this_process_are_over() {
     let now = rig.clock.now();
     let mut head = Some(head);
     for _ in 0..2 {
-        head = Successor::of(&mut head, || now).expect("a request waits").into_head();
+        head = Successor::of(&mut head, None, || now).expect("a request waits").into_head();
     }
-    assert!(Successor::of(&mut head, || now).is_none(), "two turns are over");
+    assert!(Successor::of(&mut head, None, || now).is_none(), "two turns are over");
     head.as_mut().expect("still the head").released(now, Duration::from_millis(1));
     drop(head);
 }

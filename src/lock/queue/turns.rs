@@ -32,7 +32,7 @@ pub(super) struct Turns {
     others_first_until: Moment,
     /// Until then, each request of this process pauses, so that a waiter elsewhere can take the lock.
     yields_until: Moment,
-    /// No request was refused, and none has queued, since the last pause.
+    /// No request was refused, and none has waited for the work of another one, since the last pause.
     is_alone: bool,
 }
 
@@ -65,8 +65,8 @@ impl Turns {
         self.pause(now)
     }
 
-    /// The store has refused the lock.
-    pub(super) fn refused(&mut self) {
+    /// The store has refused the lock, or a request has waited for the work of another one.
+    pub(super) fn contended(&mut self) {
         self.is_alone = false;
     }
 
@@ -81,7 +81,6 @@ impl Turns {
 
     /// Whether the lock may be handed over within this process.
     pub(super) fn hand_over(&mut self, now: Moment, limit: (u32, Duration)) -> bool {
-        self.is_alone = false;
         let is_allowed = self.one_more(now, limit);
         if is_allowed {
             // If the next request has left, its lock is released in the background, and the one after it competes.
@@ -143,7 +142,7 @@ mod tests {
                 let pause = turns.compete(now, LIMIT);
                 pauses += u32::from(!pause.is_zero());
                 if has_rival && !pause.is_zero() {
-                    turns.refused();
+                    turns.contended();
                 }
                 now = now + pause + Duration::from_millis(1);
                 turns.released(now, Duration::ZERO);

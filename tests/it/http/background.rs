@@ -268,3 +268,37 @@ async fn store_that_panics_in_one_release_leaves_no_lock_behind() {
     assert_eq!(locker.shutdown(secs(5)).await.unfinished(), 0);
     assert!(store.memory().is_empty());
 }
+
+/// The handler does not wait, so the next request arrives before the release is sent.
+#[tokio::test(start_paused = true)]
+async fn single_client_of_one_key_pauses_at_most_every_125_ms() {
+    for mode in MODES {
+        let locker = locker(ScriptedStore::distant(ms(0)), quick().max_wait(secs(1)));
+        let layer = LockLayer::new(locker, key("k")).release(mode);
+        let app = Router::new().route("/", get(|| tokio::time::sleep(ms(1))).route_layer(layer));
+        let (end, mut pauses) = (Instant::now() + secs(1), 0);
+        while Instant::now() < end {
+            let start = Instant::now();
+            let response = app.clone().oneshot(Request::new(Body::empty())).await.unwrap();
+            assert_eq!(response.status(), StatusCode::OK);
+            pauses += usize::from(start.elapsed() > ms(1));
+        }
+        assert!(pauses <= 9, "{pauses} pauses in a second with {mode:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_clients_of_one_key_leave_it_to_other_processes_after_32_hand_overs() {
+    let store = ScriptedStore::new();
+    let layer = LockLayer::new(locker(store.clone(), quick().max_wait(secs(1))), key("k"));
+    let handler = get(|| tokio::time::sleep(ms(1)));
+    let app = Router::new().route("/", handler.route_layer(layer.release(ReleaseMode::Background)));
+    join_all([(); 2].map(async |()| {
+        for _ in 0..165 {
+            let response = app.clone().oneshot(Request::new(Body::empty())).await.unwrap();
+            assert_eq!(response.status(), StatusCode::OK);
+        }
+    }))
+    .await;
+    assert_eq!(store.calls(Op::Acquire).len(), 330 / 33);
+}
