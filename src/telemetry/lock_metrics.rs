@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use metrics::{Counter, Gauge, Histogram, counter, histogram};
 
 use super::cached_handle::{CachedHandle, Entry};
 use super::key_display::KeyDisplay;
@@ -11,6 +11,7 @@ use super::labels::*;
 use super::lock_log::LockLog;
 use super::names::*;
 use super::recorder::OncePerRecorder;
+use super::series_key::SeriesKey;
 use super::throttle::{Throttle, contain_panic};
 use crate::clock::{Clock, Moment};
 use crate::error::LostReason;
@@ -34,6 +35,10 @@ struct Shared {
     clock: Clock,
     registered: OncePerRecorder,
     series: CachedHandle<Series>,
+    waiting: SeriesKey,
+    held: SeriesKey,
+    acquired: TimedKeys,
+    released: TimedKeys,
 }
 
 /// The series that every request updates.
@@ -50,21 +55,34 @@ struct Timed {
     duration: Histogram,
 }
 
-impl Timed {
+#[derive(Debug)]
+struct TimedKeys {
+    count: SeriesKey,
+    duration: SeriesKey,
+}
+
+impl TimedKeys {
     fn acquisitions(lock: &'static str, outcome: AcquisitionOutcome) -> Self {
+        let labels = &[("lock", lock), ("outcome", outcome.as_str())];
         Self {
-            count: counter!(ACQUISITIONS, "lock" => lock, "outcome" => outcome.as_str()),
-            duration: histogram!(ACQUIRE_DURATION, "lock" => lock, "outcome" => outcome.as_str()),
+            count: SeriesKey::new(ACQUISITIONS, labels),
+            duration: SeriesKey::new(ACQUIRE_DURATION, labels),
         }
     }
 
     fn releases(lock: &'static str, outcome: ReleaseOutcome) -> Self {
         Self {
-            count: counter!(RELEASES, "lock" => lock, "outcome" => outcome.as_str()),
-            duration: histogram!(HOLD_DURATION, "lock" => lock),
+            count: SeriesKey::new(RELEASES, &[("lock", lock), ("outcome", outcome.as_str())]),
+            duration: SeriesKey::new(HOLD_DURATION, &[("lock", lock)]),
         }
     }
 
+    fn look_up(&self) -> Timed {
+        Timed { count: self.count.counter(), duration: self.duration.histogram() }
+    }
+}
+
+impl Timed {
     fn record(&self, took: Duration) {
         self.count.increment(1);
         self.duration.record(took);
@@ -84,6 +102,10 @@ impl LockMetrics {
             clock,
             registered: OncePerRecorder::default(),
             series: CachedHandle::default(),
+            waiting: SeriesKey::new(WAITING, &[("lock", lock)]),
+            held: SeriesKey::new(HELD, &[("lock", lock)]),
+            acquired: TimedKeys::acquisitions(lock, AcquisitionOutcome::Acquired),
+            released: TimedKeys::releases(lock, ReleaseOutcome::Released),
         }))
     }
 
@@ -127,12 +149,12 @@ impl LockMetrics {
 
     #[inline(never)]
     pub(super) fn series(&self, now: Moment) -> Arc<Entry<Series>> {
-        let lock = self.name();
-        self.0.series.get(now, || Series {
-            waiting: gauge!(WAITING, "lock" => lock),
-            held: gauge!(HELD, "lock" => lock),
-            acquired: Timed::acquisitions(lock, AcquisitionOutcome::Acquired),
-            released: Timed::releases(lock, ReleaseOutcome::Released),
+        let Shared { series, waiting, held, acquired, released, .. } = &*self.0;
+        series.get(now, || Series {
+            waiting: waiting.gauge(),
+            held: held.gauge(),
+            acquired: acquired.look_up(),
+            released: released.look_up(),
         })
     }
 
@@ -141,15 +163,15 @@ impl LockMetrics {
             AcquisitionOutcome::Acquired if self.is_leader() => self.series(now).acquired.count.increment(1),
             _ if self.is_leader() => {}
             AcquisitionOutcome::Acquired => self.series(now).acquired.record(took),
-            _ => Timed::acquisitions(self.name(), outcome).record(took),
+            _ => TimedKeys::acquisitions(self.name(), outcome).look_up().record(took),
         }
     }
 
     pub(crate) fn released(&self, outcome: ReleaseOutcome, now: Moment, held_for: Duration) {
         match outcome {
-            _ if self.is_leader() => Timed::releases(self.name(), outcome).count.increment(1),
+            _ if self.is_leader() => TimedKeys::releases(self.name(), outcome).look_up().count.increment(1),
             ReleaseOutcome::Released => self.series(now).released.record(held_for),
-            _ => Timed::releases(self.name(), outcome).record(held_for),
+            _ => TimedKeys::releases(self.name(), outcome).look_up().record(held_for),
         }
     }
 

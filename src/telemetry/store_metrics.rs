@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use metrics::{Histogram, counter, histogram};
+use metrics::{Histogram, counter};
 
 use super::cached_handle::CachedHandle;
 use super::names::*;
 use super::recorder::OncePerRecorder;
 use super::registration::register_store;
+use super::series_key::SeriesKey;
 use super::shared_state::SharedState;
 use super::throttle::Throttle;
 use crate::clock::{Clock, Moment};
@@ -31,7 +32,7 @@ struct Shared {
     is_down: AtomicBool,
     restored: Throttle,
     /// How long successful operations took, by operation.
-    durations: [CachedHandle<Histogram>; Operation::ALL.len()],
+    durations: [(SeriesKey, CachedHandle<Histogram>); Operation::ALL.len()],
 }
 
 /// Period with at most one log line for each kind of error. An outage can continue for hours.
@@ -50,7 +51,9 @@ impl StoreMetrics {
             failures: std::array::from_fn(|_| Throttle::new(1, PERIOD, clock)),
             is_down: AtomicBool::new(false),
             restored: Throttle::new(BURST, BURST_PERIOD, clock),
-            durations: Default::default(),
+            durations: std::array::from_fn(|index| {
+                (duration(store, Operation::ALL[index], "ok"), CachedHandle::default())
+            }),
         }))
     }
 
@@ -96,15 +99,13 @@ impl StoreMetrics {
         error: Option<&StoreError>,
     ) {
         self.register();
-        let label = operation.as_str();
-        let look_up = |outcome: &'static str| {
-            let store = self.0.store;
-            histogram!(STORE_OPERATION_DURATION, "store" => store, "operation" => label, "outcome" => outcome)
-        };
         match error {
-            None => self.0.durations[operation as usize].get(now, || look_up("ok")).record(took),
+            None => {
+                let (key, cached) = &self.0.durations[operation as usize];
+                cached.get(now, || key.histogram()).record(took);
+            }
             Some(error) => {
-                look_up("error").record(took);
+                duration(self.0.store, operation, "error").histogram().record(took);
                 self.failed(operation, error);
             }
         }
@@ -126,4 +127,9 @@ impl StoreMetrics {
             });
         });
     }
+}
+
+fn duration(store: &'static str, operation: Operation, outcome: &'static str) -> SeriesKey {
+    let labels = [("store", store), ("operation", operation.as_str()), ("outcome", outcome)];
+    SeriesKey::new(STORE_OPERATION_DURATION, &labels)
 }
