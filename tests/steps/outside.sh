@@ -66,6 +66,7 @@ step_package() {
   quick_start_with_own_tls
   echo "the quick start, from the last commit"
   quick_start "s|^tower-redis-lock = .*|tower-redis-lock = { git = \"file://$PWD\" }|"
+  grep -q '^source = "git+file:' "$outside/quick-start/Cargo.lock"
 }
 
 step_upgrade() {
