@@ -70,10 +70,6 @@ impl Removals {
 }
 
 impl Leaving {
-    pub(super) fn has_ended(&self) -> bool {
-        self.ended.initialized()
-    }
-
     /// Waits until the token is removed, or that was given up.
     pub(super) async fn ended(&self) {
         self.ended.wait().await;

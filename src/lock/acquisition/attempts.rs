@@ -65,7 +65,7 @@ impl Acquisition<'_> {
             let waiting = waiting.get_or_insert_with(|| Box::new(self.waiting()));
             // Boxed, because the first attempt usually succeeds.
             let cause = Box::pin(waiting.until_free(engine, &error, give_up, now)).await;
-            self.leaving.retain(|leaving| !leaving.has_ended());
+            self.update_leaving(false);
             cause.into_iter().for_each(|cause| self.metrics.woken(cause));
             now = engine.clock.now();
             pause = self.head.as_ref().map_or(Duration::ZERO, |head| head.pause_at(now));

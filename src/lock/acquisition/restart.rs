@@ -1,7 +1,8 @@
 //! A client must not be refused because of its own last request. So if a token that this process
 //! is removing may have caused a refusal, the acquisition waits for that and starts again.
 //!
-//! A release that began after the acquisition does not count: it is that of a rival.
+//! A release that began after the acquisition does not count: it is that of a rival. A key with a
+//! limit is the exception, because the rival can take the client's old place before it frees its own.
 
 use std::sync::Arc;
 
@@ -13,7 +14,21 @@ use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::lock::removals::{Leaving, RemovedBy};
 
+/// How often a request starts again because of the releases of rivals. Under overload, some
+/// release is always under way.
+const MAX_RIVALS: u32 = 4;
+
 impl Acquisition<'_> {
+    /// Lists the removals that may cause the next refusal.
+    pub(super) fn update_leaving(&mut self, with_rivals: bool) {
+        let earlier = std::mem::replace(&mut self.leaving, self.context.engine.removals.of(&self.key));
+        self.leaving.retain(|leaving| {
+            with_rivals
+                || leaving.by == RemovedBy::CleanUp
+                || earlier.iter().any(|known| Arc::ptr_eq(known, leaving))
+        });
+    }
+
     /// The removals that may have caused `error`. They may have ended since.
     pub(super) fn causes(&self, error: &AcquireError) -> Vec<Arc<Leaving>> {
         let holder = match error {
@@ -36,7 +51,7 @@ impl Acquisition<'_> {
         mut error: AcquireError,
         give_up: Moment,
     ) -> Result<Acquired, AcquireError> {
-        let engine = &self.context.engine;
+        let (engine, mut restarts) = (&self.context.engine, 0);
         loop {
             // No queue limits how many requests wait here, so those without a place in one end early.
             let end = if matches!(error, AcquireError::QueueFull) { self.started } else { give_up };
@@ -60,10 +75,8 @@ impl Acquisition<'_> {
             if let Some(outage) = engine.availability.outage(now).filter(|_| now >= give_up) {
                 return Err(AcquireError::Store(outage));
             }
-            let earlier = std::mem::replace(&mut self.leaving, engine.removals.of(&self.key));
-            self.leaving.retain(|leaving| {
-                leaving.by == RemovedBy::CleanUp || earlier.iter().any(|known| Arc::ptr_eq(known, leaving))
-            });
+            restarts += 1;
+            self.update_leaving(self.key.has_limit() && restarts <= MAX_RIVALS);
             error = match self.queue_and_compete(give_up, now).await {
                 Ok(acquired) => return Ok(acquired),
                 Err(error) => error,

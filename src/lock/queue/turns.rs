@@ -28,6 +28,8 @@ pub(super) struct Turns {
     count: u32,
     /// How long the slowest release of these turns took, in microseconds. It shows how busy the machine is.
     slowest: u32,
+    /// The same for the last one.
+    last: u32,
     /// Before this time, a waiter in another process may not have noticed that the lock was free.
     others_first_until: Moment,
     /// Until then, each request of this process pauses, so that a waiter elsewhere can take the lock.
@@ -89,10 +91,21 @@ impl Turns {
         is_allowed
     }
 
+    /// The release of a place is about to be sent. If a pause is due, it starts now, because an
+    /// attempt that follows the release would take the place before the release is answered.
+    pub(super) fn releasing(&mut self, now: Moment, (count, span): (u32, Duration)) {
+        if count > 0 && self.since.is_some_and(|since| now.since(since) >= span) {
+            let round_trip = Duration::from_micros(self.last.into()).min(LONGEST / 2);
+            let pause = reaction(round_trip).max(self.slowest_reaction().min(SECOND_CHANCE));
+            *self = Self { yields_until: now + round_trip + pause, ..Self::default() };
+        }
+    }
+
     /// The lock was released, by a command that took `round_trip`.
     pub(super) fn released(&mut self, now: Moment, round_trip: Duration) {
         self.since.get_or_insert(now);
-        self.slowest = self.slowest.max(u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX));
+        self.last = u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX);
+        self.slowest = self.slowest.max(self.last);
         self.others_first_until = now + reaction(round_trip);
     }
 

@@ -3,6 +3,7 @@
 mod answers;
 mod axum_routers;
 mod background;
+mod background_limits;
 mod body;
 mod cancelled_requests;
 mod disconnect;

@@ -1,0 +1,148 @@
+//! Both release modes with `at_most`: own places refuse no client, and other processes get theirs.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::routing::get;
+use http::{Request, StatusCode};
+use tokio::time::{Instant, sleep};
+use tower::ServiceExt;
+use tower_redis_lock::store::StoreErrorKind;
+use tower_redis_lock::{LockKey, LockLayer, LockSettings, Locker, RedisStore, ReleaseMode};
+
+use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
+use crate::doubles::{key, locker, quick};
+use crate::support::eventually::{ms, secs};
+use crate::support::proxy::Proxy;
+use crate::support::redis_server::RedisServer;
+use crate::support::running::{Running, ends};
+
+const MODES: [ReleaseMode; 2] = [ReleaseMode::BeforeResponse, ReleaseMode::Background];
+
+fn limited(limit: u8) -> LockKey {
+    key("k").at_most(limit.try_into().unwrap())
+}
+
+fn app(locker: &Locker, key: &LockKey, mode: ReleaseMode, work: Duration) -> Router {
+    let layer = LockLayer::new(locker.clone(), key.clone()).release(mode);
+    Router::new().route("/", get(move || sleep(work)).route_layer(layer))
+}
+
+async fn send(app: &Router) -> StatusCode {
+    app.clone().oneshot(Request::new(Body::empty())).await.unwrap().status()
+}
+
+/// Each sends its next request a millisecond after the last response.
+fn clients(number: u8, app: &Router) -> Vec<Running<()>> {
+    let client = |app: Router| {
+        Running::start(async move {
+            loop {
+                send(&app).await;
+                sleep(ms(1)).await;
+            }
+        })
+    };
+    (0..number).map(|_| client(app.clone())).collect()
+}
+
+async fn longest_wait(locker: &Locker, key: &LockKey, turns: usize) -> Duration {
+    let mut longest = ms(0);
+    for _ in 0..turns {
+        sleep(ms(200)).await;
+        let start = Instant::now();
+        let _refused = locker.acquire_within(key, secs(10)).await;
+        longest = longest.max(start.elapsed());
+    }
+    longest
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_process_gets_a_place_beside_clients_that_use_up_the_limit() {
+    for (mode, max_wait) in MODES.into_iter().flat_map(|mode| [(mode, ms(0)), (mode, secs(1))]) {
+        for (limit, number) in [(1, 1), (2, 2), (2, 6), (4, 5)] {
+            for one_way in [1, 5].map(ms) {
+                let (store, key) = (ScriptedStore::distant(one_way), limited(limit));
+                let [busy, other] = [(); 2].map(|()| locker(store.clone(), quick().max_wait(max_wait)));
+                let _busy = clients(number, &app(&busy, &key, mode, ms(100)));
+                let longest = longest_wait(&other, &key, 8).await;
+                let case = format!("{mode:?}, {max_wait:?}, {number} clients, {limit} places, {one_way:?}");
+                assert!(longest < secs(1), "{case}: {longest:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_process_gets_a_place_while_the_busy_one_also_locks_many_other_keys() {
+    let (store, place) = (ScriptedStore::distant(ms(1)), limited(1));
+    let [busy, other] = [(); 2].map(|()| locker(store.clone(), LockSettings::builder()));
+    let layer = LockLayer::new(busy.clone(), place.clone());
+    let handler = async move || {
+        sleep(ms(100)).await;
+        let keys = (0..600).map(|_| LockKey::new(uuid::Uuid::new_v4()).unwrap());
+        futures_util::future::join_all(keys.map(async |key| busy.with_lock(&key, async |_| ()).await)).await;
+    };
+    let _busy = clients(1, &Router::new().route("/", get(handler).route_layer(layer)));
+    let longest = longest_wait(&other, &place, 2).await;
+    assert!(longest < ms(900), "{longest:?}");
+}
+
+/// The limit leaves room for a busy machine. Without fairness, the wait is 10 s.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn other_process_gets_a_place_beside_one_client_on_redis() {
+    let (redis, key) = (RedisServer::start().await, limited(1));
+    let proxy = Proxy::to(redis.addr()).await;
+    proxy.delay_commands(ms(5));
+    proxy.delay_replies(ms(5));
+    let [busy, other] = [(); 2].map(|()| Locker::new(RedisStore::new(&proxy.url()).unwrap(), "p:").unwrap());
+    let _busy = clients(1, &app(&busy, &key, ReleaseMode::Background, ms(200)));
+    let longest = longest_wait(&other, &key, 3).await;
+    assert!(longest < secs(8), "{longest:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_request_that_waits_is_not_refused_while_the_release_of_its_place_is_repeated() {
+    let (store, key) = (ScriptedStore::new(), limited(2));
+    let _other = locker(store.clone(), quick()).acquire(&key).await.unwrap();
+    sleep(ms(10)).await;
+    store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(50))]);
+    let app = app(&locker(store, quick().max_wait(ms(20))), &key, ReleaseMode::Background, ms(0));
+    for _ in 0..2 {
+        assert_eq!(send(&app).await, StatusCode::OK);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn as_many_clients_as_places_get_no_429() {
+    for mode in MODES {
+        for settings in [quick(), quick().max_wait(ms(5)), quick().max_wait(ms(5)).max_waiters(0)] {
+            let locker = locker(ScriptedStore::distant(ms(2)), settings.clone());
+            let client = |seed| {
+                let (locker, mut random) = (locker.clone(), fastrand::Rng::with_seed(seed));
+                Running::start(async move {
+                    let mut refused = 0;
+                    for _ in 0..300 {
+                        let app = app(&locker, &limited(4), mode, ms(random.u64(..6)));
+                        refused += usize::from(send(&app).await != StatusCode::OK);
+                    }
+                    refused
+                })
+            };
+            assert_eq!(ends((0..4).map(client).collect()).await, [0; 4], "{mode:?}, {settings:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overload_of_a_limit_is_refused_soon_although_some_release_is_always_under_way() {
+    let locker = locker(ScriptedStore::distant(ms(2)), quick());
+    let app = app(&locker, &limited(8), ReleaseMode::Background, ms(3));
+    let (_busy, mut refused) = (clients(30, &app), 0);
+    for _ in 0..50 {
+        let start = Instant::now();
+        refused += usize::from(send(&app).await == StatusCode::TOO_MANY_REQUESTS);
+        assert!(start.elapsed() < ms(100), "{:?}", start.elapsed());
+    }
+    assert!(refused > 0);
+}
