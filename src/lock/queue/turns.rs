@@ -3,7 +3,7 @@
 //! Within one process, a lock is handed over without becoming free, and even a released lock is taken again before another
 //! process learns that it was free. So after a number of turns the lock is released, and this process pauses until a waiter
 //! elsewhere had the time to take it. A waiter shows itself only by holding the lock. So a single client
-//! that was not refused since its last pause continues for a quarter of the longest time.
+//! that meets no rival still pauses, but only after the longest time.
 
 use std::time::Duration;
 
@@ -34,17 +34,16 @@ pub(super) struct Turns {
     others_first_until: Moment,
     /// Until then, each request of this process pauses, so that a waiter elsewhere can take the lock.
     yields_until: Moment,
-    /// No request was refused, and none has waited for the work of another one, since the last pause.
-    is_alone: bool,
+    /// The number of turns is limited only if this is set.
+    is_contended: bool,
 }
 
 impl Turns {
     /// Whether one more turn is allowed at `now`, which is counted then.
     fn one_more(&mut self, now: Moment, (count, span): (u32, Duration)) -> bool {
         let since = *self.since.get_or_insert(now);
-        let taken = now.since(since);
-        let is_allowed = taken < span && (self.count < count || self.is_alone && taken < span / 4);
-        self.count += u32::from(is_allowed);
+        let is_allowed = now.since(since) < span && (self.count < count || count > 0 && !self.is_contended);
+        self.count = self.count.saturating_add(is_allowed.into());
         is_allowed
     }
 
@@ -63,13 +62,13 @@ impl Turns {
         // Without hand-overs, each release gives other processes their turn.
         let yields = limit.0 > 0 && is_same_series;
         let yields_until = if yields { self.others_first_until.max(now + pause) } else { Moment(0) };
-        *self = Self { yields_until, is_alone: yields, ..Self::default() };
+        *self = Self { yields_until, ..Self::default() };
         self.pause(now)
     }
 
     /// The store has refused the lock, or a request has waited for the work of another one.
     pub(super) fn contended(&mut self) {
-        self.is_alone = false;
+        self.is_contended = true;
     }
 
     fn slowest_reaction(&self) -> Duration {
@@ -139,6 +138,7 @@ mod tests {
         assert_eq!(turns.compete(at(0), LIMIT), Duration::ZERO);
         turns.released(at(1), Duration::from_millis(4));
         assert_eq!(turns.compete(at(2), LIMIT), Duration::ZERO);
+        turns.contended();
         assert!(turns.hand_over(at(3), LIMIT));
         assert!(!turns.hand_over(at(4), LIMIT));
         turns.released(at(5), Duration::from_millis(4));
@@ -149,12 +149,12 @@ mod tests {
 
     #[test]
     fn pauses_are_rare_unless_another_process_uses_them() {
-        for (has_rival, expected) in [(false, 3..6), (true, 100..200)] {
+        for (has_rival, expected) in [(false, 2..3), (true, 400..600)] {
             let (mut turns, mut now, mut pauses) = (Turns::default(), at(0), 0);
-            while now < at(1000) {
+            while now < at(3000) {
                 let pause = turns.compete(now, LIMIT);
                 pauses += u32::from(!pause.is_zero());
-                if has_rival && !pause.is_zero() {
+                if has_rival {
                     turns.contended();
                 }
                 now = now + pause + Duration::from_millis(1);
@@ -169,6 +169,7 @@ mod tests {
         let mut turns = Turns::default();
         for (end, round_trip) in [(250, 250), (252, 1), (254, 1)] {
             assert_eq!(turns.compete(at(end - 1), LIMIT), Duration::ZERO);
+            turns.contended();
             turns.released(at(end), Duration::from_millis(round_trip));
         }
         assert_eq!(turns.compete(at(255), LIMIT), SECOND_CHANCE);

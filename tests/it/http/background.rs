@@ -269,21 +269,21 @@ async fn store_that_panics_in_one_release_leaves_no_lock_behind() {
     assert!(store.memory().is_empty());
 }
 
-/// The handler does not wait, so the next request arrives before the release is sent.
+/// With `Background`, the next request arrives before the release is sent.
 #[tokio::test(start_paused = true)]
-async fn single_client_of_one_key_pauses_at_most_every_125_ms() {
-    for mode in MODES {
-        let locker = locker(ScriptedStore::distant(ms(0)), quick().max_wait(secs(1)));
+async fn single_client_of_one_key_pauses_only_twice_a_second() {
+    for (mode, one_way) in MODES.into_iter().flat_map(|mode| [0, 1, 3].map(|millis| (mode, ms(millis)))) {
+        let locker = locker(ScriptedStore::distant(one_way), quick().max_wait(secs(1)));
         let layer = LockLayer::new(locker, key("k")).release(mode);
         let app = Router::new().route("/", get(|| tokio::time::sleep(ms(1))).route_layer(layer));
-        let (end, mut pauses) = (Instant::now() + secs(1), 0);
+        let (end, mut pauses) = (Instant::now() + secs(2), 0);
         while Instant::now() < end {
             let start = Instant::now();
             let response = app.clone().oneshot(Request::new(Body::empty())).await.unwrap();
             assert_eq!(response.status(), StatusCode::OK);
-            pauses += usize::from(start.elapsed() > ms(1));
+            pauses += usize::from(start.elapsed() > ms(1) + one_way * 4);
         }
-        assert!(pauses <= 9, "{pauses} pauses in a second with {mode:?}");
+        assert_eq!(pauses, 3, "{mode:?}, {one_way:?} one way");
     }
 }
 
