@@ -302,3 +302,17 @@ async fn two_clients_of_one_key_leave_it_to_other_processes_after_32_hand_overs(
     .await;
     assert_eq!(store.calls(Op::Acquire).len(), 330 / 33);
 }
+
+#[tokio::test(start_paused = true)]
+async fn release_that_was_not_permitted_is_repeated_when_the_permission_returns() {
+    for mode in MODES {
+        let store = ScriptedStore::new();
+        store.always(Op::Release, Act::Fail(StoreErrorKind::NoPermission));
+        let locker = locker(store.clone(), quick().ttl(secs(30)));
+        assert_eq!(send_with(mode, &locker, &key("k")).await, StatusCode::OK);
+        tokio::time::sleep(secs(2)).await;
+        store.always(Op::Release, Act::Do);
+        tokio::time::sleep(ms(500)).await;
+        assert_eq!(send_with(mode, &locker, &key("k")).await, StatusCode::OK, "{mode:?}");
+    }
+}
