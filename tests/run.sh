@@ -9,6 +9,7 @@
 # A step that fails does not stop the others.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
+command -v cargo >/dev/null || { echo "the checks need Rust: cargo is not on the PATH" >&2; exit 1; }
 source tests/steps/all.sh
 
 usual=(format lints tests)
