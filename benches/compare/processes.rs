@@ -226,7 +226,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         if processes > 1 { &mut together } else { &mut alone }.push(total);
         if together.len() == 3 {
             let least = turns.iter().copied().fold(f64::INFINITY, f64::min) / (total / processes as f64);
-            report.figure("4 processes, one key: least share, of an even one", least);
+            report.figure("4 processes, one key: fewest turns, ratio to the mean", least);
             let per_turn = commands.total() / total;
             report.figure("4 processes, one key: commands per turn", per_turn);
         }
