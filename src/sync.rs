@@ -1,4 +1,4 @@
-//! The mutex of the queue: parking_lot's, or shuttle's in the tests that explore interleavings of threads.
+//! The mutex of the table of claims: parking_lot's, or shuttle's in the tests that explore interleavings of threads.
 
 #[cfg(not(all(test, tower_lock_shuttle)))]
 pub(crate) use parking_lot::Mutex;

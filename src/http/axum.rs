@@ -9,10 +9,10 @@ use ::axum::extract::{FromRequestParts, MatchedPath, OptionalFromRequestParts};
 use ::axum::response::{IntoResponse, Response};
 use http::request::Parts;
 
-use super::locking::Unguarded;
 use super::rejection::Rejection;
-use super::respond::{Protocol, respond};
-use super::share::HeldLocks;
+use super::request::acquire::Unguarded;
+use super::request::locks::HeldLocks;
+use super::request::reject::{Protocol, respond};
 use crate::clock::Clock;
 use crate::key::KeyError;
 use crate::lock::HeldLock;

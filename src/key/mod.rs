@@ -213,7 +213,7 @@ impl LockKey {
     }
 
     /// The name of a place starts with the prefix of the locker, so that Redis permissions for the prefix include it.
-    fn place(&self, number: u8) -> Self {
+    pub(crate) fn place(&self, number: u8) -> Self {
         let Name { bytes, prefix, .. } = &*self.0;
         let bytes = if number == 1 {
             bytes.clone()
@@ -235,6 +235,16 @@ impl LockKey {
     /// The key that this is a place of, or the key itself.
     pub(crate) fn whole(&self) -> &Self {
         if let Text::Place(key, _) = &self.0.text { key } else { self }
+    }
+
+    /// The number of this place. A key is its own first place.
+    pub(crate) fn place_number(&self) -> u8 {
+        if let Text::Place(_, number) = self.0.text { number } else { 1 }
+    }
+
+    /// Whether this is the text of a place, without being known as one.
+    pub(crate) fn is_named_as_place(&self) -> bool {
+        self.whole().as_bytes()[self.0.prefix as usize..].starts_with(b"place:")
     }
 
     /// A short digest for logs that must not show keys. All places of a key have the digest of the key.

@@ -47,12 +47,6 @@ impl OwnerToken {
         Self([random_digits(&mut Uuid::encode_buffer()), ":", label.as_str()].concat().into())
     }
 
-    /// A new random token with the same label.
-    pub(crate) fn another(&self) -> Self {
-        let label = self.0.get(DIGITS..).unwrap_or_default();
-        Self([random_digits(&mut Uuid::encode_buffer()), label].concat().into())
-    }
-
     /// The token that replaces this one if the lock is kept after the work has ended, see
     /// [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least). No acquisition uses it.
     pub(crate) fn finished(&self) -> Self {

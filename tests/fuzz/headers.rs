@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use tower_redis_lock::{HeaderKey, KeyExtractor, LockKey, OwnerLabel};
 
 #[allow(dead_code)]
-#[path = "../../src/http/client_timeout.rs"]
+#[path = "../../src/http/options/client_timeout.rs"]
 mod client_timeout;
 
 fuzz_target!(|input: (&[u8], u32)| {

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 #![allow(clippy::disallowed_methods, reason = "the rules of src do not apply")]
 
+mod combined;
 mod doubles;
 mod examples;
 mod http;

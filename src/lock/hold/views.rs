@@ -1,14 +1,12 @@
-//! A held lock as the watch and the queue see it.
+//! A held lock as the watch and the table see it.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::Hold;
-use crate::clock::Moment;
+use super::lease::LeaseState;
 use crate::error::LostReason;
 use crate::lock::keeper::Observer;
-use crate::lock::lease::LeaseState;
-use crate::lock::queue::{HeldSnapshot, LocalHolder};
+use crate::lock::table::{HeldSnapshot, LocalHolder};
 use crate::store::{Holder, Owned, Ownership};
 
 /// Reports of changes after which the store is asked, between two renewals. Each renewal causes one report.
@@ -16,7 +14,7 @@ const MAX_REPORTS: u8 = 3;
 
 impl Observer for Hold {
     fn owned(&self) -> Owned<'_> {
-        Owned::new(&self.key, &self.token, self.context.settings.command_timeout())
+        Owned::new(self.key(), self.token(), self.context().settings.command_timeout())
     }
 
     fn is_interested(&self) -> bool {
@@ -44,7 +42,7 @@ impl Observer for Hold {
 
 impl LocalHolder for Hold {
     fn holder(&self) -> Holder {
-        Holder::new(self.token.clone(), Some(self.remaining())).in_this_process(true)
+        Holder::new(self.token().clone(), Some(self.remaining())).in_this_process(true)
     }
 
     fn snapshot(&self) -> Option<HeldSnapshot> {
@@ -55,22 +53,14 @@ impl LocalHolder for Hold {
             _ => return None,
         };
         Some(HeldSnapshot {
-            lock: self.context.metrics.name(),
-            key: self.key.clone(),
-            token: self.token.clone(),
+            lock: self.context().metrics.name(),
+            key: self.key().clone(),
+            token: self.token().clone(),
             releasing,
             held_for: self.held_for(now),
             remaining: self.lost_at().since(now),
             fencing_token: self.fencing_token.get().copied(),
             failed_renewals: self.failed_renewals.load(Ordering::Relaxed),
         })
-    }
-
-    fn ensure_release(self: Arc<Self>, now: Moment) -> bool {
-        let is_releasing = self.is_releasing();
-        if is_releasing {
-            self.continue_release(now);
-        }
-        is_releasing
     }
 }

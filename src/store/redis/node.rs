@@ -17,6 +17,7 @@ use futures_util::future::{BoxFuture, Either, Shared, select};
 use parking_lot::RwLock;
 use tokio::runtime::{Handle, Id};
 use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use super::clean_up::justifies_connection;
 use super::connection::connector::Connector;
@@ -26,9 +27,6 @@ use super::connection::task::spawn;
 use super::protocol::request::Request;
 use crate::clock::{Clock, Moment};
 use crate::store::{StoreError, StoreErrorKind};
-
-/// Runtimes whose connections are kept: more than one for each core, although a program may start one after the other.
-const MAX_RUNTIMES: usize = 256;
 
 /// Time limit of opening a connection: enough for two silent name servers. The limit doubles after
 /// each time-out, up to 2 minutes.
@@ -68,6 +66,8 @@ pub(crate) struct Node {
 #[derive(Debug, Default)]
 struct RuntimeLink {
     runtime: Option<Id>,
+    /// A task that ends only with the runtime.
+    witness: Option<AbortOnDropHandle<()>>,
     link: Option<Arc<Link>>,
     opening: Option<Opening>,
     was_open: bool,
@@ -370,14 +370,14 @@ fn runtime() -> Option<Id> {
     Handle::try_current().ok().map(|handle| handle.id())
 }
 
-/// The link of the current runtime. Beyond [`MAX_RUNTIMES`], the oldest link is removed.
+/// The link of the current runtime. A new runtime removes the links of those that have ended,
+/// because the handle of a task keeps the files of its runtime open.
 fn link_of_runtime(links: &mut Vec<RuntimeLink>) -> &mut RuntimeLink {
     let runtime = runtime();
     let index = links.iter().position(|entry| entry.runtime == runtime).unwrap_or_else(|| {
-        if links.len() == MAX_RUNTIMES {
-            links.remove(0);
-        }
-        links.push(RuntimeLink { runtime, ..RuntimeLink::default() });
+        links.retain(|entry| !entry.witness.as_ref().is_some_and(AbortOnDropHandle::is_finished));
+        let witness = runtime.map(|_| spawn(pending()));
+        links.push(RuntimeLink { runtime, witness, ..RuntimeLink::default() });
         links.len() - 1
     });
     &mut links[index]

@@ -288,19 +288,19 @@ async fn single_client_of_one_key_pauses_only_twice_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_clients_of_one_key_leave_it_to_other_processes_after_32_hand_overs() {
+async fn two_clients_of_one_key_leave_it_to_other_processes_twice_a_second() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick().max_wait(secs(1))), key("k"));
     let handler = get(|| tokio::time::sleep(ms(1)));
     let app = Router::new().route("/", handler.route_layer(layer.release(ReleaseMode::Background)));
     join_all([(); 2].map(async |()| {
-        for _ in 0..165 {
+        for _ in 0..1100 {
             let response = app.clone().oneshot(Request::new(Body::empty())).await.unwrap();
             assert_eq!(response.status(), StatusCode::OK);
         }
     }))
     .await;
-    assert_eq!(store.calls(Op::Acquire).len(), 330 / 33);
+    assert_eq!(store.calls(Op::Acquire).len(), 5, "in 2.2 s");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,59 @@
+//! [`JoinedKey`].
+
+use std::fmt;
+use std::sync::Arc;
+
+use http::request::Parts;
+
+use super::KeyExtractor;
+use crate::key::{KeyError, LockKey};
+
+/// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
+/// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
+///
+/// The result is the key that [`LockKey::from_parts`] makes of all their parts. If one of them is a closure that returns
+/// `None`, the request runs without a lock. If one of them has a limit, so has the result.
+///
+/// ```
+/// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, Locker, MemoryStore, RouteKey};
+///
+/// // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
+/// let tenant = HeaderKey::new("x-tenant")?; // set by the gateway, not by the client
+/// let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+/// let layer = LockLayer::new(Locker::new(MemoryStore::new(), "shop:prod:")?, key);
+/// # drop(layer);
+/// # Ok::<_, Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone)]
+pub struct JoinedKey(Vec<Arc<dyn KeyExtractor>>);
+
+impl JoinedKey {
+    /// Starts with one extractor.
+    pub fn new(first: impl KeyExtractor) -> Self {
+        Self(vec![Arc::new(first)])
+    }
+
+    /// Adds another extractor.
+    #[must_use]
+    pub fn and(mut self, next: impl KeyExtractor) -> Self {
+        self.0.push(Arc::new(next));
+        self
+    }
+}
+
+impl KeyExtractor for JoinedKey {
+    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        let mut keys = Vec::with_capacity(self.0.len());
+        for extractor in &self.0 {
+            keys.push(extractor.extract(head)?);
+        }
+        let keys: Option<Vec<_>> = keys.into_iter().collect();
+        keys.map(|keys| LockKey::join(&keys)).transpose()
+    }
+}
+
+impl fmt::Debug for JoinedKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "JoinedKey({} parts)", self.0.len())
+    }
+}

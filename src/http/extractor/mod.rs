@@ -1,0 +1,207 @@
+//! Derives the [`LockKey`] of a request from its head. An extractor never waits and reads no body.
+
+mod header;
+mod joined;
+mod path;
+#[cfg(feature = "axum")]
+mod route;
+mod template;
+
+use http::request::Parts;
+
+pub use self::header::HeaderKey;
+pub use self::joined::JoinedKey;
+pub use self::path::PathKey;
+#[cfg(feature = "axum")]
+pub use self::route::RouteKey;
+use crate::key::{KeyError, LockKey};
+
+/// Derives the lock key of a request.
+///
+/// Use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, a constant `LockKey`, or a closure. Write the type of its argument, as in
+/// `|head: &Parts| …`. The closure returns a [`LockKey`], an `Option` or a `Result`:
+///
+/// | returned | effect |
+/// |---|---|
+/// | `LockKey`, `Some`, `Ok` | the handler runs with this lock |
+/// | `None` | the handler runs **without a lock**, counted as `tower_lock_bypassed_total{reason="no_key"}` |
+/// | `Err` | the handler does not run: 400 or 500, see [`KeyError`] |
+///
+/// If the client left the header or parameter out, return [`KeyError::Missing`]. With `None`, it could skip the lock.
+///
+/// An extractor gets the head of the request, and cannot wait. For a key from the signed-in user,
+/// the body or a database, use [`LockLayer::from_fn`](crate::LockLayer::from_fn).
+///
+/// ```
+/// use http::request::Parts;
+/// use tower_redis_lock::{LockLayer, Locker, MemoryStore, lock_key};
+///
+/// let locker = Locker::new(MemoryStore::new(), "wiki:prod:")?;
+/// let per_page = LockLayer::new(locker.clone(), |head: &Parts| lock_key!("page", head.uri.path()));
+/// let one_for_all = LockLayer::new(locker, lock_key!("reindex")?);
+/// # Ok::<_, Box<dyn std::error::Error>>(())
+/// ```
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot derive a lock key from a request",
+    note = "unwrap a `Result` with `?`",
+    note = "for a constant key, write `lock_key!(\"exports\")?`",
+    note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
+    note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey`, an `Option` or a `Result`"
+)]
+pub trait KeyExtractor: Send + Sync + 'static {
+    /// The key, or `None` to run the handler without a lock.
+    ///
+    /// # Errors
+    ///
+    /// Why there is no key. The handler does not run.
+    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError>;
+}
+
+impl<F, R> KeyExtractor for F
+where
+    F: Fn(&Parts) -> R + Send + Sync + 'static,
+    R: IntoExtracted,
+{
+    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        self(head).into_extracted()
+    }
+}
+
+/// The same key for all requests.
+impl KeyExtractor for LockKey {
+    fn extract(&self, _: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        Ok(Some(self.clone()))
+    }
+}
+
+/// What a closure may return as a [`KeyExtractor`].
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a lock key",
+    note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
+    note = "return a `LockKey`, as from `lock_key!(\"order\", id)`, or an `Option` or `Result` of one"
+)]
+pub trait IntoExtracted {
+    /// Converts the value into the result of [`KeyExtractor::extract`].
+    ///
+    /// # Errors
+    ///
+    /// Why there is no key.
+    fn into_extracted(self) -> Result<Option<LockKey>, KeyError>;
+}
+
+impl IntoExtracted for LockKey {
+    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
+        Ok(Some(self))
+    }
+}
+
+impl IntoExtracted for Option<LockKey> {
+    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
+        Ok(self)
+    }
+}
+
+impl<T: IntoExtracted, E: Into<KeyError>> IntoExtracted for Result<T, E> {
+    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
+        self.map_err(Into::into)?.into_extracted()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(
+        extractor: &impl KeyExtractor,
+        headers: &[(&str, &[u8])],
+        expected: Result<Option<&[u8]>, KeyError>,
+    ) {
+        let mut request = http::Request::builder();
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
+        let mut head = request.body(()).expect("valid").into_parts().0;
+        let key = extractor.extract(&mut head);
+        let bytes = key.as_ref().map(|key| key.as_ref().map(LockKey::as_bytes)).map_err(Clone::clone);
+        assert_eq!(bytes, expected);
+    }
+
+    fn invalid(reason: &'static str) -> Result<Option<&'static [u8]>, KeyError> {
+        Err(KeyError::Invalid(reason.into()))
+    }
+
+    #[test]
+    fn header_that_is_absent_blank_or_repeated_is_an_error() {
+        let tenant = HeaderKey::new("x-tenant").expect("valid");
+        check(&tenant, &[("x-tenant", b" acme ")], Ok(Some(b"acme")));
+        check(&tenant, &[("x-tenant", b"\xff\xfe")], Ok(Some(b"\xff\xfe")));
+        for absent in [&[][..], &[("x-tenant", &b""[..])], &[("x-tenant", b"  ")]] {
+            check(&tenant, absent, invalid("the header x-tenant is missing or empty"));
+        }
+        let twice = [("x-tenant", &b"a"[..]), ("x-tenant", b"b")];
+        check(&tenant, &twice, invalid("the header x-tenant is given more than once"));
+    }
+
+    #[test]
+    fn typed_header_gives_one_key_for_all_spellings_of_a_value() {
+        let order = HeaderKey::new("order").expect("valid").typed::<u64>();
+        for spelling in ["42", "042", "+42", " 42 "] {
+            check(&order, &[("order", spelling.as_bytes())], Ok(Some(b"42")));
+        }
+        for other in [&b"x"[..], b"-42", b"4 2", b"\xff"] {
+            check(&order, &[("order", other)], invalid("the header order has the wrong type"));
+        }
+        let key = LockKey::hashed("42").expect("valid");
+        check(&order.hashed(), &[("order", b"042")], Ok(Some(key.as_bytes())));
+    }
+
+    /// Browsers send each cookie as a header of its own over HTTP/2.
+    #[test]
+    fn cookies_in_one_header_or_in_several_give_one_key() {
+        let cookies = HeaderKey::new("cookie").expect("valid");
+        let key = LockKey::hashed("a=1; b=2").expect("valid");
+        for headers in [&[("cookie", &b"a=1; b=2"[..])][..], &[("cookie", b"a=1"), ("cookie", b"b=2")]] {
+            check(&cookies, headers, Ok(Some(key.as_bytes())));
+        }
+    }
+
+    /// gRPC servers read both.
+    #[test]
+    fn binary_metadata_with_and_without_padding_gives_one_key() {
+        let account = HeaderKey::new("account-bin").expect("valid");
+        for value in ["NA", "NA=="] {
+            check(&account, &[("account-bin", value.as_bytes())], Ok(Some(b"NA")));
+        }
+        let text = HeaderKey::new("account").expect("valid");
+        check(&text, &[("account", b"NA==")], Ok(Some(b"NA==")));
+    }
+
+    #[test]
+    fn authorization_header_is_hashed() {
+        let session = HeaderKey::new("Authorization").expect("valid");
+        let key = LockKey::hashed("Bearer s3cret").expect("valid");
+        check(&session, &[("authorization", b"Bearer s3cret")], Ok(Some(key.as_bytes())));
+    }
+
+    #[test]
+    fn joined_keys_keep_their_parts_apart() {
+        let both =
+            JoinedKey::new(HeaderKey::new("a").expect("valid")).and(HeaderKey::new("b").expect("valid"));
+        check(&both, &[("a", b"1:2"), ("b", b"3")], Ok(Some(b"1%3A2:3")));
+        check(&both, &[("a", b"1"), ("b", b"2:3")], Ok(Some(b"1:2%3A3")));
+        check(&both, &[("b", b"1")], invalid("the header a is missing or empty"));
+        let not_locked = both.and(|_: &Parts| None::<LockKey>);
+        check(&not_locked, &[("a", b"1"), ("b", b"2")], Ok(None));
+        check(&not_locked, &[("a", b"1")], invalid("the header b is missing or empty"));
+    }
+
+    #[test]
+    fn closures_may_return_a_key_an_option_or_a_result() {
+        let key = LockKey::new("k").expect("valid");
+        let always = |_: &Parts| LockKey::new("k");
+        check(&always, &[], Ok(Some(b"k")));
+        check(&move |_: &Parts| Some(key.clone()), &[], Ok(Some(b"k")));
+        check(&|_: &Parts| None::<LockKey>, &[], Ok(None));
+        check(&|_: &Parts| LockKey::new(""), &[], Err(KeyError::Missing));
+    }
+}

@@ -1,0 +1,179 @@
+//! Keys from the path, for services without axum's router.
+
+use std::borrow::Cow;
+use std::fmt::{self, Display};
+use std::str::FromStr;
+
+use http::request::Parts;
+use percent_encoding::percent_decode_str;
+
+use super::KeyExtractor;
+use super::template::KeyTemplate;
+use crate::key::{KeyError, LockKey};
+use crate::store::ConfigError;
+
+/// Derives the lock key from the path of the request, for hyper. With axum, use
+/// [`RouteKey`](crate::RouteKey), which reads the parameters that the router has matched.
+///
+/// The route is written as in axum: `{name}` for one segment, `{*name}` for the rest of the path. Values are
+/// percent-decoded once.
+///
+/// ```
+/// use tower_redis_lock::PathKey;
+///
+/// let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
+/// # drop(per_account);
+/// # Ok::<_, tower_redis_lock::ConfigError>(())
+/// ```
+///
+/// If the path matches no route, the client gets 500 and an error is logged, because this crate cannot know whether
+/// your service accepts that path. For paths that need no lock, use a closure that returns `None`:
+///
+/// ```
+/// use http::request::Parts;
+/// use tower_redis_lock::{KeyError, LockKey, PathKey};
+///
+/// let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
+/// let key = move |head: &Parts| -> Result<Option<LockKey>, KeyError> {
+///     match head.uri.path() {
+///         "/healthz" => Ok(None), // runs without a lock
+///         path => per_account.key(path).map(Some),
+///     }
+/// };
+/// # fn check(_: impl tower_redis_lock::KeyExtractor) {}
+/// # check(key);
+/// # Ok::<_, tower_redis_lock::ConfigError>(())
+/// ```
+#[derive(Clone)]
+pub struct PathKey {
+    template: KeyTemplate,
+    router: matchit::Router<()>,
+    /// For error messages.
+    routes: Vec<String>,
+}
+
+/// Maximum number of characters of a path in an error message.
+const SHOWN_PATH: usize = 200;
+
+impl PathKey {
+    /// Locks the paths of `route`; `template` is the key, with `{name}` for the value of a path parameter.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] for a malformed route or template, or a parameter of the template that the route lacks.
+    pub fn new(route: &str, template: &str) -> Result<Self, ConfigError> {
+        let template = KeyTemplate::new(template)?;
+        Self { template, router: matchit::Router::new(), routes: Vec::new() }.or_route(route)
+    }
+
+    /// Locks the paths of another route too, with the same key.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] for a route that is malformed, conflicts with an earlier one, or lacks a parameter of the template.
+    pub fn or_route(mut self, route: &str) -> Result<Self, ConfigError> {
+        let refuse = |rule: String| ConfigError::new("route", format!("{route:?} {rule}"));
+        let lacks =
+            |name: &&str| !route.contains(&format!("{{{name}}}")) && !route.contains(&format!("{{*{name}}}"));
+        if let Some(name) = self.template.parameters().find(lacks) {
+            return Err(refuse(format!("has no parameter {{{name}}}")));
+        }
+        if !route.starts_with('/') {
+            return Err(refuse("does not start with /, so it would match no request".into()));
+        }
+        self.router.insert(route, ()).map_err(|error| refuse(format!("cannot be used: {error}")))?;
+        self.routes.push(route.to_owned());
+        Ok(self)
+    }
+
+    /// Parses the parameter as a `T` and writes the parsed value into the key; see
+    /// [`RouteKey`](crate::RouteKey#one-resource-one-key). Use the type that the service uses.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] if the template has no such parameter.
+    pub fn typed<T: FromStr + Display>(self, parameter: &str) -> Result<Self, ConfigError> {
+        Ok(Self { template: self.template.typed::<T>(parameter)?, ..self })
+    }
+
+    /// The key of this path, for use in a closure.
+    ///
+    /// # Errors
+    ///
+    /// [`KeyError::Application`] if the path matches no route, and [`KeyError::Invalid`] for a value that is not UTF-8 or not
+    /// of the parameter's type.
+    pub fn key(&self, path: &str) -> Result<LockKey, KeyError> {
+        let matched = self.router.at(path).map_err(|_| self.without_route(path))?;
+        self.template.fill(|name| -> Result<Cow<'_, str>, KeyError> {
+            let value = matched.params.get(name).unwrap_or_default();
+            percent_decode_str(value)
+                .decode_utf8()
+                .map_err(|_| KeyError::Invalid(format!("path parameter {name} is not UTF-8").into()))
+        })
+    }
+
+    fn without_route(&self, path: &str) -> KeyError {
+        let shown: String = path.chars().take(SHOWN_PATH).collect();
+        let rest = if shown.len() < path.len() { "…" } else { "" };
+        KeyError::Application(
+            format!(
+                "the path {shown:?}{rest} does not match {}: add its route with PathKey::or_route, or return None for it \
+                 in a closure",
+                self.routes.join(" or ")
+            )
+            .into(),
+        )
+    }
+}
+
+impl KeyExtractor for PathKey {
+    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        self.key(head.uri.path()).map(Some)
+    }
+}
+
+impl fmt::Debug for PathKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PathKey").field(&self.template).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings_of_one_path_give_one_key_and_other_paths_are_errors() {
+        let key = PathKey::new("/orders/{id}", "order:{id}")
+            .and_then(|key| key.or_route("/v2/{*id}"))
+            .expect("valid");
+        for path in ["/orders/42", "/orders/%34%32", "/orders/4%32", "/v2/42"] {
+            assert_eq!(key.key(path), LockKey::new("order:42"), "{path}");
+        }
+        assert_eq!(key.key("/v2/a/b%2Fc"), LockKey::new("order:a/b/c"));
+        assert_eq!(key.key("/orders/a%257Bb"), LockKey::from_parts(["order", "a%7Bb"]));
+        for path in ["/orders/42/", "/orders//42", "/orders/./42", "/orders/x/../42", "/ORDERS/42", "/", ""] {
+            assert!(matches!(key.key(path), Err(KeyError::Application(_))), "{path}");
+        }
+        assert!(matches!(key.key("/orders/%ff"), Err(KeyError::Invalid(_))));
+    }
+
+    #[test]
+    fn error_for_an_unmatched_path_contains_the_escaped_path_and_all_routes() {
+        let key = PathKey::new("/orders/{id}", "order:{id}").and_then(|key| key.or_route("/v2/{id}"));
+        let message = |path: &str| key.as_ref().expect("valid").key(path).expect_err(path).to_string();
+        let expected =
+            r#"the path "/health\n\u{1b}[2J" does not match /orders/{id} or /v2/{id}: add its route"#;
+        assert!(message("/health\n\u{1b}[2J").starts_with(expected), "{}", message("/health\n\u{1b}[2J"));
+        let long = message(&format!("/{}", "é".repeat(10_000)));
+        assert!(long.contains("é\"… does not match") && long.len() < 1000, "{long}");
+    }
+
+    #[test]
+    fn route_that_is_malformed_or_lacks_a_parameter_is_refused() {
+        for route in ["/orders/{order}", "/orders/{id", "orders", "orders/{id}"] {
+            let error = PathKey::new(route, "order:{id}").expect_err(route);
+            assert_eq!(error.field(), "route");
+        }
+    }
+}

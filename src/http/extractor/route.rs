@@ -1,0 +1,129 @@
+//! Keys from the parameters of the route that axum has matched.
+
+use std::fmt::Display;
+use std::str::FromStr;
+
+use ::axum::extract::rejection::RawPathParamsRejection;
+use ::axum::extract::{FromRequestParts, MatchedPath, OriginalUri, RawPathParams};
+use futures_util::FutureExt;
+use http::request::Parts;
+
+use super::KeyExtractor;
+use super::template::KeyTemplate;
+use crate::key::{KeyError, LockKey};
+use crate::store::ConfigError;
+
+/// Derives the lock key from the path parameters that axum has captured.
+///
+/// The key contains the values that the handler gets from [`Path`](::axum::extract::Path). Neither the spelling of
+/// the path nor the prefix of a nested router changes it.
+///
+/// ```
+/// use axum::{Router, extract::Path, routing::post};
+/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, RouteKey};
+///
+/// async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
+///     format!("order {id} shipped")
+/// }
+///
+/// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
+/// let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
+/// let app: Router =
+///     Router::new().route("/orders/{id}/ship", post(ship).route_layer(LockLayer::new(locker, per_order)));
+/// # drop(app);
+/// # Ok::<_, Box<dyn std::error::Error>>(())
+/// ```
+///
+/// The Redis key of order 42 is then `shop:prod:order:42`. A job locks the same order with
+/// `LockKey::from_parts(["order", "42"])`.
+///
+/// # One resource, one key
+///
+/// **Call [`typed`](Self::typed) for every parameter that the handler parses.** `Path<u64>` reads `42`, `042` and
+/// `+42` as the same number, and `Path<Uuid>` accepts five spellings of one UUID. Without `typed`, each spelling has
+/// its own lock, so a client can run two handlers for one order at the same time.
+///
+/// | request path | `Path<String>`, `order:{id}` | `Path<u64>`, with `typed::<u64>("id")` |
+/// |---|---|---|
+/// | `/orders/42`, `/orders/42?x=1`, `/orders/%34%32` | `order:42` | `order:42` |
+/// | `/orders/042` | `order:042` | `order:42` |
+/// | `/orders/x` | `order:x` | 400 |
+/// | `/orders/%ff` | 400: not UTF-8 | 400 |
+///
+/// If the application treats `ABC` and `abc` as the same order, give it a type whose `Display` writes one of them.
+///
+/// # Where to put the layer
+///
+/// Use `route_layer`, on the handler as above or on the router: parameters exist only after axum has matched a route.
+/// If the route lacks a parameter of the key, the client gets 500, and the log names the route and the parameter. So
+/// a layer on a whole router also breaks `/health`; lock single routes. With `Router::layer`, requests that match no
+/// route get 404 before the router's fallback runs.
+#[derive(Clone, Debug)]
+pub struct RouteKey(KeyTemplate);
+
+impl RouteKey {
+    /// Reads the template of the key: parts with `:` between them, and `{name}` for the value of a path parameter.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] for a template that is empty, has an empty part, unbalanced braces, no parameter, or two parameters
+    /// in one part.
+    pub fn new(template: &str) -> Result<Self, ConfigError> {
+        KeyTemplate::new(template).map(Self)
+    }
+
+    /// Parses the parameter as a `T` and writes the parsed value into the key, so that all spellings of one value give
+    /// the same key. A value that cannot be parsed is answered with 400. Use the type that the handler uses.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] if the template has no such parameter.
+    pub fn typed<T: FromStr + Display>(self, parameter: &str) -> Result<Self, ConfigError> {
+        self.0.typed::<T>(parameter).map(Self)
+    }
+}
+
+impl KeyExtractor for RouteKey {
+    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        let parameters = match RawPathParams::from_request_parts(head, &()).now_or_never() {
+            Some(Ok(parameters)) => parameters,
+            Some(Err(RawPathParamsRejection::InvalidUtf8InPathParam(error))) => {
+                return Err(KeyError::Invalid(error.body_text().into()));
+            }
+            _ => return Err(without_route(head)),
+        };
+        let value_of = |name: &str| {
+            let mut values = parameters.iter().filter_map(|(key, value)| (key == name).then_some(value));
+            let value = values.next().ok_or_else(|| without_parameter(head, name))?;
+            if values.next().is_some() {
+                let rule = "has this parameter twice: rename one of them";
+                return Err(KeyError::Application(format!("{{{name}}}: the route {rule}").into()));
+            }
+            Ok(value)
+        };
+        self.0.fill(value_of).map(Some)
+    }
+}
+
+fn without_parameter(head: &Parts, name: &str) -> KeyError {
+    match head.extensions.get::<MatchedPath>() {
+        Some(route) => {
+            let advice =
+                "correct the name, or lock only routes that have it, with post(handler).route_layer(locks)";
+            let route = route.as_str();
+            KeyError::Application(format!("the route {route:?} has no parameter {{{name}}}: {advice}").into())
+        }
+        None => without_route(head),
+    }
+}
+
+fn without_route(head: &Parts) -> KeyError {
+    match head.extensions.get::<OriginalUri>() {
+        // The request reached a fallback, or a service with its own router.
+        Some(_) => KeyError::NoRoute,
+        // Another version of axum stores its matches as other types.
+        None => {
+            KeyError::Application("the lock is outside of an axum 0.8 router: add it with route_layer".into())
+        }
+    }
+}

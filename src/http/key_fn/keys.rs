@@ -1,0 +1,170 @@
+//! What a key function returns: [`Keys`] and [`IntoKeys`].
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::iter::Map;
+use std::time::Duration;
+
+use http::Extensions;
+use smallvec::SmallVec;
+
+use crate::http::rejection::Rejection;
+use crate::http::rejection::custom::{IntoErrorResponse, Refusal};
+use crate::key::{KeyError, LockKey};
+
+/// Longest list of keys, with repeated ones. Further keys of an iterator are not built.
+pub(crate) const MAX_LISTED: usize = 10_000;
+
+/// What the key function of [`LockLayer::from_fn`](crate::LockLayer::from_fn) may return.
+///
+/// | returned | effect |
+/// |---|---|
+/// | a [`LockKey`], or the result of [`lock_key!`](crate::lock_key) | the handler runs with this lock |
+/// | an array, a `Vec`, a set, or `ids.into_iter().map(…)` | the handler runs with all these locks |
+/// | `Err` | the client gets the error, see [`IntoErrorResponse`] |
+/// | `None`, or an empty list | adds no key. A request without any key gets 400 |
+/// | [`Keys`] | passes values to the handler, or lets it run without a lock |
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a lock key or a list of lock keys",
+    note = "return `lock_key!(\"order\", id)`, or an array, `Vec`, `Option` or `Result` of such keys"
+)]
+pub trait IntoKeys {
+    /// Converts the value.
+    fn into_keys(self) -> Keys;
+}
+
+/// The keys of a request, and values for its handler.
+///
+/// A key function needs this type only for [`with`](Self::with) and [`unlocked`](Self::unlocked),
+/// or to `collect` keys from an iterator.
+#[derive(Debug)]
+#[must_use]
+pub struct Keys {
+    keys: Result<Vec<LockKey>, Refusal>,
+    may_be_empty: bool,
+    values: Extensions,
+}
+
+/// The keys of a request, each of them once.
+pub(crate) struct DistinctKeys {
+    pub(crate) keys: SmallVec<[LockKey; 1]>,
+    /// Set if a key function has returned them.
+    pub(crate) listed: Option<Box<Listed>>,
+}
+
+pub(crate) struct Listed {
+    /// The index of each key that the key function has returned.
+    pub(crate) order: Vec<usize>,
+    /// How much of the client's time-out it took to derive the keys.
+    pub(crate) spent: Duration,
+}
+
+impl DistinctKeys {
+    pub(crate) fn one(key: LockKey) -> Self {
+        Self { keys: [key].into(), listed: None }
+    }
+}
+
+impl Keys {
+    /// One key or several.
+    pub fn new(keys: impl IntoKeys) -> Self {
+        keys.into_keys()
+    }
+
+    /// The handler runs **without a lock**, counted as
+    /// `tower_lock_bypassed_total{reason="no_key"}`.
+    pub fn unlocked() -> Self {
+        Self { may_be_empty: true, ..Self::of(Ok(Vec::new())) }
+    }
+
+    /// Puts `value` into the extensions of the request, so that the handler need not look it up
+    /// again. An axum handler takes it as `Extension<T>`.
+    ///
+    /// The value was read before the lock. Let the handler read the data that the lock protects.
+    pub fn with<T: Clone + Send + Sync + 'static>(mut self, value: T) -> Self {
+        self.values.insert(value);
+        self
+    }
+
+    fn of(keys: Result<Vec<LockKey>, Refusal>) -> Self {
+        Self { keys, may_be_empty: false, values: Extensions::new() }
+    }
+
+    /// Moves the values to the request, and checks the keys. `None`: the request needs no lock.
+    pub(crate) fn apply(
+        self,
+        request: &mut Extensions,
+        max_keys: usize,
+    ) -> Result<Option<DistinctKeys>, Refusal> {
+        let given = self.keys?;
+        request.extend(self.values);
+        if given.is_empty() {
+            return if self.may_be_empty { Ok(None) } else { Err(KeyError::Missing.into()) };
+        }
+        let (mut keys, mut order) = (SmallVec::new(), Vec::with_capacity(given.len()));
+        let mut indices = HashMap::new();
+        for key in &given {
+            order.push(*indices.entry((key, key.limit())).or_insert_with(|| {
+                keys.push(key.clone());
+                keys.len() - 1
+            }));
+            if keys.len() > max_keys {
+                return Err(Rejection::TooManyKeys.into());
+            }
+        }
+        Ok(Some(DistinctKeys { keys, listed: Some(Box::new(Listed { order, spent: Duration::ZERO })) }))
+    }
+}
+
+/// All keys and values, or the first error.
+impl<T: IntoKeys> FromIterator<T> for Keys {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        let (mut keys, mut may_be_empty, mut values) = (Vec::new(), false, Extensions::new());
+        for item in items.into_iter().map(T::into_keys) {
+            let Ok(more) = item.keys else { return item };
+            keys.extend(more);
+            if keys.len() > MAX_LISTED {
+                return Self::of(Err(Rejection::TooManyKeys.into()));
+            }
+            may_be_empty |= item.may_be_empty;
+            values.extend(item.values);
+        }
+        Self { keys: Ok(keys), may_be_empty, values }
+    }
+}
+
+impl IntoKeys for Keys {
+    fn into_keys(self) -> Keys {
+        self
+    }
+}
+
+impl IntoKeys for LockKey {
+    fn into_keys(self) -> Keys {
+        Keys::of(Ok(vec![self]))
+    }
+}
+
+impl<T: IntoKeys, E: IntoErrorResponse> IntoKeys for Result<T, E> {
+    fn into_keys(self) -> Keys {
+        self.map_or_else(|error| Keys::of(Err(error.into_refusal())), T::into_keys)
+    }
+}
+
+macro_rules! lists_of_keys {
+    ($([$($generics:tt)*] $list:ty;)*) => {$(
+        impl<T: IntoKeys, $($generics)*> IntoKeys for $list {
+            fn into_keys(self) -> Keys {
+                Keys::from_iter(self)
+            }
+        }
+    )*};
+}
+
+lists_of_keys! {
+    [] Option<T>;
+    [] Vec<T>;
+    [] BTreeSet<T>;
+    [S] HashSet<T, S>;
+    [const N: usize] [T; N];
+    [I: Iterator, F: FnMut(I::Item) -> T] Map<I, F>;
+}

@@ -1,0 +1,119 @@
+//! [`LockLayer::from_body_fn`], and the options of all layers with a key function.
+
+use std::convert::identity;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+
+use super::LockLayer;
+use crate::http::key_fn::FromFn;
+use crate::http::key_fn::keys::{IntoKeys, MAX_LISTED};
+use crate::http::key_fn::request_body::RequestBody;
+use crate::lock::Locker;
+
+/// Default of `body_limit`, the same as in axum.
+const BODY_LIMIT: usize = 2 * 1024 * 1024;
+
+impl LockLayer<FromFn<RequestBody>> {
+    /// Locks the keys that an async function derives from the head and the bytes of the body. This
+    /// is [`from_fn`](LockLayer::from_fn) for hyper and tonic.
+    ///
+    /// `keys` returns any [`IntoKeys`]. The inner service gets the same bytes and trailers as a
+    /// [`RequestBody`]. Let both parse them with the same function.
+    ///
+    /// ```
+    /// use http::{Request, Response};
+    /// use http_body_util::BodyExt;
+    /// use tower::{BoxError, ServiceBuilder};
+    /// use tower_redis_lock::{KeyError, LockLayer, RequestBody, lock_key};
+    ///
+    /// fn order(body: &[u8]) -> Result<u64, KeyError> {
+    ///     serde_json::from_slice(body).map_err(|_| KeyError::Invalid("the body is not a number".into()))
+    /// }
+    ///
+    /// async fn ship(request: Request<RequestBody>) -> Result<Response<String>, BoxError> {
+    ///     let body = request.into_body().collect().await?.to_bytes();
+    ///     Ok(Response::new(format!("order {} shipped", order(&body)?)))
+    /// }
+    ///
+    /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
+    /// let locks = LockLayer::from_body_fn(locker, async |_head, body| lock_key!("order", order(&body)?));
+    /// let service = ServiceBuilder::new().layer(locks).service_fn(ship);
+    /// # fn check(_: impl tower::Service<Request<hyper::body::Incoming>>) {}
+    /// # check(service);
+    /// # Ok::<_, BoxError>(())
+    /// ```
+    pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self
+    where
+        F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,
+        Fut: Future<Output: IntoKeys> + Send,
+    {
+        let limit_of = |_: &mut Parts, limit: Option<usize>| limit.or(Some(BODY_LIMIT));
+        let keys = FromFn::new(identity, limit_of, move |head, upload| {
+            let keys = keys.clone();
+            Box::pin(async move {
+                let body = upload.read().await?;
+                Ok(keys(head.clone(), body).await.into_keys())
+            })
+        });
+        Self::with_keys(locker, keys)
+    }
+}
+
+/// Options of a layer with a key function.
+impl<B> LockLayer<FromFn<B>> {
+    /// How many different keys a request may have. With more, it gets 400. Default 100.
+    /// With repeated keys, its list may have up to 10,000 entries.
+    ///
+    /// # Panics
+    ///
+    /// If `keys` is zero or above 10,000.
+    #[must_use]
+    #[track_caller]
+    pub fn max_keys(self, keys: usize) -> Self {
+        assert!((1..=MAX_LISTED).contains(&keys), "max_keys must be 1 to {MAX_LISTED}");
+        self.change_keys(|source| source.limits.max_keys = keys)
+    }
+
+    /// The longest body. A longer one gets 413, and is not read further. Default 2 MiB.
+    ///
+    /// With [`from_fn`](LockLayer::from_fn), the default is that of a `DefaultBodyLimit` outside of
+    /// this layer, and a limit that is set here also applies to axum's extractors.
+    #[must_use]
+    pub fn body_limit(self, bytes: usize) -> Self {
+        self.change_keys(|source| source.limits.body_limit = Some(bytes))
+    }
+
+    /// How long the upload of the whole body may take. After that, the client gets 408. Default
+    /// 30 s.
+    #[must_use]
+    pub fn body_timeout(self, timeout: Duration) -> Self {
+        self.change_keys(|source| source.limits.body_timeout = timeout)
+    }
+
+    /// The memory for the bodies of all requests that upload or wait, in this layer and its clones.
+    /// Default 64 MiB, or twice the [`body_limit`](Self::body_limit) if that is more.
+    ///
+    /// A request whose body does not fit now gets 503, and 413 if it can never fit. The last eighth
+    /// is for bodies of up to 64 KiB. A body counts until its handler reads or drops it.
+    #[must_use]
+    pub fn max_buffered(self, bytes: usize) -> Self {
+        self.change_keys(|source| {
+            source.limits.max_buffered = Some(bytes);
+            source.limits.buffered = Arc::default();
+        })
+    }
+
+    /// Reads the body before the lock only if `condition` returns `true`. Default: always.
+    ///
+    /// Use it for large uploads and streams from gRPC clients, whose key is not in the body. The
+    /// key function then sees an empty body, and the handler reads the real one while it holds the
+    /// lock.
+    #[must_use]
+    pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
+        self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))
+    }
+}

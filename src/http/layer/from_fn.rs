@@ -1,0 +1,157 @@
+//! Key functions that take axum's extractors: [`LockLayer::from_fn`].
+
+use std::convert::Infallible;
+use std::future::Future;
+use std::mem::take;
+
+use ::axum::RequestExt;
+use ::axum::body::Body;
+use ::axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request};
+use bytes::Bytes;
+use futures_util::stream;
+use http::request::Parts;
+use http_body::Body as _;
+
+use super::LockLayer;
+use crate::http::key_fn::keys::IntoKeys;
+use crate::http::key_fn::request_body::Upload;
+use crate::http::key_fn::{FromFn, KeysFuture};
+use crate::http::rejection::custom::IntoErrorResponse;
+use crate::lock::Locker;
+
+impl LockLayer<FromFn<Body>> {
+    /// Locks the keys that an async function returns. The function takes extractors, as a handler
+    /// does, and returns one key, several, or an error: see [`IntoKeys`].
+    ///
+    /// ```
+    /// use axum::{Form, Router, routing::post};
+    /// use tower_redis_lock::{HeldLock, LockLayer, lock_key};
+    ///
+    /// #[derive(serde::Deserialize)]
+    /// struct Booking {
+    ///     seat: u32,
+    /// }
+    ///
+    /// async fn book(_lock: HeldLock, Form(booking): Form<Booking>) {}
+    ///
+    /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
+    /// let per_seat = async |Form(booking): Form<Booking>| lock_key!("seat", booking.seat);
+    /// let app: Router = Router::new().route("/bookings", post(book).route_layer(LockLayer::from_fn(locker, per_seat)));
+    /// # Ok::<_, Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// 1. The extractors run from left to right. If one fails, the client gets its rejection
+    ///    unchanged, and nothing is sent to the store.
+    /// 2. The body is read after the extractors of the head, also if the key is not in it. So a
+    ///    slow upload holds no lock. See [`body_limit`](Self::body_limit) and
+    ///    [`read_body_if`](Self::read_body_if).
+    /// 3. The keys are locked in sorted order, each of them once, within one `max_wait`.
+    /// 4. The handler gets the same body, its [`HeldLocks`](crate::HeldLocks), and the values of
+    ///    [`Keys::with`](crate::Keys::with). If one lock is lost, the handler is stopped.
+    ///
+    /// The function does not run for [`methods`](Self::methods) that are not locked, so it does not
+    /// authenticate them. The [guide](crate::guide::keys) has more examples.
+    pub fn from_fn<F, T>(locker: Locker, keys: F) -> Self
+    where
+        F: KeyFn<T, ()>,
+        F::Output: IntoKeys,
+    {
+        Self::from_fn_with_state(locker, (), keys)
+    }
+
+    /// As [`from_fn`](Self::from_fn), for extractors that need the state of the application, such
+    /// as `State`.
+    pub fn from_fn_with_state<F, T, S>(locker: Locker, state: S, keys: F) -> Self
+    where
+        F: KeyFn<T, S>,
+        F::Output: IntoKeys,
+        S: Clone + Send + Sync + 'static,
+    {
+        let keys = FromFn::new(Body::new, limit_of, move |head, upload| {
+            keys.clone().derive_keys(head, upload, state.clone())
+        });
+        Self::with_keys(locker, keys)
+    }
+}
+
+/// The limit that axum's extractors apply to this request, after that of the layer was set.
+fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<usize> {
+    // axum shows its limit only as the size hint of a body of unknown length.
+    let mut request = Request::new(Body::from_stream(stream::empty::<Result<Bytes, Infallible>>()));
+    *request.extensions_mut() = take(&mut head.extensions);
+    if let Some(limit) = of_layer {
+        DefaultBodyLimit::max(limit).apply(&mut request);
+    }
+    let (limited, body) = request.with_limited_body().into_parts();
+    head.extensions = limited.extensions;
+    body.size_hint().upper()?.try_into().ok()
+}
+
+/// An async function or closure with up to 16 of axum's extractors, for [`LockLayer::from_fn`].
+///
+/// As in a handler, only the last extractor may read the body, and the future must be `Send`. `S`
+/// is the state, and the compiler infers `T`. The trait cannot be implemented directly.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a key function for the state `{S}`",
+    label = "expected an async function whose arguments are axum extractors",
+    note = "write `async |Path(id): Path<u64>| lock_key!(\"order\", id)`, with `async` and the type of each argument",
+    note = "an extractor of the body, such as `Json` or `Form`, must be last, and its type must implement `Deserialize`",
+    note = "if an extractor needs state, write `LockLayer::from_fn_with_state(locker, state, function)`",
+    note = "captured values must be `Clone`, and the future must be `Send`"
+)]
+pub trait KeyFn<T, S>: Clone + Send + Sync + 'static {
+    /// What the function returns.
+    type Output;
+
+    #[doc(hidden)]
+    fn derive_keys<'a>(self, head: &'a mut Parts, upload: &'a mut Upload, state: S) -> KeysFuture<'a>
+    where
+        Self::Output: IntoKeys;
+}
+
+/// Implements [`KeyFn`] for these extractors of the head, and one of the body if it is given.
+macro_rules! key_fn {
+    ([$($of_head:ident)*] $($of_body:ident)?) => {
+        #[diagnostic::do_not_recommend]
+        #[allow(non_snake_case, unused_variables, reason = "one text for all numbers of arguments")]
+        impl<F, Fut, S, $($of_head,)* $($of_body)?> KeyFn<(($($of_head,)*), $($of_body)?), S> for F
+        where
+            F: FnOnce($($of_head,)* $($of_body)?) -> Fut + Clone + Send + Sync + 'static,
+            Fut: Future + Send,
+            S: Send + Sync + 'static,
+            $($of_head: FromRequestParts<S> + Send + 'static,)*
+            $($of_body: FromRequest<S> + Send + 'static,)?
+        {
+            type Output = Fut::Output;
+
+            fn derive_keys<'a>(self, head: &'a mut Parts, upload: &'a mut Upload, state: S) -> KeysFuture<'a>
+            where
+                Fut::Output: IntoKeys,
+            {
+                Box::pin(async move {
+                    $(
+                        let extracting = $of_head::from_request_parts(head, &state);
+                        let $of_head = extracting.await.map_err(IntoErrorResponse::into_refusal)?;
+                    )*
+                    $(
+                        let body = Body::new(upload.copy().await?);
+                        let extracting = $of_body::from_request(Request::from_parts(head.clone(), body), &state);
+                        let $of_body = extracting.await.map_err(IntoErrorResponse::into_refusal)?;
+                    )?
+                    Ok(self($($of_head,)* $($of_body)?).await.into_keys())
+                })
+            }
+        }
+    };
+}
+
+macro_rules! key_fns {
+    () => { key_fn!([]); };
+    ($one:ident $($others:ident)*) => {
+        key_fn!([$($others)* $one]);
+        key_fn!([$($others)*] $one);
+        key_fns!($($others)*);
+    };
+}
+
+key_fns!(T16 T15 T14 T13 T12 T11 T10 T9 T8 T7 T6 T5 T4 T3 T2 T1);

@@ -1,0 +1,93 @@
+//! What the requests of a layer share. Each method of a layer changes a copy, so clones of the layer
+//! that exist already keep their options.
+
+pub(super) mod client_timeout;
+pub(super) mod policy;
+
+use std::num::NonZeroU8;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, Response};
+use tokio_util::task::TaskTracker;
+
+use self::client_timeout::ClientTimeout;
+use self::policy::{HoldUntil, OnDisconnect, OnStoreError, ReleaseMode};
+use crate::http::rejection::Rejection;
+use crate::http::rejection::custom::Refusal;
+use crate::lock::{LockSettings, Locker};
+use crate::store::OwnerLabel;
+
+/// What the requests of a layer share: its options, and the source of their keys.
+#[derive(Clone)]
+pub(crate) struct Setup<K> {
+    pub(crate) config: Config,
+    pub(crate) keys: K,
+}
+
+/// The options of a layer.
+#[derive(Clone)]
+pub(crate) struct Config {
+    pub(crate) locker: Locker,
+    /// Stored, so that it also applies to settings that are set later.
+    pub(crate) max_wait: Option<Duration>,
+    pub(crate) at_most: Option<NonZeroU8>,
+    /// `None`: all but `OPTIONS`.
+    pub(crate) methods: Option<Vec<Method>>,
+    pub(crate) on_rejection: Option<Arc<OnRejection>>,
+    pub(crate) reject_with: Option<Arc<RejectWith>>,
+    pub(crate) client_timeout: ClientTimeout,
+    pub(crate) request_label: Option<Arc<RequestLabel>>,
+    pub(crate) on_store_error: OnStoreError,
+    pub(crate) release: ReleaseMode,
+    pub(crate) hold_until: HoldUntil,
+    pub(crate) on_disconnect: OnDisconnect,
+    /// Handlers that continue after their clients have disconnected.
+    pub(crate) detached: TaskTracker,
+    /// Whether a refusal with the status 200 was logged.
+    pub(crate) has_warned: Arc<AtomicBool>,
+}
+
+type OnRejection = dyn Fn(&Rejection) -> Response<Bytes> + Send + Sync;
+type RejectWith = dyn Fn(Rejection, &Parts) -> Refusal + Send + Sync;
+type RequestLabel = dyn Fn(&Parts) -> Option<OwnerLabel> + Send + Sync;
+
+/// `max_hold` of requests if the settings contain none.
+const MAX_HOLD: Duration = Duration::from_secs(5 * 60);
+
+impl Config {
+    pub(crate) fn new(locker: &Locker) -> Self {
+        Self {
+            locker: locker.with_settings(locker.settings().or_max_hold(MAX_HOLD)),
+            max_wait: None,
+            at_most: None,
+            methods: None,
+            on_rejection: None,
+            reject_with: None,
+            client_timeout: ClientTimeout::default(),
+            request_label: None,
+            on_store_error: OnStoreError::default(),
+            release: ReleaseMode::default(),
+            hold_until: HoldUntil::default(),
+            on_disconnect: OnDisconnect::default(),
+            detached: TaskTracker::new(),
+            has_warned: Arc::default(),
+        }
+    }
+
+    pub(crate) fn set_settings(&mut self, settings: &LockSettings) {
+        self.locker = self.locker.with_settings(settings.or_max_hold(MAX_HOLD).with_max_wait(self.max_wait));
+    }
+
+    pub(crate) fn applies_to(&self, method: &Method) -> bool {
+        match &self.methods {
+            Some(methods) => {
+                methods.contains(method) || method == Method::HEAD && methods.contains(&Method::GET)
+            }
+            None => method != Method::OPTIONS,
+        }
+    }
+}

@@ -1,0 +1,372 @@
+//! [`Rejection`]: the status codes and bodies of the responses that the layer makes.
+//!
+//! One rule holds for all of them: only a response to a request whose work has not started has
+//! `Retry-After`. So a client can repeat such a request without further knowledge.
+
+pub(super) mod custom;
+
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
+use http::{HeaderValue, Response, StatusCode};
+
+use crate::error::{AcquireError, LockError, LostReason};
+use crate::key::KeyError;
+use crate::lock::LockSettings;
+use crate::store::{Holder, StoreErrorKind};
+use crate::telemetry::RejectionStatus;
+
+/// Why a request did not run, or did not finish, because of its lock.
+///
+/// The layer turns it into a problem document (RFC 9457), or into a gRPC status for a `POST` with `content-type:
+/// application/grpc…`. It is also in the extensions of the response, for outer layers.
+/// [`LockLayer::reject_with`](crate::LockLayer::reject_with) makes other responses.
+///
+/// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start.
+///
+/// An axum handler can return it. All errors of a lock convert into it:
+///
+/// ```
+/// use tower_redis_lock::{HeldLock, Rejection};
+///
+/// async fn ship(lock: HeldLock) -> Result<String, Rejection> {
+///     Ok(format!("shipped with the fencing token {}", lock.fencing_token().await?))
+/// }
+/// ```
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Rejection {
+    /// Another request, job or program holds the lock: 409.
+    Contended {
+        /// When to try again, in whole seconds: when this lock expires, or earlier if locks of this name are usually held for less.
+        /// A lock that `hold_at_least` keeps is free only when it expires.
+        retry_after: Duration,
+    },
+    /// The lock is held, and too many requests wait for it already: 409.
+    QueueFull {
+        /// When to try again.
+        retry_after: Duration,
+    },
+    /// As many requests run as the limit of the key allows: 429. See [`LockKey::at_most`](crate::LockKey::at_most).
+    LimitReached {
+        /// When to try again.
+        retry_after: Duration,
+    },
+    /// The lock store cannot be used: 503.
+    StoreUnavailable {
+        /// The cause, for logs. The default response does not show it.
+        kind: StoreErrorKind,
+    },
+    /// Too many handlers continue after their clients have disconnected, see
+    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd), or the bodies of waiting requests
+    /// fill [`max_buffered`](crate::LockLayer::max_buffered): 503.
+    Overloaded,
+    /// The client disconnected before an inner layer had acquired its lock and called its service, see
+    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd): 499. Only a handler that forwards the request receives it.
+    Disconnected,
+    /// The service is shutting down: 503.
+    ShuttingDown,
+    /// There is no key to lock: 400, 404 or 500, see [`KeyError`].
+    NoKey(KeyError),
+    /// The lock was lost and the handler stopped: 500.
+    LockLost(LostReason),
+    /// The store failed after the handler had started, as in
+    /// [`fencing_token`](crate::HeldLock::fencing_token): 503 without `Retry-After`, or `INTERNAL`
+    /// in gRPC. A part of the work may be done.
+    Interrupted {
+        /// The cause, for logs. The default response does not show it.
+        kind: StoreErrorKind,
+    },
+    /// The request has more keys than [`max_keys`](crate::LockLayer::max_keys): 400.
+    TooManyKeys,
+    /// The body is longer than [`body_limit`](crate::LockLayer::body_limit): 413.
+    BodyTooLarge,
+    /// The body did not arrive within [`body_timeout`](crate::LockLayer::body_timeout): 408.
+    BodyTimeout,
+    /// The body ended early, or its encoding is broken: 400.
+    BodyUnreadable,
+}
+
+/// Assumed hold time if the locker is not known. The remaining time of the lock would be too long for `Retry-After`:
+/// a lock is renewed until its request ends.
+const TYPICAL_HOLD: Duration = Duration::from_secs(1);
+
+/// What a client sees of a rejection.
+struct Answer {
+    status: StatusCode,
+    grpc_status: u8,
+    slug: &'static str,
+    title: &'static str,
+}
+
+impl Rejection {
+    /// `typical_hold` is how long locks of this name were held lately, if that is known.
+    pub(crate) fn from_acquire(
+        error: &AcquireError,
+        settings: &LockSettings,
+        typical_hold: Option<Duration>,
+    ) -> Self {
+        let retry_after = |holder: Option<&Holder>| {
+            let remaining = holder.and_then(Holder::remaining);
+            let bounds = match holder {
+                // No process releases this lock, so it stays until it expires.
+                Some(holder) if holder.is_finished() => [remaining, None, None],
+                _ => [remaining, typical_hold, Some(settings.ttl())],
+            };
+            Duration::from_secs(bounds.into_iter().flatten().map(whole_seconds).min().unwrap_or(1))
+        };
+        match error {
+            AcquireError::Contended(holder) => Self::Contended { retry_after: retry_after(Some(holder)) },
+            AcquireError::LimitReached(holder) => {
+                Self::LimitReached { retry_after: retry_after(Some(holder)) }
+            }
+            AcquireError::QueueFull => Self::QueueFull { retry_after: retry_after(None) },
+            AcquireError::Store(error) => Self::StoreUnavailable { kind: error.kind() },
+            AcquireError::ShuttingDown => Self::ShuttingDown,
+            AcquireError::Lost(reason) => Self::LockLost(*reason),
+        }
+    }
+
+    fn answer(&self) -> Answer {
+        let (status, grpc_status, slug, title) = match self {
+            Self::Contended { .. } => (
+                StatusCode::CONFLICT,
+                10,
+                "contended",
+                "Another request for the same resource is in progress",
+            ),
+            Self::QueueFull { .. } => (
+                StatusCode::CONFLICT,
+                10,
+                "queue-full",
+                "Too many requests for the same resource are waiting",
+            ),
+            Self::LimitReached { .. } => (
+                StatusCode::TOO_MANY_REQUESTS,
+                8,
+                "limit-reached",
+                "Too many requests of this kind are in progress",
+            ),
+            Self::StoreUnavailable { .. } => {
+                (StatusCode::SERVICE_UNAVAILABLE, 14, "store-unavailable", "The lock service is unavailable")
+            }
+            Self::Overloaded => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                8,
+                "overloaded",
+                "Too many requests are still being processed",
+            ),
+            Self::Disconnected => {
+                // nginx logs this status for such requests. It has no name.
+                let status = StatusCode::from_u16(499).unwrap_or(StatusCode::REQUEST_TIMEOUT);
+                (status, 1, "disconnected", "The client has disconnected")
+            }
+            Self::ShuttingDown => {
+                (StatusCode::SERVICE_UNAVAILABLE, 14, "shutting-down", "The service is shutting down")
+            }
+            Self::NoKey(KeyError::NoRoute) => (StatusCode::NOT_FOUND, 12, "no-route", "Not found"),
+            Self::NoKey(KeyError::Application(_)) => {
+                let title = "The lock of this route is not set up correctly";
+                (StatusCode::INTERNAL_SERVER_ERROR, 13, "misconfigured", title)
+            }
+            Self::NoKey(_) => {
+                (StatusCode::BAD_REQUEST, 3, "no-key", "The request does not identify the resource to lock")
+            }
+            Self::LockLost(_) => {
+                let title = "The lock was lost before the request was done";
+                (StatusCode::INTERNAL_SERVER_ERROR, 13, "lock-lost", title)
+            }
+            Self::Interrupted { .. } => {
+                let title = "The lock service failed after the work had started";
+                (StatusCode::SERVICE_UNAVAILABLE, 13, "store-unavailable", title)
+            }
+            Self::TooManyKeys => {
+                (StatusCode::BAD_REQUEST, 3, "too-many-keys", "The request names too many resources to lock")
+            }
+            Self::BodyTooLarge => {
+                (StatusCode::PAYLOAD_TOO_LARGE, 8, "body-too-large", "The request body is too large")
+            }
+            Self::BodyTimeout => {
+                (StatusCode::REQUEST_TIMEOUT, 4, "body-timeout", "The request body did not arrive in time")
+            }
+            Self::BodyUnreadable => {
+                (StatusCode::BAD_REQUEST, 3, "body-unreadable", "The request body cannot be read")
+            }
+        };
+        Answer { status, grpc_status, slug, title }
+    }
+
+    /// The status of the default response.
+    pub fn status(&self) -> StatusCode {
+        self.answer().status
+    }
+
+    /// `None` for 404, which is the router's answer and not the lock's, and for 499, which no client receives.
+    pub(crate) fn status_label(&self) -> Option<RejectionStatus> {
+        let status = self.status();
+        RejectionStatus::ALL.iter().copied().find(|label| label.as_str() == status.as_str())
+    }
+
+    /// When the client may try again, if that makes sense. `None` if the work may have started.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Contended { retry_after }
+            | Self::QueueFull { retry_after }
+            | Self::LimitReached { retry_after } => Some(*retry_after),
+            Self::StoreUnavailable { .. } | Self::Overloaded | Self::ShuttingDown => {
+                Some(Duration::from_secs(1))
+            }
+            Self::Disconnected
+            | Self::NoKey(_)
+            | Self::LockLost(_)
+            | Self::Interrupted { .. }
+            | Self::TooManyKeys
+            | Self::BodyTooLarge
+            | Self::BodyTimeout
+            | Self::BodyUnreadable => None,
+        }
+    }
+
+    /// The last part of the problem's `type`, `urn:tower-redis-lock:…`.
+    pub fn slug(&self) -> &'static str {
+        self.answer().slug
+    }
+
+    /// The default response: a problem document that names neither key nor holder nor store.
+    pub fn to_response(&self) -> Response<Bytes> {
+        let Answer { status, slug, title, .. } = self.answer();
+        if status == StatusCode::NOT_FOUND {
+            // The same response as without a lock.
+            let mut response = Response::new(Bytes::new());
+            *response.status_mut() = status;
+            return response;
+        }
+        let body = format!(
+            r#"{{"type":"urn:tower-redis-lock:{slug}","title":"{title}","status":{}}}"#,
+            status.as_u16()
+        );
+        let mut response = Response::new(Bytes::from(body));
+        *response.status_mut() = status;
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+        headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        if let Some(after) = self.retry_after() {
+            headers.insert(RETRY_AFTER, HeaderValue::from(whole_seconds(after)));
+        }
+        response
+    }
+
+    /// The default response to a gRPC request: the gRPC status of the same meaning, without a body.
+    pub fn to_grpc_response(&self) -> Response<Bytes> {
+        let Answer { grpc_status, title, .. } = self.answer();
+        let mut response = Response::new(Bytes::new());
+        let headers = response.headers_mut();
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert("grpc-status", HeaderValue::from(u16::from(grpc_status)));
+        headers.insert("grpc-message", HeaderValue::from_static(title));
+        response
+    }
+}
+
+impl fmt::Display for Rejection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.answer().title)
+    }
+}
+
+impl std::error::Error for Rejection {}
+
+impl From<KeyError> for Rejection {
+    fn from(error: KeyError) -> Self {
+        Self::NoKey(error)
+    }
+}
+
+impl From<AcquireError> for Rejection {
+    fn from(error: AcquireError) -> Self {
+        Self::from_acquire(&error, &LockSettings::default(), Some(TYPICAL_HOLD))
+    }
+}
+
+impl From<LostReason> for Rejection {
+    fn from(reason: LostReason) -> Self {
+        Self::LockLost(reason)
+    }
+}
+
+impl From<LockError> for Rejection {
+    fn from(error: LockError) -> Self {
+        match error {
+            LockError::Acquire(error) => error.into(),
+            LockError::Lost(reason) => reason.into(),
+            LockError::Released => LostReason::Expired.into(),
+            LockError::Store(error) => Self::Interrupted { kind: error.kind() },
+        }
+    }
+}
+
+/// Rounded up, at least 1.
+fn whole_seconds(span: Duration) -> u64 {
+    (span.as_secs() + u64::from(span.subsec_nanos() > 0)).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all() -> [Rejection; 10] {
+        [
+            Rejection::QueueFull { retry_after: Duration::from_secs(1) },
+            Rejection::Contended { retry_after: Duration::from_secs(7) },
+            Rejection::LimitReached { retry_after: Duration::from_secs(7) },
+            Rejection::StoreUnavailable { kind: StoreErrorKind::OutOfMemory },
+            Rejection::Overloaded,
+            Rejection::Disconnected,
+            Rejection::ShuttingDown,
+            Rejection::NoKey(KeyError::Missing),
+            Rejection::NoKey(KeyError::Application("no route".into())),
+            Rejection::LockLost(LostReason::Deleted),
+        ]
+    }
+
+    #[test]
+    fn every_rejection_is_a_problem_document_that_is_not_cached() {
+        for rejection in all() {
+            let response = rejection.to_response();
+            let body: serde_json::Value = serde_json::from_slice(response.body()).expect("JSON");
+            assert_eq!(body["status"], response.status().as_u16());
+            assert_eq!(body["type"], format!("urn:tower-redis-lock:{}", rejection.slug()));
+            assert_eq!(response.headers()[CONTENT_TYPE], "application/problem+json");
+            assert_eq!(response.headers()[CACHE_CONTROL], "no-store");
+            let label = rejection.status_label().map(RejectionStatus::as_str);
+            let is_counted = !matches!(rejection, Rejection::Disconnected);
+            assert_eq!(label, is_counted.then_some(response.status().as_str()));
+        }
+    }
+
+    #[test]
+    fn retry_after_is_whole_seconds_within_one_second_and_the_ttl() {
+        let settings = LockSettings::builder().ttl(Duration::from_millis(2500)).build().expect("valid");
+        let check = |remaining: Option<u64>, typical: Option<u64>, seconds: &str| {
+            let error =
+                AcquireError::Contended(Holder::from_value(b"", remaining.map(Duration::from_millis)));
+            let rejection = Rejection::from_acquire(&error, &settings, typical.map(Duration::from_millis));
+            assert_eq!(rejection.to_response().headers()[RETRY_AFTER], seconds);
+        };
+        check(Some(0), None, "1");
+        check(Some(1000), None, "1");
+        check(Some(1001), None, "2");
+        check(Some(9000), None, "3");
+        check(None, None, "3");
+        check(Some(2400), Some(40), "1");
+        check(Some(400), Some(60_000), "1");
+    }
+
+    #[test]
+    fn grpc_clients_get_the_status_of_the_same_meaning() {
+        let statuses = all().map(|rejection| rejection.to_grpc_response().headers()["grpc-status"].clone());
+        assert_eq!(statuses, ["10", "10", "8", "14", "8", "1", "14", "3", "13", "13"]);
+    }
+}

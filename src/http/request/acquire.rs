@@ -1,0 +1,168 @@
+//! Acquires the locks of a request, or decides that it runs without them.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::request::Parts;
+
+use super::disconnect::while_connected;
+use super::locks::{self, HeldLocks, RequestLocks};
+use crate::error::AcquireError;
+use crate::http::extractor::KeyExtractor;
+use crate::http::key_fn::keys::DistinctKeys;
+use crate::http::key_fn::{Derived, FromFn};
+use crate::http::options::Config;
+use crate::http::options::policy::OnStoreError;
+use crate::http::rejection::Rejection;
+use crate::key::KeyError;
+use crate::lock::{KeptLock, Locker};
+use crate::store::{StoreError, StoreErrorKind};
+use crate::telemetry::BypassReason;
+
+/// In the extensions of a request that runs without its lock, because the store cannot be used and
+/// [`OnStoreError::Proceed`] was chosen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unguarded {
+    kind: StoreErrorKind,
+}
+
+impl Unguarded {
+    /// Why the store cannot be used.
+    pub fn kind(&self) -> StoreErrorKind {
+        self.kind
+    }
+}
+
+/// Maximum number of handlers per layer that continue after their clients have disconnected. While so many run, new
+/// requests are rejected.
+const MAX_DETACHED: usize = 1000;
+
+/// The locks of a request, or `None` if it runs without them.
+pub(crate) type Locked = Result<Option<RequestLocks>, Rejection>;
+
+/// Where a layer gets its keys.
+pub(crate) trait KeySource {
+    /// What was derived from the request before.
+    type Derived;
+
+    fn keys(&self, derived: Self::Derived, config: &Config, head: &mut Parts) -> Result<Derived, KeyError>;
+}
+
+/// Marks a [`LockLayer`](crate::LockLayer) that takes its key from a [`KeyExtractor`], and does
+/// not read the body. This is the default.
+#[derive(Clone)]
+pub struct FromHead(pub(crate) Arc<dyn KeyExtractor>);
+
+impl KeySource for FromHead {
+    type Derived = ();
+
+    fn keys(&self, (): (), config: &Config, head: &mut Parts) -> Result<Derived, KeyError> {
+        config.locker.register_metrics();
+        if !config.applies_to(&head.method) {
+            return Ok(Derived::Unlocked(BypassReason::Disabled));
+        }
+        Ok(match self.0.extract(head).inspect_err(|error| config.locker.metrics().without_key(error))? {
+            Some(key) => Derived::Keys(DistinctKeys::one(key)),
+            None => Derived::Unlocked(BypassReason::NoKey),
+        })
+    }
+}
+
+impl<B> KeySource for FromFn<B> {
+    type Derived = Derived;
+
+    fn keys(&self, derived: Derived, _: &Config, _: &mut Parts) -> Result<Derived, KeyError> {
+        Ok(derived)
+    }
+}
+
+impl fmt::Debug for FromHead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FromHead").finish_non_exhaustive()
+    }
+}
+
+impl Config {
+    /// Acquires the locks that no outer layer holds, and shows all of them to the handler.
+    pub(crate) async fn lock(&self, derived: Result<Derived, KeyError>, head: &mut Parts) -> Locked {
+        let Self { locker, .. } = self;
+        let DistinctKeys { mut keys, listed } = match derived? {
+            Derived::Keys(keys) => keys,
+            Derived::Unlocked(reason) => {
+                self.bypass(reason, head);
+                return Ok(None);
+            }
+        };
+        if let Some(limit) = self.at_most {
+            keys = keys.into_iter().map(|key| key.at_most(limit)).collect();
+        }
+        // Each with the index of its key.
+        let mut of_outer = Vec::new();
+        if locks::locks_of(&head.extensions).next().is_some() {
+            let mut index = 0..;
+            keys.retain(|key| {
+                let (index, lock) = (index.next(), locks::find(&head.extensions, locker, key));
+                index.zip(lock).map(|found| of_outer.push(found)).is_none()
+            });
+        }
+        let is_own = !keys.is_empty();
+        if is_own && self.detached.len() >= MAX_DETACHED {
+            return Err(Rejection::Overloaded);
+        }
+        let spent = listed.as_ref().map_or(Duration::ZERO, |listed| listed.spent);
+        let max_wait =
+            self.client_timeout.limit(head, locker.settings().max_wait() + spent).saturating_sub(spent);
+        let labelled = self.labelled(head);
+        // Boxed, because it is larger than everything else that a request needs.
+        let acquiring = Box::pin(labelled.as_ref().unwrap_or(locker).acquire_all_within(&keys, max_wait));
+        let mut locks = match while_connected(is_own.then_some(&head.extensions), acquiring).await? {
+            Ok(locks) => locks,
+            Err(error) => return self.not_acquired(&error, max_wait, head),
+        };
+        let seen = listed.map(|listed| {
+            let mut held: Vec<_> = keys.iter().filter_map(|key| locker.lock_of(key, &locks)).collect();
+            of_outer.iter().for_each(|(index, lock)| held.insert(*index, lock.held()));
+            HeldLocks(listed.order.iter().map(|&index| held[index].clone()).collect())
+        });
+        of_outer.into_iter().for_each(|(_, lock)| locks.push(lock));
+        if let Some(first) = seen.as_ref().map_or(locks.first().map(KeptLock::held), |seen| seen.first()) {
+            locks::add(&mut head.extensions, first, &locks);
+        }
+        if let Some(seen) = seen {
+            head.extensions.insert(seen);
+        }
+        Ok(Some(RequestLocks { locks, is_own }))
+    }
+
+    /// The locker with the label of the request, if it has one.
+    #[inline]
+    fn labelled(&self, head: &Parts) -> Option<Locker> {
+        self.request_label.as_ref().and_then(|label| label(head)).map(|label| self.locker.with_owner(label))
+    }
+
+    fn bypass(&self, reason: BypassReason, head: &mut Parts) {
+        self.locker.metrics().bypassed(reason);
+        locks::hide(&mut head.extensions);
+    }
+
+    fn not_acquired(&self, error: &AcquireError, max_wait: Duration, head: &mut Parts) -> Locked {
+        let Self { locker, .. } = self;
+        match error {
+            AcquireError::Store(error) if self.may_proceed(error, max_wait) => {
+                self.bypass(BypassReason::FailOpen, head);
+                head.extensions.insert(Unguarded { kind: error.kind() });
+                Ok(None)
+            }
+            _ => Err(Rejection::from_acquire(error, locker.settings(), locker.context.typical_hold.get())),
+        }
+    }
+
+    /// Whether a request runs without its lock after `error`, having waited for up to `max_wait`.
+    fn may_proceed(&self, error: &StoreError, max_wait: Duration) -> bool {
+        let Self { locker, .. } = self;
+        // Otherwise, a request with a short time-out would run without its lock during a short interruption.
+        let is_down = || max_wait >= locker.settings().max_wait() || locker.context.engine.is_down();
+        self.on_store_error == OnStoreError::Proceed && error.is_outage() && is_down()
+    }
+}

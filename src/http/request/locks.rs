@@ -1,0 +1,138 @@
+//! The locks of a request. Several layers can share one lock.
+
+use std::future::Future;
+use std::ops::Deref;
+use std::slice;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use http::Extensions;
+
+use crate::error::LostReason;
+use crate::http::options::policy::ReleaseMode;
+use crate::key::LockKey;
+use crate::lock::{HeldLock, KeptLock, Locker, Locks, LossSignal, OnLost};
+
+/// The locks of a request with several keys: a slice with one [`HeldLock`] for each key, in the
+/// order in which the key function returned them. A repeated key has the same lock each time.
+///
+/// In axum, this is an extractor. In hyper and tonic, it is in the extensions of the request.
+///
+/// ```
+/// use tower_redis_lock::{HeldLocks, Rejection};
+///
+/// async fn transfer(locks: HeldLocks) -> Result<String, Rejection> {
+///     let (from, to) = (locks[0].fencing_token().await?, locks[1].fencing_token().await?);
+///     Ok(format!("transferred with the fencing tokens {from} and {to}"))
+/// }
+/// ```
+#[derive(Clone, Debug)]
+pub struct HeldLocks(pub(crate) Arc<[HeldLock]>);
+
+impl Deref for HeldLocks {
+    type Target = [HeldLock];
+
+    fn deref(&self) -> &[HeldLock] {
+        &self.0
+    }
+}
+
+impl<'a> IntoIterator for &'a HeldLocks {
+    type Item = &'a HeldLock;
+    type IntoIter = slice::Iter<'a, HeldLock>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+/// The locks of one layer for one request.
+pub(crate) struct RequestLocks {
+    pub(crate) locks: Locks,
+    /// This layer has acquired a lock. Otherwise outer layers have acquired all of them.
+    pub(crate) is_own: bool,
+}
+
+impl RequestLocks {
+    fn held(&self) -> impl Iterator<Item = &HeldLock> {
+        self.locks.iter().map(KeptLock::held)
+    }
+
+    pub(crate) fn lost_reason(&self) -> Option<LostReason> {
+        self.held().find_map(HeldLock::lost_reason)
+    }
+
+    /// A lock whose loss has stopped the request.
+    pub(crate) fn stopped_by(&self) -> Option<&HeldLock> {
+        self.held().find(|held| held.lost_reason().is_some() && stops_on_loss(held))
+    }
+
+    /// Reports a loss that stops the request.
+    pub(crate) fn loss_signal(&self) -> LossSignal {
+        LossSignal::of(self.held().filter(|held| stops_on_loss(held)))
+    }
+
+    /// Runs the handler, and drops it if a lock is lost.
+    pub(crate) fn run<F: Future>(&self, handler: F) -> impl Future<Output = Result<F::Output, LostReason>> {
+        self.loss_signal().run(&self.locks, handler)
+    }
+
+    pub(crate) fn handler_aborted(&self) {
+        if let Some(lost) = self.stopped_by() {
+            lost.hold().handler_aborted();
+        }
+    }
+
+    /// Releases the locks. A failure is counted and logged by the lock itself.
+    ///
+    /// Those of outer layers are included, which may not hold them until the end of the body.
+    pub(crate) async fn release(mut self, mode: ReleaseMode) {
+        if mode == ReleaseMode::Background {
+            return self.locks.into_iter().for_each(KeptLock::start_release);
+        }
+        if self.locks.len() > 1 {
+            Box::pin(join_all(self.locks.into_iter().map(KeptLock::release))).await;
+        } else if let Some(lock) = self.locks.pop() {
+            let _ = lock.release().await;
+        }
+    }
+}
+
+pub(crate) fn stops_on_loss(held: &HeldLock) -> bool {
+    held.settings().on_lost() == OnLost::Abort
+}
+
+/// The locks of a request, without the one that the handler sees as its [`HeldLock`].
+#[derive(Clone, Default)]
+struct OtherLocks(Vec<HeldLock>);
+
+/// All locks that a request holds.
+pub(crate) fn locks_of(extensions: &Extensions) -> impl Iterator<Item = &HeldLock> {
+    let outer = extensions.get::<OtherLocks>().into_iter().flat_map(|OtherLocks(locks)| locks);
+    extensions.get::<HeldLock>().into_iter().chain(outer)
+}
+
+/// A share in the lock of an outer layer, if it is the lock that `locker` would acquire for `key`.
+///
+/// The inner request can outlive the outer handler, for example in a background task, so it gets its own share.
+pub(crate) fn find(extensions: &Extensions, locker: &Locker, key: &LockKey) -> Option<KeptLock> {
+    locks_of(extensions).find(|held| locker.holds(held, key)).and_then(HeldLock::keep)
+}
+
+/// Makes `first` the lock that the handler sees. `locks` has all locks of the layer.
+pub(crate) fn add(extensions: &mut Extensions, first: &HeldLock, locks: &[KeptLock]) {
+    hide(extensions);
+    extensions.insert(first.clone());
+    if locks.len() > 1 {
+        let others = locks.iter().map(KeptLock::held).filter(|held| held.key() != first.key());
+        extensions.get_or_insert_default::<OtherLocks>().0.extend(others.cloned());
+    }
+}
+
+/// Hides the lock of an outer layer from the handler, which would take it for that of the innermost layer.
+pub(crate) fn hide(extensions: &mut Extensions) {
+    if let Some(outer) = extensions.remove::<HeldLock>() {
+        extensions.get_or_insert_default::<OtherLocks>().0.push(outer);
+        extensions.remove::<HeldLocks>();
+    }
+}

@@ -1,0 +1,212 @@
+//! Handles one request: acquires its locks, runs the inner service and releases the locks.
+//!
+//! ```text
+//! acquire ─► inner service ready ─► handler ─► response body ─► release
+//!    └─► reject, or run without locks
+//! ```
+//!
+//! - **One key is a list of one.** There is one path for any number of keys, so a rule cannot hold
+//!   for some layers only. The first lock of a list needs no allocation.
+//! - **Whatever uses the locks owns them** ([`RequestLocks`]): this future, then the response body, or
+//!   the task of a handler that outlives its client. Dropping the owner releases them.
+//! - **Work is dropped before its locks are,** on every path, because it may still use the resource.
+
+pub(super) mod acquire;
+mod disconnect;
+pub(super) mod locks;
+pub(super) mod reject;
+pub(super) mod response_body;
+mod run_to_end;
+
+use std::future::{Future, poll_fn};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use http::request::Parts;
+use http::{Method, Request, Response, Version};
+use http_body::{Body, SizeHint};
+use tower::{BoxError, Service};
+
+use self::acquire::{KeySource, Unguarded};
+use self::disconnect::while_connected;
+use self::locks::RequestLocks;
+use self::reject::Protocol;
+use self::response_body::LockedBody;
+use self::run_to_end::RunToEnd;
+use crate::http::options::policy::{HoldUntil, OnDisconnect};
+use crate::http::options::{Config, Setup};
+use crate::http::rejection::Rejection;
+
+impl Config {
+    /// Attaches the lock to the body of the response, or returns it if it is to be released before the response is sent.
+    fn attach<B>(
+        &self,
+        locks: RequestLocks,
+        mut response: Response<B>,
+        (version, is_head): (Version, bool),
+        waker: Waker,
+    ) -> (Response<LockedBody<B>>, Option<RequestLocks>)
+    where
+        B: Body<Data = Bytes>,
+        B::Error: Into<BoxError>,
+    {
+        if let Some(reason) = locks.lost_reason() {
+            response.extensions_mut().insert(reason);
+        }
+        if self.hold_until == HoldUntil::ResponseHead {
+            return (response.map(LockedBody::free), Some(locks));
+        }
+        let has_no_body = has_no_body(response.status().as_u16());
+        if is_head || has_no_body {
+            // The body is dropped. Over HTTP/2, hyper would read and send it after the lock was released.
+            let size = |body: B| if has_no_body { SizeHint::with_exact(0) } else { body.size_hint() };
+            return (response.map(|body| LockedBody::omitted(size(body))), Some(locks));
+        }
+        let (head, body) = response.into_parts();
+        let mut cx = Context::from_waker(&waker);
+        let (body, complete) = LockedBody::held(version, &head.headers, body, locks, self.release, &mut cx);
+        (Response::from_parts(head, body), complete)
+    }
+}
+
+/// Acquires the lock, calls the inner service, and releases the lock with the response.
+#[expect(clippy::manual_async_fn, reason = "an `async fn` stores its arguments twice")]
+pub(crate) fn handle<K: KeySource, S, B, R>(
+    setup: Arc<Setup<K>>,
+    derived: K::Derived,
+    mut inner: S,
+    mut head: Parts,
+    body: B,
+) -> impl Future<Output = Result<Response<LockedBody<R>>, S::Error>>
+where
+    S: Service<Request<B>, Response = Response<R>>,
+    S::Future: Send + 'static,
+    R: Body<Data = Bytes>,
+    R::Error: Into<BoxError>,
+{
+    async move {
+        let config = &setup.config;
+        let (protocol, version, is_head) = (Protocol::of(&head), head.version, head.method == Method::HEAD);
+        let locks = match config.lock(setup.keys.keys(derived, config, &mut head), &mut head).await {
+            Ok(Some(locks)) => locks,
+            Ok(None) => {
+                let response = Box::pin(call_without_lock(config, &mut inner, head, body)).await;
+                return match response {
+                    Ok(response) => Ok(response?.map(LockedBody::free)),
+                    Err(rejection) => Ok(config.reject(rejection, protocol, is_head)),
+                };
+            }
+            Err(rejection) => return Ok(config.reject(rejection, protocol, is_head)),
+        };
+        // A block, so that the future does not store these variables during the release.
+        let (response, locks) = {
+            let result = match until_ready(&mut inner, &locks, &head).await {
+                Err(rejection) => return Ok(config.reject(rejection, protocol, is_head)),
+                Ok(Err(error)) => Ok(Err(error)),
+                // This arm drops the handler before the lock is released.
+                Ok(Ok(())) => {
+                    // Boxed, so that the size of this future does not depend on the handler's.
+                    let result = match config.on_disconnect {
+                        OnDisconnect::Stop => {
+                            locks.run(Box::pin(inner.call(Request::from_parts(head, body)))).await
+                        }
+                        OnDisconnect::RunToEnd => {
+                            let handler = RunToEnd::call(&mut inner, head, body, config);
+                            Box::pin(locks.run(handler)).await
+                        }
+                    };
+                    result.inspect_err(|_| locks.handler_aborted())
+                }
+            };
+            let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+            match result {
+                Ok(Ok(response)) => {
+                    let (response, locks) = config.attach(locks, response, (version, is_head), waker);
+                    (Ok(response), locks)
+                }
+                Ok(Err(error)) => (Err(error), Some(locks)),
+                Err(reason) => {
+                    (Ok(config.reject(Rejection::LockLost(reason), protocol, is_head)), Some(locks))
+                }
+            }
+        };
+        if let Some(locks) = locks {
+            locks.release(config.release).await;
+        }
+        response
+    }
+}
+
+async fn call_without_lock<S: Service<Request<B>>, B>(
+    config: &Config,
+    inner: &mut S,
+    head: Parts,
+    body: B,
+) -> Result<Result<S::Response, S::Error>, Rejection>
+where
+    S::Future: Send + 'static,
+{
+    // A request that the layer would have locked continues as if it had its lock.
+    let is_unguarded = head.extensions.get::<Unguarded>().is_some();
+    let client = is_unguarded.then_some(&head.extensions);
+    if let Err(error) = while_connected(client, poll_fn(|cx| inner.poll_ready(cx))).await? {
+        return Ok(Err(error));
+    }
+    Ok(match config.on_disconnect {
+        OnDisconnect::RunToEnd if is_unguarded => RunToEnd::call(inner, head, body, config).await,
+        _ => inner.call(Request::from_parts(head, body)).await,
+    })
+}
+
+/// Waits until the inner service is ready, unless the lock is lost or the client disconnects.
+async fn until_ready<S: Service<Request<B>>, B>(
+    inner: &mut S,
+    locks: &RequestLocks,
+    head: &Parts,
+) -> Result<Result<(), S::Error>, Rejection> {
+    // Created when it is needed, because most services are always ready.
+    let mut loss = None;
+    let ready = poll_fn(|cx| {
+        let ready = inner.poll_ready(cx).map(Ok);
+        if ready.is_ready() && loss.is_none() {
+            return ready;
+        }
+        match loss.get_or_insert_with(|| locks.loss_signal()).poll(cx) {
+            Poll::Ready(reason) => Poll::Ready(Err(Rejection::LockLost(reason))),
+            Poll::Pending => ready,
+        }
+    });
+    // A handler that forwards its request within its own lock continues without its client.
+    let client = locks.is_own.then_some(&head.extensions);
+    while_connected(client, ready).await?
+}
+
+/// Whether the server sends no body for this status.
+fn has_no_body(status: u16) -> bool {
+    matches!(status, 100..=199 | 204 | 304)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use http_body_util::Full;
+    use tower::util::BoxCloneSyncService;
+
+    use super::*;
+    use crate::http::request::acquire::FromHead;
+
+    type Inner = BoxCloneSyncService<Request<Full<Bytes>>, Response<Full<Bytes>>, Infallible>;
+
+    fn size_of_future<A, B, C, D, E, F>(_: impl Fn(A, B, C, D, E) -> F) -> usize {
+        size_of::<F>()
+    }
+
+    /// glibc's allocator serves up to 1032 bytes from its cache for each thread.
+    #[test]
+    fn future_of_a_request_is_small_enough_for_the_cache_of_the_allocator() {
+        let size = size_of_future(handle::<FromHead, Inner, Full<Bytes>, Full<Bytes>>);
+        assert!(size <= 1032, "{size} bytes");
+    }
+}

@@ -1,0 +1,285 @@
+//! [`LockedBody`]: holds the lock until the response is complete.
+
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http::header::CONTENT_LENGTH;
+use http::{HeaderMap, Version};
+use http_body::{Body, Frame, SizeHint};
+use pin_project::pin_project;
+use tower::BoxError;
+
+use super::locks::RequestLocks;
+use crate::http::BoxBody;
+use crate::http::options::policy::ReleaseMode;
+use crate::lock::LossSignal;
+
+/// The response body of a locked service: that of the inner service, or the one of a [`Rejection`](crate::Rejection).
+///
+/// The lock is held and renewed while the inner body is sent. It is released before the client gets the end of the response,
+/// or when the body is dropped. If the lock is lost, the stream fails with a [`LostReason`](crate::LostReason), so
+/// that the client notices that the response is incomplete.
+#[pin_project]
+pub struct LockedBody<B> {
+    #[pin]
+    content: Content<B>,
+}
+
+#[pin_project(project = ContentProjection)]
+enum Content<B> {
+    /// The inner body, without a lock.
+    Free(#[pin] B),
+    /// No body, for example after `HEAD`. The hint is the size that the body would have.
+    Omitted(SizeHint),
+    /// The whole body, if it is short or was made by the layer. The hint is that of the inner body: for an exact size, servers and
+    /// outer layers add a content-length header, which must not be sent beside transfer-encoding.
+    Complete(Option<Bytes>, SizeHint),
+    Stream(Box<Stream<B>>),
+    /// The body of an error of the application.
+    Boxed(#[pin] BoxBody),
+}
+
+type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
+
+/// Reads the inner body and detects when the response is complete.
+struct Stream<B> {
+    /// Boxed, because it is polled before the response is returned and must not move afterwards. Dropped when the response is
+    /// complete and before the lock is released, because it may still use the locked resource.
+    inner: Option<Pin<Box<B>>>,
+    /// The size hint of the inner body before it was read, less what was returned. Frames that were read ahead do not change it,
+    /// because a server trusts an exact size more than the content-length header, and then sends no trailers over HTTP/1.
+    size: SizeHint,
+    /// Bytes that are left to send, if the length is known.
+    unsent: Option<u64>,
+    /// HTTP/1 servers drop a body of known length after its last byte. HTTP/2 servers read it to its end.
+    ends_with_last_byte: bool,
+    /// Frames that were read and not returned yet.
+    ahead: [Option<Result<Frame<Bytes>, BoxError>>; 2],
+    lock: Option<Lock>,
+}
+
+enum Lock {
+    Held { locks: RequestLocks, loss: LossSignal, mode: ReleaseMode },
+    Releasing(Pin<Box<dyn Future<Output = ()> + Send>>),
+}
+
+impl<B> LockedBody<B> {
+    pub(crate) fn free(body: B) -> Self {
+        Self { content: Content::Free(body) }
+    }
+
+    pub(crate) fn boxed(body: BoxBody) -> Self {
+        Self { content: Content::Boxed(body) }
+    }
+
+    pub(crate) fn omitted(size: SizeHint) -> Self {
+        Self { content: Content::Omitted(size) }
+    }
+
+    /// A body with these bytes, without a lock.
+    pub(crate) fn complete(bytes: Bytes) -> Self {
+        let size = SizeHint::with_exact(bytes.len() as u64);
+        Self::read(bytes, size)
+    }
+
+    /// A body that was read to its end.
+    fn read(bytes: Bytes, size: SizeHint) -> Self {
+        Self { content: Content::Complete((!bytes.is_empty()).then_some(bytes), size) }
+    }
+}
+
+impl<B> LockedBody<B>
+where
+    B: Body<Data = Bytes>,
+    B::Error: Into<BoxError>,
+{
+    /// Reads the frames that are ready. If the body is complete, returns `locks`, which is released before the
+    /// response is sent. Otherwise the body keeps it.
+    pub(crate) fn held(
+        version: Version,
+        headers: &HeaderMap,
+        body: B,
+        locks: RequestLocks,
+        mode: ReleaseMode,
+        cx: &mut Context<'_>,
+    ) -> (Self, Option<RequestLocks>) {
+        let size = body.size_hint();
+        let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let unsent = length.or(size.exact());
+        if body.is_end_stream() {
+            return (Self::read(Bytes::new(), size), Some(locks));
+        }
+        let (inner, ends_with_last_byte) = (Some(Box::pin(body)), version < Version::HTTP_2);
+        let mut stream = Stream { inner, size, unsent, ends_with_last_byte, ahead: [None, None], lock: None };
+        // After a loss, only a body in memory is sent: another one may contain work.
+        let stops = size.exact().is_none() && locks.stopped_by().is_some();
+        let locks = if !stops && stream.read_ahead(2, cx) {
+            if let Some(data) = stream.only_frame(length) {
+                return (Self::read(data, size), Some(locks));
+            }
+            Some(locks)
+        } else {
+            let loss = locks.loss_signal();
+            stream.lock = Some(Lock::Held { locks, loss, mode });
+            None
+        };
+        (Self { content: Content::Stream(Box::new(stream)) }, locks)
+    }
+}
+
+impl<B> Stream<B>
+where
+    B: Body<Data = Bytes>,
+    B::Error: Into<BoxError>,
+{
+    /// Reads up to `frames` frames, and what follows the last byte. `true` if the response is complete.
+    fn read_ahead(&mut self, frames: usize, cx: &mut Context<'_>) -> bool {
+        for (index, slot) in self.ahead.iter_mut().enumerate() {
+            let Some(inner) = &mut self.inner else { return true };
+            let all_bytes_read = self.unsent == Some(0);
+            if slot.is_some() || index >= frames && !all_bytes_read {
+                continue;
+            }
+            let mut is_last = all_bytes_read && self.ends_with_last_byte;
+            match inner.as_mut().poll_frame(cx) {
+                Poll::Ready(Some(Ok(frame))) => {
+                    let length = frame.data_ref().map_or(0, |data| data.len() as u64);
+                    self.unsent = self.unsent.map(|unsent| unsent.saturating_sub(length));
+                    // Nothing follows trailers, so servers end the response with them.
+                    is_last |= frame.is_trailers() || inner.is_end_stream();
+                    *slot = Some(Ok(frame));
+                }
+                Poll::Ready(end) => {
+                    is_last = true;
+                    *slot = end.map(|frame| frame.map_err(Into::into));
+                }
+                Poll::Pending if is_last => {}
+                Poll::Pending => return false,
+            }
+            if is_last {
+                self.inner = None;
+            }
+        }
+        self.inner.is_none()
+    }
+
+    /// The data of a body that has ended with its first frame, if that is as long as the content-length header says.
+    fn only_frame(&self, length: Option<u64>) -> Option<Bytes> {
+        let [Some(Ok(frame)), None] = &self.ahead else { return None };
+        let data = frame.data_ref()?;
+        length.is_none_or(|length| length == data.len() as u64).then(|| data.clone())
+    }
+
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<NextFrame> {
+        loop {
+            match &mut self.lock {
+                Some(Lock::Held { loss, .. }) => {
+                    if let Poll::Ready(reason) = loss.poll(cx) {
+                        (self.inner, self.ahead) = (None, [None, None]);
+                        self.lock = None;
+                        return Poll::Ready(Some(Err(reason.into())));
+                    }
+                }
+                Some(Lock::Releasing(release)) => {
+                    ready!(release.as_mut().poll(cx));
+                    self.lock = None;
+                }
+                _ => {}
+            }
+            let is_complete = self.read_ahead(1, cx);
+            if is_complete && let Some(Lock::Held { locks, mode, .. }) = self.lock.take() {
+                self.lock = Some(Lock::Releasing(Box::pin(locks.release(mode))));
+                continue;
+            }
+            let [first, second] = &mut self.ahead;
+            let frame = std::mem::replace(first, second.take());
+            return if frame.is_some() || is_complete { Poll::Ready(frame) } else { Poll::Pending };
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        // A server would take a body that ends too early for an empty one.
+        self.lock.is_none()
+            && self.unsent.is_none_or(|unsent| unsent == 0)
+            && self.ahead[0].is_none()
+            && self.inner.is_none()
+    }
+}
+
+impl<B> Body for LockedBody<B>
+where
+    B: Body<Data = Bytes>,
+    B::Error: Into<BoxError>,
+{
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
+        match self.project().content.project() {
+            ContentProjection::Free(body) => body.poll_frame(cx).map_err(Into::into),
+            ContentProjection::Boxed(body) => body.poll_frame(cx),
+            ContentProjection::Omitted(_) => Poll::Ready(None),
+            ContentProjection::Complete(data, size) => {
+                let frame = data.take().map(Frame::data);
+                if let Some(frame) = &frame {
+                    *size = without(*size, frame);
+                }
+                Poll::Ready(frame.map(Ok))
+            }
+            ContentProjection::Stream(stream) => {
+                let frame = ready!(stream.poll_frame(cx));
+                if let Some(Ok(frame)) = &frame {
+                    stream.size = without(stream.size, frame);
+                }
+                Poll::Ready(frame)
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        match &self.content {
+            Content::Free(body) => body.is_end_stream(),
+            Content::Boxed(body) => body.is_end_stream(),
+            Content::Omitted(size) => size.exact() == Some(0),
+            Content::Complete(data, _) => data.is_none(),
+            Content::Stream(stream) => stream.is_end_stream(),
+        }
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match &self.content {
+            Content::Free(body) => body.size_hint(),
+            Content::Boxed(body) => body.size_hint(),
+            Content::Omitted(size) | Content::Complete(_, size) => *size,
+            Content::Stream(stream) => stream.size,
+        }
+    }
+}
+
+/// The size of what remains after `frame`.
+fn without(size: SizeHint, frame: &Frame<Bytes>) -> SizeHint {
+    let length = frame.data_ref().map_or(0, |data| data.len() as u64);
+    let mut rest = SizeHint::new();
+    rest.set_lower(size.lower().saturating_sub(length));
+    if let Some(upper) = size.upper() {
+        rest.set_upper(upper.saturating_sub(length));
+    }
+    rest
+}
+
+/// An empty body. Layers outside the lock need it for their own responses.
+impl<B> Default for LockedBody<B> {
+    fn default() -> Self {
+        Self::complete(Bytes::new())
+    }
+}
+
+impl<B> fmt::Debug for LockedBody<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_held = matches!(&self.content, Content::Stream(stream) if stream.lock.is_some());
+        f.debug_struct("LockedBody").field("is_held", &is_held).finish_non_exhaustive()
+    }
+}

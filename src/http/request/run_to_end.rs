@@ -1,0 +1,83 @@
+//! A handler that continues when its client disconnects.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use http::Request;
+use http::request::Parts;
+use tokio::runtime::Handle;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+use tower::Service;
+use tracing::Instrument;
+
+use super::disconnect::Client;
+use super::locks::{RequestLocks, locks_of, stops_on_loss};
+use crate::http::options::Config;
+use crate::lock::{HeldLock, Locks};
+
+/// Runs a handler. If this future is dropped before the handler has ended, the handler continues in the background
+/// and keeps the locks of its request. It stops if one of them is lost.
+pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
+    handler: Option<Pin<Box<F>>>,
+    locks: Vec<HeldLock>,
+    client: Client,
+    config: &'a Config,
+}
+
+impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
+    pub(crate) fn call<S, B>(inner: &mut S, mut head: Parts, body: B, config: &'a Config) -> Self
+    where
+        S: Service<Request<B>, Future = F>,
+    {
+        let (locks, client) =
+            (locks_of(&head.extensions).cloned().collect(), Client::add(&mut head.extensions));
+        let handler = Box::pin(inner.call(Request::from_parts(head, body)));
+        Self { handler: Some(handler), locks, client, config }
+    }
+}
+
+impl<F: Future + Send + 'static> Future for RunToEnd<'_, F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        // Taken out while it is polled, so that a handler that panics is not polled again.
+        let Some(mut handler) = self.handler.take() else { return Poll::Pending };
+        let polled = handler.as_mut().poll(cx);
+        if polled.is_pending() {
+            self.handler = Some(handler);
+        }
+        polled
+    }
+}
+
+impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
+    fn drop(&mut self) {
+        let (Some(handler), Ok(runtime)) = (self.handler.take(), Handle::try_current()) else { return };
+        let mut shares = Locks::new();
+        for held in &self.locks {
+            match held.keep() {
+                Some(share) => shares.push(share),
+                None if held.lost_reason().is_some() && stops_on_loss(held) => {
+                    return held.hold().handler_aborted();
+                }
+                None => {}
+            }
+        }
+        self.client.disconnected();
+        // A shutdown waits for the locks. A handler that can outlive them counts itself.
+        let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
+        let task = outlives_locks.then(|| self.config.locker.context.engine.tasks.token());
+        let share = RequestLocks { locks: shares, is_own: false };
+        let finish = finish(task, share, handler).in_current_span();
+        runtime.spawn(self.config.detached.track_future(finish));
+    }
+}
+
+/// The handler is dropped before the shares, whether it ends or a lock is lost, and `_task` after both.
+async fn finish<F: Future>(_task: Option<TaskTrackerToken>, share: RequestLocks, handler: Pin<Box<F>>) {
+    // The client has disconnected, so the response is dropped.
+    if share.run(handler).await.is_err() {
+        share.handler_aborted();
+    }
+}

@@ -1,0 +1,90 @@
+//! One task on each runtime of the application runs the releases that no request waits for.
+//!
+//! A task for each release costs a busy server 5 to 7 % of its requests.
+
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
+use parking_lot::RwLock;
+use tokio::runtime::{Handle, Id};
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::sync::oneshot;
+use tokio::task::unconstrained;
+
+type Release = BoxFuture<'static, ()>;
+
+/// When this is dropped, each task ends after its last release.
+#[derive(Default)]
+pub(crate) struct ReleaseTasks(RwLock<Vec<Task>>);
+
+struct Task {
+    runtime: Id,
+    releases: UnboundedSender<Release>,
+    _is_open: oneshot::Sender<()>,
+}
+
+impl ReleaseTasks {
+    /// Runs `release` beside the others. It is dropped if there is no runtime, or if that ends.
+    pub(crate) fn run(&self, release: Release) {
+        let Ok(runtime) = Handle::try_current() else { return };
+        let is_current = |task: &&Task| task.runtime == runtime.id() && !task.releases.is_closed();
+        if let Some(task) = self.0.read().iter().find(is_current) {
+            return drop(task.releases.send(release));
+        }
+        let task = Task::start(&runtime);
+        drop(task.releases.send(release));
+        let mut tasks = self.0.write();
+        tasks.retain(|task| task.runtime != runtime.id() && !task.releases.is_closed());
+        tasks.push(task);
+    }
+}
+
+impl Task {
+    fn start(runtime: &Handle) -> Self {
+        let (sender, mut receiver) = unbounded_channel::<Release>();
+        // A set of futures yields when it has polled all of them, and tokio then wakes another
+        // thread. So the set contains one future that stays idle.
+        let (_is_open, closed) = oneshot::channel();
+        drop(sender.send(Box::pin(closed.map(drop))));
+        let releases = stream::poll_fn(move |cx| receiver.poll_recv(cx));
+        // With tokio's budget, each turn would poll all releases and advance only 128 of them.
+        runtime.spawn(unconstrained(releases.for_each_concurrent(None, |release| release)));
+        Self { runtime: runtime.id(), releases: sender, _is_open }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::time::Duration;
+
+    use tokio::runtime::Builder;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[test]
+    fn each_runtime_has_one_task_whose_releases_do_not_wait_for_each_other() {
+        let tasks = ReleaseTasks::default();
+        for _ in 0..3 {
+            let runtime = Builder::new_current_thread().build().expect("a runtime");
+            let (end, ended) = oneshot::channel();
+            runtime.block_on(async {
+                tasks.run(Box::pin(pending()));
+                tasks.run(Box::pin(async { end.send(()).expect("awaited") }));
+                ended.await.expect("the second release runs");
+            });
+            assert_eq!((runtime.metrics().num_alive_tasks(), tasks.0.read().len()), (1, 1));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn task_ends_after_its_last_release_when_the_locker_is_dropped() {
+        let (tasks, second) = (ReleaseTasks::default(), Duration::from_secs(1));
+        tasks.run(Box::pin(sleep(second * 3 / 2)));
+        drop(tasks);
+        for alive in [1, 0] {
+            sleep(second).await;
+            assert_eq!(Handle::current().metrics().num_alive_tasks(), alive);
+        }
+    }
+}

@@ -1,0 +1,26 @@
+//! How long the locks of one name are usually held. `Retry-After` is estimated from it.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// A moving average over all keys, in nanoseconds; 0 before the first hold has ended.
+#[derive(Debug, Default)]
+pub(crate) struct TypicalHold(AtomicU64);
+
+impl TypicalHold {
+    /// If two holds end at the same time, one of them may not be counted.
+    pub(crate) fn add(&self, held_for: Duration) {
+        let nanos = u64::try_from(held_for.as_nanos()).unwrap_or(u64::MAX);
+        let average = match self.0.load(Ordering::Relaxed) {
+            0 => nanos,
+            average => average - average / 8 + nanos / 8,
+        };
+        self.0.store(average.max(1), Ordering::Relaxed);
+    }
+
+    /// `None` before the first hold has ended.
+    pub(crate) fn get(&self) -> Option<Duration> {
+        let nanos = self.0.load(Ordering::Relaxed);
+        (nanos > 0).then(|| Duration::from_nanos(nanos))
+    }
+}

@@ -1,0 +1,67 @@
+//! The owner's end of a held lock: [`LockGuard`].
+
+use std::fmt;
+
+use super::Hold;
+use super::held_lock::{HeldLock, KeptLock};
+use crate::clock::Moment;
+use crate::error::LockError;
+use crate::lock::claim::Claim;
+use crate::lock::keeper::WakeUps;
+
+/// Holds a lock until it is released or dropped.
+///
+/// [`release`](Self::release) waits for the answer of the store and reports it. Dropping the guard releases the lock in
+/// the background, from any thread and without a runtime.
+///
+/// A guard does not stop your code if the lock is lost. Run the work with [`HeldLock::run`], or use
+/// [`Locker::with_lock`](crate::Locker::with_lock).
+///
+/// If the process ends before that, the lock stays held until it expires: call
+/// [`Locker::shutdown`](crate::Locker::shutdown) first.
+#[must_use = "the lock is released when the guard is dropped: assign it to `_guard`, not to `_`"]
+pub struct LockGuard(KeptLock);
+
+impl LockGuard {
+    /// See [`Claim::hold`] for the arguments.
+    pub(crate) fn new(claim: Claim, wake_ups: Option<WakeUps>, (sent, granted): (Moment, Moment)) -> Self {
+        // Made first, so that the lock is released if the metrics recorder panics.
+        let guard = Self(KeptLock::new(Hold::new(claim, sent, granted)));
+        guard.held().hold().start(wake_ups);
+        guard
+    }
+
+    /// The lock, for the work that it protects.
+    pub fn held(&self) -> &HeldLock {
+        self.0.held()
+    }
+
+    pub(crate) fn into_kept(self) -> KeptLock {
+        self.0
+    }
+
+    /// Releases the lock and waits for the answer of the store, for at most one `command_timeout` (two if the lock was to
+    /// be handed over to another request and the store refused).
+    ///
+    /// While a [`KeptLock`](crate::KeptLock) exists, the lock stays held. It is released when the last one is dropped.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Lost`] if the lock was lost before, and [`LockError::Store`] if the store did not confirm the release.
+    /// Then the release is repeated in the background. The work has ended, so do not report it as failed.
+    ///
+    /// If the connection breaks and the release is sent again, a missing lock counts as released, although it may have been lost.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the lock is released in the background.
+    pub async fn release(self) -> Result<(), LockError> {
+        self.0.release().await
+    }
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("LockGuard").field(self.held()).finish()
+    }
+}

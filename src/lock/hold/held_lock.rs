@@ -1,0 +1,330 @@
+//! The handler's view of a held lock: [`HeldLock`].
+
+use std::fmt;
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use pin_project::pin_project;
+use smallvec::SmallVec;
+
+use super::Hold;
+use super::lease::LeaseState;
+use crate::error::{LockError, LostReason};
+use crate::key::LockKey;
+use crate::lock::keeper::Observer;
+use crate::lock::settings::{LockSettings, OnLost};
+use crate::store::Fence;
+use crate::telemetry::run_work_of;
+
+/// A held lock, as the handler or job sees it.
+///
+/// Its clones do not keep the lock held: before `tokio::spawn`, call [`keep`](Self::keep).
+#[derive(Clone)]
+pub struct HeldLock {
+    hold: Arc<Hold>,
+}
+
+impl HeldLock {
+    pub(crate) fn new(hold: Arc<Hold>) -> Self {
+        Self { hold }
+    }
+
+    pub(crate) fn hold(&self) -> &Arc<Hold> {
+        &self.hold
+    }
+
+    pub(crate) fn settings(&self) -> &LockSettings {
+        &self.hold.context().settings
+    }
+
+    /// The locked key, with the prefix of its locker. The methods of that locker accept it with and without the prefix.
+    pub fn key(&self) -> &LockKey {
+        self.hold.key()
+    }
+
+    /// Whether the lock is held now, by the last answer of the store and by the clock of this process.
+    pub fn is_held(&self) -> bool {
+        self.hold.check_state() == LeaseState::Held
+    }
+
+    /// Why the lock was lost, if it was.
+    pub fn lost_reason(&self) -> Option<LostReason> {
+        match self.hold.check_state() {
+            LeaseState::Lost(reason) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// How long the lock stays held without another renewal. Zero if it is not held.
+    pub fn remaining(&self) -> Duration {
+        self.hold.remaining()
+    }
+
+    /// Resolves when the lock is lost. Never resolves if the lock is released first.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped and called again at any time.
+    pub async fn lost(&self) -> LostReason {
+        let mut loss = LossSignal::of([self]);
+        poll_fn(|cx| loss.poll(cx)).await
+    }
+
+    /// Keeps the lock held until the returned value is dropped, also after the request has ended. Call it before
+    /// `tokio::spawn`, and move the value into the task. `None` if the lock is not held any more.
+    ///
+    /// After [`max_hold`](crate::LockSettingsBuilder::max_hold), the lock is lost all the same. For requests, this is 5 minutes by
+    /// default.
+    #[must_use = "the lock is kept only as long as the returned value exists"]
+    pub fn keep(&self) -> Option<KeptLock> {
+        (self.is_held() && self.hold.add_share()).then(|| KeptLock::new(Arc::clone(&self.hold)))
+    }
+
+    /// A number that is greater than those of all earlier holders of this lock. It fits into an `i64`, and so into a `BIGINT`
+    /// column.
+    ///
+    /// Write it to the row that the lock protects before you read the row, and let the database write only if it still contains this
+    /// number. Then a holder that was paused for longer than its ttl cannot write after the next one has stored its number. The
+    /// [guide](crate::guide::guarantees) has the SQL statements. The first call costs one round trip; later calls return the same number
+    /// while the lock is held. Store the number if you need it after a loss.
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Lost`] or [`LockError::Released`] if the lock is not held any more, [`LockError::Store`] if the store
+    /// cannot be used.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time. A number may then be skipped.
+    pub async fn fencing_token(&self) -> Result<u64, LockError> {
+        let hold = &self.hold;
+        let ended = match hold.check_state() {
+            LeaseState::Held => None,
+            LeaseState::Lost(reason) => Some(LockError::Lost(reason)),
+            LeaseState::Released => Some(LockError::Released),
+        };
+        if let Some(error) = ended {
+            // So that a caller that retries in a loop does not block its thread, and can be stopped.
+            tokio::task::yield_now().await;
+            return Err(error);
+        }
+        if let Some(&number) = hold.fencing_token.get() {
+            return Ok(number);
+        }
+        match hold.context().engine.store.fence(hold.owned()).await? {
+            // If there were two calls at a time, the first number counts for both.
+            Fence::Minted(number) => Ok(*hold.fencing_token.get_or_init(|| number)),
+            Fence::Missing => Err(LockError::Lost(hold.lost_now(hold.reason_of_absence()))),
+            Fence::NotOwned => Err(LockError::Lost(hold.lost_now(LostReason::TakenOver))),
+        }
+    }
+
+    /// Keeps the lock held until `duration` (at most 400 days) has passed since it was acquired, also if the request ends earlier.
+    /// So repeated requests get 409 for some time. Call it when the work has succeeded.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use tower_redis_lock::HeldLock;
+    ///
+    /// # async fn rebuild_index() -> Result<(), String> { Ok(()) }
+    /// async fn rebuild(lock: HeldLock) -> Result<(), String> {
+    ///     rebuild_index().await?;
+    ///     lock.hold_at_least(Duration::from_secs(60)); // for a minute, other requests get 409
+    ///     Ok(())
+    /// }
+    /// # drop(rebuild);
+    /// ```
+    ///
+    /// [`Locker::force_release`](crate::Locker::force_release) ends it early. After the release, this has no effect and is
+    /// logged as an error.
+    pub fn hold_at_least(&self, duration: Duration) {
+        self.hold.hold_at_least(duration);
+    }
+
+    /// Runs `work` until it ends or the lock is lost. On a loss, `work` is dropped, which stops it at its current await.
+    ///
+    /// If other code releases the lock meanwhile, `work` continues without it, and an error is logged. If `work` continues after
+    /// the request, [`keep`](Self::keep) the lock.
+    ///
+    /// # Errors
+    ///
+    /// Why the lock was lost.
+    ///
+    /// # Cancel safety
+    ///
+    /// As `work`.
+    pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
+        let mut work = pin!(run_work_of([self.hold.token().clone()], work));
+        let mut announced = pin!(None);
+        let mut was_released = false;
+        poll_fn(|cx| {
+            match self.hold.check_state() {
+                LeaseState::Lost(reason) => return Poll::Ready(Err(reason)),
+                LeaseState::Released if !was_released => {
+                    was_released = true;
+                    self.hold.context().metrics.log().released_during_work(self.hold.key());
+                }
+                _ => {}
+            }
+            if let Poll::Ready(output) = work.as_mut().poll(cx) {
+                return Poll::Ready(Ok(output));
+            }
+            // The work may release the lock itself.
+            was_released |= self.hold.is_released();
+            poll_loss(&self.hold, announced.as_mut(), || self.hold.loss.notified(), cx).map(Err)
+        })
+        .await
+    }
+
+    /// Runs `work`, and drops it if the lock is lost and the settings do not say that it continues.
+    pub(crate) async fn run_as_set<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
+        match self.settings().on_lost() {
+            OnLost::Abort => self.run(work).await,
+            OnLost::Notify => Ok(run_work_of([self.hold.token().clone()], work).await),
+        }
+    }
+}
+
+/// Reports a loss. Each poll reads the clock, so work that is polled after it does not continue beyond the deadline, even
+/// if the whole process was paused.
+pub(crate) struct LossSignal(SmallVec<[Observed; 1]>);
+
+struct Observed {
+    hold: Arc<Hold>,
+    announced: Option<BoxFuture<'static, ()>>,
+}
+
+fn announcement(hold: &Arc<Hold>) -> BoxFuture<'static, ()> {
+    let hold = Arc::clone(hold);
+    Box::pin(async move { hold.loss.notified().await })
+}
+
+impl LossSignal {
+    /// Reports the loss of any of these locks.
+    pub(crate) fn of<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Self {
+        Self(
+            locks
+                .into_iter()
+                .map(|held| Observed { hold: Arc::clone(&held.hold), announced: None })
+                .collect(),
+        )
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LostReason> {
+        self.0
+            .iter_mut()
+            .map(|Observed { hold, announced }| {
+                poll_loss(hold, Pin::new(announced), || announcement(hold), cx)
+            })
+            .find(Poll::is_ready)
+            .unwrap_or(Poll::Pending)
+    }
+
+    /// Runs `work` as the work of all `locks`, until it ends or this signal reports a loss.
+    pub(crate) fn run<F: Future>(
+        self,
+        locks: &[KeptLock],
+        work: F,
+    ) -> impl Future<Output = Result<F::Output, LostReason>> {
+        Guarded {
+            work: run_work_of(locks.iter().map(|lock| lock.held.hold.token().clone()), work),
+            loss: self,
+        }
+    }
+}
+
+#[pin_project]
+struct Guarded<F> {
+    #[pin]
+    work: F,
+    loss: LossSignal,
+}
+
+impl<F: Future> Future for Guarded<F> {
+    type Output = Result<F::Output, LostReason>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        for Observed { hold, .. } in &this.loss.0 {
+            if let LeaseState::Lost(reason) = hold.check_state() {
+                return Poll::Ready(Err(reason));
+            }
+        }
+        match this.work.poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => this.loss.poll(cx).map(Err),
+        }
+    }
+}
+
+/// `announced` is created here, because most work ends at its first poll and does not need it.
+fn poll_loss<A: Future<Output = ()>>(
+    hold: &Hold,
+    mut announced: Pin<&mut Option<A>>,
+    announcement: impl Fn() -> A,
+    cx: &mut Context<'_>,
+) -> Poll<LostReason> {
+    loop {
+        if announced.is_none() {
+            announced.set(Some(announcement()));
+        }
+        // Before the state is read, so that no loss is missed.
+        let polled = announced.as_mut().as_pin_mut().map_or(Poll::Ready(()), |announced| announced.poll(cx));
+        match hold.check_state() {
+            LeaseState::Lost(reason) => return Poll::Ready(reason),
+            LeaseState::Released => return Poll::Pending,
+            LeaseState::Held => ready!(polled),
+        }
+        announced.set(None);
+    }
+}
+
+impl fmt::Debug for HeldLock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("HeldLock").field(&self.hold).finish()
+    }
+}
+
+/// Keeps a lock held: it is released when its guard and all `KeptLock`s are dropped. Made by [`HeldLock::keep`].
+#[derive(Debug)]
+#[must_use = "the lock is kept only as long as this exists"]
+pub struct KeptLock {
+    held: HeldLock,
+    is_returned: bool,
+}
+
+impl KeptLock {
+    /// For one share of `hold`, which this returns when it is released or dropped.
+    pub(crate) fn new(hold: Arc<Hold>) -> Self {
+        Self { held: HeldLock::new(hold), is_returned: false }
+    }
+
+    /// The lock.
+    pub fn held(&self) -> &HeldLock {
+        &self.held
+    }
+
+    /// Releases the lock on the connection of the requests, and does not wait for the answer.
+    pub(crate) fn start_release(mut self) {
+        self.is_returned = true;
+        self.held.hold.start_release();
+    }
+
+    /// As [`LockGuard::release`](crate::LockGuard::release).
+    pub(crate) async fn release(mut self) -> Result<(), LockError> {
+        self.is_returned = true;
+        Arc::clone(&self.held.hold).release().await
+    }
+}
+
+impl Drop for KeptLock {
+    fn drop(&mut self) {
+        if !self.is_returned {
+            Arc::clone(&self.held.hold).release_in_background();
+        }
+    }
+}

@@ -1,0 +1,163 @@
+//! Work that runs on one instance at a time: [`Locker::run_as_leader`].
+
+use std::convert::Infallible;
+use std::future::{Future, pending};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::error::AcquireError;
+use crate::key::LockKey;
+use crate::lock::acquisition::until_vacant;
+use crate::lock::engine::LockContext;
+use crate::lock::hold::HeldLock;
+use crate::lock::hold::LockGuard;
+use crate::lock::locker::Locker;
+
+/// Pause between two questions to a store that does not report changes.
+const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Pause after an error of the store.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Work that continues for this long after a shutdown is logged.
+const SLOW_STOP: Duration = Duration::from_millis(500);
+
+impl Locker {
+    /// Runs `work` on one instance at a time. Call it on every instance: the others stand by,
+    /// also while the store is down, and one of them takes over when the leader ends.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use tower_redis_lock::{Leadership, LockKey, Locker, MemoryStore};
+    ///
+    /// # async fn send_next_batch() {}
+    /// async fn relay(leader: Leadership) {
+    ///     while !leader.is_shutting_down() {
+    ///         send_next_batch().await;
+    ///         tokio::time::sleep(Duration::from_millis(100)).await;
+    ///     }
+    /// }
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
+    /// let (outbox, key) = (locker.with_name("outbox"), LockKey::new("outbox")?);
+    /// tokio::spawn(async move { outbox.run_as_leader(&key, relay).await });
+    /// # tokio::task::yield_now().await;
+    /// // When the process ends:
+    /// let report = locker.shutdown(Duration::from_secs(5)).await;
+    /// assert_eq!(report.unfinished(), 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// | event | effect |
+    /// |---|---|
+    /// | the lock is lost | `work` is dropped, and called again when this instance leads again |
+    /// | `work` returns, also an error | the lock is released; the result is `Some(output)` |
+    /// | `work` panics | the lock is released; the panic continues in the caller |
+    /// | [`shutdown`](Self::shutdown) on the leader | [`Leadership`] reports it; `work` must return |
+    /// | `shutdown` on another instance | the result is `None` |
+    ///
+    /// After a return or a panic, this instance does not stand by until you call this again. A
+    /// return after the lock was lost counts as a loss, and its output is dropped.
+    ///
+    /// If the leader is killed, its lock expires after the ttl. The settings `max_wait`,
+    /// `max_hold` and `on_lost` do not apply. Use one [name](Self::with_name) for each key: the
+    /// gauge `tower_lock_leader` and its alert distinguish names, not keys.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time: `work` is dropped and the lock is released. Tasks that `work`
+    /// has spawned continue, as they do after a loss; keep them in a `JoinSet` to stop them too.
+    pub async fn run_as_leader<F: Future>(
+        &self,
+        key: &LockKey,
+        mut work: impl FnMut(Leadership) -> F,
+    ) -> Option<F::Output> {
+        let candidate = self.candidate();
+        let shutdown = &self.context.engine.shutdown;
+        loop {
+            // A caller's loop must not block the runtime if this returns at once.
+            yield_now().await;
+            let guard = shutdown.run_until_cancelled(candidate.stand_by(key)).await?;
+            let held = guard.held();
+            candidate.metrics().leading(held.key());
+            let ended = tokio::select! {
+                ended = held.run(work(Leadership { held: held.clone() })) => ended,
+                never = candidate.report_slow_stop(held.key()) => match never {},
+            };
+            if let Ok(output) = ended {
+                if !shutdown.is_cancelled() {
+                    // The work can notice a loss first, for example in `fencing_token`, and return.
+                    if held.lost_reason().is_some() {
+                        continue;
+                    }
+                    candidate.metrics().resigned(held.key());
+                }
+                // If the store does not answer, this is repeated in the background.
+                let _ = guard.release().await;
+                return Some(output);
+            }
+        }
+    }
+
+    /// This locker without `max_hold`, and with the metrics of a leader.
+    fn candidate(&self) -> Self {
+        let mut context = LockContext::clone(&self.context);
+        // Settings that were valid stay valid without this limit.
+        context.settings = context.settings.to_builder().max_hold(None).build().unwrap_or(context.settings);
+        context.metrics = context.metrics.of_leader();
+        context.typical_hold = Arc::default();
+        context.engine.names.elects_leader(context.metrics.name());
+        self.with_context(context)
+    }
+
+    async fn report_slow_stop(&self, key: &LockKey) -> Infallible {
+        self.context.engine.shutdown.cancelled().await;
+        sleep(SLOW_STOP).await;
+        self.metrics().leader_continues(key);
+        pending().await
+    }
+
+    async fn stand_by(&self, key: &LockKey) -> LockGuard {
+        loop {
+            match self.acquire_if_free(key, Duration::ZERO).await {
+                Ok(guard) => return guard,
+                Err(AcquireError::Contended(_) | AcquireError::LimitReached(_)) => {
+                    until_vacant(&self.context, key, ASK_EVERY).await;
+                }
+                // The metrics and the log of the store report its errors.
+                Err(_) => sleep(RETRY_AFTER).await,
+            }
+        }
+    }
+}
+
+/// What the work of [`Locker::run_as_leader`] gets: its lock, and notice of a shutdown.
+#[derive(Clone, Debug)]
+pub struct Leadership {
+    held: HeldLock,
+}
+
+impl Leadership {
+    /// The leader's lock, for example for its [fencing token](HeldLock::fencing_token).
+    pub fn held(&self) -> &HeldLock {
+        &self.held
+    }
+
+    /// Whether [`Locker::shutdown`] was called. The lock stays held until the work returns.
+    pub fn is_shutting_down(&self) -> bool {
+        self.held.hold().context().engine.shutdown.is_cancelled()
+    }
+
+    /// Resolves when [`Locker::shutdown`] is called, or at once if it was called before.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped and called again at any time.
+    pub async fn shutting_down(&self) {
+        self.held.hold().context().engine.shutdown.cancelled().await;
+    }
+}

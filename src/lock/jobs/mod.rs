@@ -1,0 +1,19 @@
+//! Work outside of requests: scheduled jobs, leaders, and fills of a cache.
+//!
+//! All of them hold ordinary locks, so renewal, loss and clean-up are the same as for a request.
+//! They differ in how they wait. None of them wants the lock for its own sake, so none queues for it:
+//!
+//! | | if the lock is held |
+//! |---|---|
+//! | [`run_once`] | the job is skipped |
+//! | [`leader`] | the instance waits until the lock is free, and tries again |
+//! | [`single_flight`] | the same, but it first looks the value up |
+//!
+//! So all instances continue at the same time, and `max_waiters` does not apply. A leader has no
+//! metrics for waiting and holding, because it does both for days.
+
+mod leader;
+mod run_once;
+mod single_flight;
+
+pub use self::leader::Leadership;

@@ -1,0 +1,98 @@
+//! A job that runs on one instance for each period: [`Locker::run_once`].
+
+use std::future::Future;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+
+use crate::error::AcquireError;
+use crate::key::LockKey;
+use crate::lock::hold::HeldLock;
+use crate::lock::locker::Locker;
+
+impl Locker {
+    /// Runs `work` unless another instance runs it or has run it less than `at_least` ago. Call it on every instance.
+    ///
+    /// **Use a key that nothing else locks.** If a request holds the lock, the job is skipped too, and the result is `None`. A job
+    /// that must not run beside the requests for an order locks the order in `work`, with [`with_lock`](Self::with_lock).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    ///
+    /// const HALF_A_DAY: Duration = Duration::from_secs(12 * 3600);
+    ///
+    /// # async fn send_invoices() -> Result<u32, std::io::Error> { Ok(7) }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
+    /// let key = LockKey::from_parts(["nightly", "invoices"])?;
+    /// match locker.run_once(&key, HALF_A_DAY, |_held| send_invoices()).await? {
+    ///     Some(result) => println!("{} invoices sent", result?),
+    ///     None => println!("another instance sends them, or has sent them"),
+    /// }
+    /// # assert!(locker.run_once(&key, HALF_A_DAY, |_held| send_invoices()).await?.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// If `work` returns an error, panics or is dropped, the lock is released at once. An error is logged, without its text. If
+    /// its process is killed, the lock expires after its ttl. Then the next call on any instance runs the job. After a success,
+    /// the lock stays held until `at_least` has passed since it was acquired, see [`HeldLock::hold_at_least`]. An error inside
+    /// `Ok`, as `timeout(limit, job())` returns it, counts as a success.
+    ///
+    /// # How long is `at_least`?
+    ///
+    /// Longer than the job takes. Otherwise every instance can run it, one after the other, and an error is logged.
+    ///
+    /// - If all instances start the job at the same time: half the period. With the whole period, the lock could expire just after
+    ///   the next run was skipped.
+    /// - If they start it at different times, or if a failed or killed run has to be repeated: more than the period. Make the
+    ///   scheduled time a part of the key, such as `["invoices", "2026-12"]`, and call this often, as `examples/worker.rs` does.
+    ///
+    /// In both cases, the clocks of the instances must differ by less than `at_least`; in the second
+    /// one, by less than `at_least` minus the period.
+    ///
+    /// The job can run again if Redis loses its data, or if this instance cannot reach Redis after the work until the lock has
+    /// expired. If that costs money, also record in the database that it has run.
+    ///
+    /// # Errors
+    ///
+    /// As [`acquire`](Self::acquire), but a lock that is held is not an error. If the store cannot be used, this retries for
+    /// up to `max_wait`. [`AcquireError::Lost`] if the lock was lost and `work` was stopped.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time: `work` is dropped and the lock is released.
+    pub async fn run_once<F, T, E>(
+        &self,
+        key: &LockKey,
+        at_least: Duration,
+        work: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Option<Result<T, E>>, AcquireError>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let guard = match self.acquire_unless_held(key).await {
+            Err(AcquireError::Contended(_) | AcquireError::LimitReached(_)) => return Ok(None),
+            guard => guard?,
+        };
+        let work = work(guard.held().clone());
+        let result = guard.held().run_as_set(work).await.map_err(AcquireError::Lost)?;
+        match result {
+            Ok(_) => {
+                guard.held().hold_at_least(at_least);
+                if !guard.held().hold().is_kept() {
+                    self.metrics().log().job_can_repeat(guard.held().key(), at_least);
+                }
+            }
+            Err(_) => self.metrics().log().job_failed(guard.held().key()),
+        }
+        // If the store does not answer, this is repeated in the background.
+        let _ = guard.release().await;
+        if result.is_err() {
+            yield_now().await;
+        }
+        Ok(Some(result))
+    }
+}

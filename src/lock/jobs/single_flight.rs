@@ -1,0 +1,173 @@
+//! One caller fills a cache, and the others wait for its value: [`Locker::single_flight`].
+
+use std::future::Future;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use crate::clock::Moment;
+use crate::error::{AcquireError, LockError};
+use crate::key::LockKey;
+use crate::lock::acquisition::until_vacant;
+use crate::lock::engine::flights::Filled;
+use crate::lock::hold::HeldLock;
+use crate::lock::locker::Locker;
+use crate::telemetry::AcquisitionOutcome;
+
+/// Pause between two questions to a store that does not report changes.
+const ASK_EVERY: Duration = Duration::from_millis(40);
+
+impl Locker {
+    /// Returns a value from your cache. If it is missing, one caller of all instances runs `fill`,
+    /// and the others wait and then look it up, all at the same time. A hit takes no lock.
+    ///
+    /// - `look_up` reads the cache, and returns `None` for a miss. It is called several times.
+    /// - `fill` computes the value, **stores it where `look_up` finds it**, and returns it.
+    ///
+    /// ```
+    /// use std::sync::OnceLock;
+    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    ///
+    /// # async fn request_token() -> std::io::Result<String> { Ok("t-1".to_owned()) }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
+    /// let cache = OnceLock::<String>::new(); // in production: one that all instances share
+    /// let look_up = || async { std::io::Result::Ok(cache.get().cloned()) };
+    /// let fill = |_held| async {
+    ///     let token = request_token().await?;
+    ///     Ok(cache.get_or_init(|| token).clone())
+    /// };
+    /// let token = locker.single_flight(&LockKey::new("refresh-token")?, look_up, fill).await??;
+    /// assert_eq!(token, "t-1");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
+    ///
+    /// If `fill` fails, panics or is dropped, a waiting caller takes over at once. If its process
+    /// is killed, that happens when the lock expires. Callers wait for up to `max_wait`, 1 s by
+    /// default. **So choose a `max_wait` above the ttl plus the time of a fill.**
+    ///
+    /// # Errors
+    ///
+    /// The inner error is that of this caller's own `look_up` or `fill`. The outer one is:
+    ///
+    /// - [`AcquireError::Contended`] if there is no value after `max_wait`,
+    /// - [`AcquireError::QueueFull`] if 10,000 callers of this process wait for the key, or 50,000
+    ///   for all keys; `max_waiters` does not apply,
+    /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time: `fill` is dropped and the lock is released.
+    pub async fn single_flight<T, E, L, F>(
+        &self,
+        key: &LockKey,
+        mut look_up: impl FnMut() -> L,
+        fill: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Result<T, E>, LockError>
+    where
+        L: Future<Output = Result<Option<T>, E>>,
+        F: Future<Output = Result<T, E>>,
+    {
+        let result = match look_up().await.transpose() {
+            Some(found) => Ok(found),
+            // Boxed, because most calls are hits.
+            None => Box::pin(self.after_miss(key, look_up, fill)).await,
+        };
+        if !matches!(result, Ok(Ok(_))) {
+            yield_now().await;
+        }
+        result
+    }
+
+    async fn after_miss<T, E, L, F>(
+        &self,
+        key: &LockKey,
+        mut look_up: impl FnMut() -> L,
+        fill: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Result<T, E>, LockError>
+    where
+        L: Future<Output = Result<Option<T>, E>>,
+        F: Future<Output = Result<T, E>>,
+    {
+        let (engine, key) = (&self.context.engine, &self.context.prefixed(key));
+        let started = engine.clock.now();
+        let give_up = started + self.settings().max_wait();
+        let Some(caller) = engine.flights.join(key.clone()) else {
+            self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull, started);
+            return Err(AcquireError::QueueFull.into());
+        };
+        // An attempt counts as an acquisition. A caller without one is counted when it has the value.
+        let (mut has_waited, mut is_counted) = (false, false);
+        let (guard, _turn) = loop {
+            if engine.clock.now() >= give_up {
+                // This reports the holder, and passes a caller whose future is no longer polled.
+                let last = self.try_acquire(key).await;
+                break (
+                    last.inspect_err(|_| self.metrics().no_fill_within(key, self.settings().max_wait()))?,
+                    None,
+                );
+            }
+            let mut filled = Filled::Perhaps;
+            match self.wait_until(give_up, caller.turn(has_waited)).await? {
+                Some(Ok(turn)) => {
+                    match self.acquire_if_free(key, give_up.since(engine.clock.now())).await {
+                        Err(AcquireError::Contended(_) | AcquireError::LimitReached(_)) => is_counted = true,
+                        guard => break (guard?, Some(turn)),
+                    }
+                    if self.wait_until(give_up, until_vacant(&self.context, key, ASK_EVERY)).await?.is_some()
+                    {
+                        caller.announce(Filled::Perhaps);
+                    }
+                }
+                Some(Err(announced)) => filled = announced,
+                None => {}
+            }
+            match look_up().await {
+                Ok(Some(value)) => {
+                    caller.announce(Filled::Found);
+                    if !is_counted {
+                        self.metrics().waited_for_fill(AcquisitionOutcome::Skipped, started);
+                    }
+                    return Ok(Ok(value));
+                }
+                Ok(None) if filled == Filled::Here => self.metrics().fill_not_found(key),
+                Ok(None) => {}
+                Err(error) => return Ok(Err(error)),
+            }
+            has_waited = true;
+        };
+        let work = async {
+            // Another caller may have filled the cache since the last miss.
+            if let Some(value) = look_up().await? {
+                caller.announce(Filled::Found);
+                return Ok(value);
+            }
+            fill(guard.held().clone()).await.inspect(|_| caller.announce(Filled::Here))
+        };
+        let result = guard.held().run_as_set(work).await?;
+        // If the store does not answer, this is repeated in the background.
+        let _ = guard.release().await;
+        Ok(result)
+    }
+
+    /// `None` if `event` has not happened by `give_up`.
+    async fn wait_until<F: Future>(
+        &self,
+        give_up: Moment,
+        event: F,
+    ) -> Result<Option<F::Output>, AcquireError> {
+        let engine = &self.context.engine;
+        let _waiting = self.metrics().waiting_for_fill();
+        tokio::select! {
+            biased;
+            () = engine.shutdown.cancelled() => Err(AcquireError::ShuttingDown),
+            () = sleep(give_up.since(engine.clock.now())) => Ok(None),
+            output = event => Ok(Some(output)),
+        }
+    }
+}

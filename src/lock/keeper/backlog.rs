@@ -1,0 +1,152 @@
+//! Releases and clean-ups that no request waits for.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use super::task_set::TaskSet;
+use crate::lock::store_health::metered_store::MeteredStore;
+
+/// Backlog that run at a time. Limited, so that many dropped requests do not delay renewals.
+const MAX_RUNNING: usize = 256;
+/// See [`TaskSet`].
+pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
+/// Backlog that may wait. Further ones are dropped; the locks that they would have released expire with their ttl.
+const MAX_WAITING: usize = 100_000;
+/// While this many jobs wait, new acquisitions pause. If clients cancel their requests at once, they do so during the pause,
+/// and then there is nothing to release.
+const CROWDED: usize = 1_000;
+/// Longest pause of an acquisition.
+const LONGEST_PAUSE: Duration = Duration::from_millis(500);
+
+/// Called again if its runtime ends before it does.
+type Job = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
+type UrgentJob = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
+
+pub(crate) struct Backlog {
+    /// On a connection that renewals do not use.
+    store: Arc<dyn MeteredStore>,
+    waiting: Arc<Mutex<VecDeque<Job>>>,
+    urgent: Mutex<Vec<UrgentJob>>,
+    is_crowded: AtomicBool,
+    /// See [`TaskSet::is_congested`].
+    is_congested: AtomicBool,
+    /// Notified when it is not crowded any more.
+    relieved: Notify,
+}
+
+impl Backlog {
+    pub(super) fn new(store: Arc<dyn MeteredStore>) -> Self {
+        Self {
+            store,
+            waiting: Arc::default(),
+            urgent: Mutex::default(),
+            is_crowded: AtomicBool::new(false),
+            is_congested: AtomicBool::new(false),
+            relieved: Notify::new(),
+        }
+    }
+
+    /// Returns `false` if too many jobs wait. Then the job is dropped, after the mutex was unlocked.
+    pub(super) fn push(&self, job: Job) -> bool {
+        let mut waiting = self.waiting.lock();
+        if waiting.len() >= MAX_WAITING {
+            drop(waiting);
+            return false;
+        }
+        waiting.push_back(job);
+        if waiting.len() == CROWDED {
+            self.is_crowded.store(true, Ordering::Relaxed);
+        }
+        true
+    }
+
+    /// Adds a job that runs beside all others.
+    pub(super) fn push_urgent(&self, job: UrgentJob) {
+        self.urgent.lock().push(job);
+    }
+
+    pub(super) fn start(&self, running: &mut TaskSet<()>) {
+        let urgent = std::mem::take(&mut *self.urgent.lock());
+        for job in urgent {
+            running.start_slow(job(Arc::clone(&self.store)));
+        }
+        running.forget_ended();
+        self.is_congested.store(running.is_congested(), Ordering::Relaxed);
+        while running.quick() < MAX_RUNNING {
+            let (job, left) = {
+                let mut waiting = self.waiting.lock();
+                (waiting.pop_front(), waiting.len())
+            };
+            if left < CROWDED / 2 && self.is_crowded.load(Ordering::Relaxed) {
+                self.is_crowded.store(false, Ordering::Relaxed);
+                self.relieved.notify_waiters();
+            }
+            let Some(job) = job else { return };
+            let work = AssertUnwindSafe(job(Arc::clone(&self.store)));
+            let mut started = Started { job: Some(job), waiting: Arc::clone(&self.waiting) };
+            running.start(Box::pin(async move {
+                // Not repeated after a panic, for example of a metrics recorder.
+                let _ = work.catch_unwind().await;
+                started.end();
+            }));
+        }
+    }
+
+    /// Whether so many jobs wait for a server that does not answer that they may soon delay others.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.is_congested.load(Ordering::Relaxed)
+    }
+
+    /// Whether so many jobs wait that new acquisitions have to pause.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.is_crowded.load(Ordering::Relaxed)
+    }
+
+    /// Waits until fewer jobs wait, for at most [`LONGEST_PAUSE`].
+    pub(crate) async fn until_relieved(&self) {
+        let relieved = self.relieved.notified();
+        if self.is_crowded() {
+            let _ = timeout(LONGEST_PAUSE, relieved).await;
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.lock().is_empty() && self.urgent.lock().is_empty()
+    }
+}
+
+/// Puts a job back if it is dropped with its runtime, so that another runtime continues.
+struct Started {
+    job: Option<Job>,
+    waiting: Arc<Mutex<VecDeque<Job>>>,
+}
+
+impl Started {
+    fn end(&mut self) {
+        self.job = None;
+    }
+}
+
+impl Drop for Started {
+    fn drop(&mut self) {
+        if let Some(job) = self.job.take() {
+            self.waiting.lock().push_front(job);
+        }
+    }
+}
+
+impl fmt::Debug for Backlog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Backlog")
+    }
+}

@@ -1,0 +1,81 @@
+//! Tasks that wait for the store.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::timeout;
+
+/// Slow tasks that run in addition. Each needs about 3 KB.
+const MAX_SLOW: usize = 8_192;
+
+/// Tasks whose number is limited by the caller, except for slow ones.
+///
+/// Slow tasks wait for a server that does not answer, and others run beside them. Otherwise, one dead node of a cluster would stop
+/// the work on all nodes.
+pub(super) struct TaskSet<T> {
+    slow_after: Duration,
+    /// A slow task returns the rest of its work, which continues in `slow`.
+    quick: JoinSet<Result<T, BoxFuture<'static, T>>>,
+    slow: JoinSet<T>,
+}
+
+impl<T: Send + 'static> TaskSet<T> {
+    pub(super) fn new(slow_after: Duration) -> Self {
+        Self { slow_after, quick: JoinSet::new(), slow: JoinSet::new() }
+    }
+
+    pub(super) fn start(&mut self, mut task: BoxFuture<'static, T>) {
+        let slow_after = self.slow_after;
+        self.quick.spawn(async move { timeout(slow_after, &mut task).await.map_err(|_| task) });
+    }
+
+    /// Starts a task that does not count.
+    pub(super) fn start_slow(&mut self, task: BoxFuture<'static, T>) {
+        self.slow.spawn(task);
+    }
+
+    /// Returns when a task has ended or turned out to be slow, with the result if there is one. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<T> {
+        tokio::select! {
+            Some(ended) = self.quick.join_next() => self.ended(ended),
+            Some(ended) = self.slow.join_next() => ended.ok(),
+            else => None,
+        }
+    }
+
+    /// As [`next`](Self::next), for all quick tasks that have ended already, without their results.
+    pub(super) fn forget_ended(&mut self) {
+        while let Some(ended) = self.quick.try_join_next() {
+            drop(self.ended(ended));
+        }
+    }
+
+    fn ended(&mut self, ended: Result<Result<T, BoxFuture<'static, T>>, JoinError>) -> Option<T> {
+        let slow = match ended.ok()? {
+            Ok(result) => return Some(result),
+            Err(slow) => slow,
+        };
+        if self.slow.len() < MAX_SLOW {
+            self.slow.spawn(slow);
+        } else {
+            self.quick.spawn(slow.map(Ok));
+        }
+        None
+    }
+
+    /// Whether so many tasks are slow that they may soon delay others.
+    pub(super) fn is_congested(&self) -> bool {
+        self.slow.len() >= MAX_SLOW / 2
+    }
+
+    /// Tasks that are not slow.
+    pub(super) fn quick(&self) -> usize {
+        self.quick.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.quick.is_empty() && self.slow.is_empty()
+    }
+}

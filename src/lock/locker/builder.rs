@@ -1,0 +1,158 @@
+//! Builds a [`Locker`].
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::Locker;
+use crate::clock::Clock;
+use crate::lock::engine::flights::Flights;
+use crate::lock::engine::release_tasks::ReleaseTasks;
+use crate::lock::engine::{Engine, LockContext};
+use crate::lock::keeper::{Keeper, KeeperMode};
+use crate::lock::settings::LockSettings;
+use crate::lock::store_health::availability::Availability;
+use crate::lock::store_health::metered_store::{IntoMetered, Meter};
+use crate::lock::table::Table;
+use crate::log;
+use crate::store::{ConfigError, LockStore, OwnerLabel, prefix_problem};
+use crate::telemetry::{HotKeys, KeyDisplay, LockMetrics, LockNames, StoreMetrics, static_name};
+
+const DEFAULT_NAME: &str = "default";
+
+/// Configures a [`Locker`].
+#[derive(Debug)]
+#[must_use]
+pub struct LockerBuilder {
+    store: Box<dyn IntoMetered>,
+    prefix: Vec<u8>,
+    settings: LockSettings,
+    name: &'static str,
+    store_name: &'static str,
+    keeper: KeeperMode,
+    clock: Clock,
+    keys: KeyDisplay,
+    owner: Option<OwnerLabel>,
+}
+
+impl Locker {
+    /// A locker with the default settings. All keys in the store start with `prefix`, such as `shop:prod:`, so that
+    /// services and environments that share a Redis do not share locks by accident.
+    ///
+    /// # Errors
+    ///
+    /// If the background thread cannot be started.
+    pub fn new(store: impl LockStore, prefix: impl AsRef<[u8]>) -> Result<Self, ConfigError> {
+        Self::builder(store, prefix).build()
+    }
+
+    /// Starts from the defaults of [`new`](Self::new).
+    pub fn builder(store: impl LockStore, prefix: impl AsRef<[u8]>) -> LockerBuilder {
+        LockerBuilder {
+            store: Box::new(store),
+            prefix: prefix.as_ref().into(),
+            settings: LockSettings::default(),
+            name: DEFAULT_NAME,
+            store_name: DEFAULT_NAME,
+            keeper: KeeperMode::default(),
+            clock: Clock::system(),
+            keys: KeyDisplay::default(),
+            owner: None,
+        }
+    }
+}
+
+impl LockerBuilder {
+    /// The settings. Default [`LockSettings::default`].
+    pub fn settings(mut self, settings: LockSettings) -> Self {
+        self.settings = settings;
+        self
+    }
+
+    /// The lock's name in metrics and logs. Default `default`.
+    pub fn name(mut self, name: impl Into<Cow<'static, str>>) -> Self {
+        self.name = static_name(name.into());
+        self
+    }
+
+    /// The store's name in metrics. Default `default`.
+    pub fn store_name(mut self, name: impl Into<Cow<'static, str>>) -> Self {
+        self.store_name = static_name(name.into());
+        self
+    }
+
+    /// Where background work runs. Default [`KeeperMode::Thread`].
+    pub fn keeper(mut self, mode: KeeperMode) -> Self {
+        self.keeper = mode;
+        self
+    }
+
+    /// The clock that deadlines are read from. Default [`Clock::system`].
+    pub fn clock(mut self, clock: Clock) -> Self {
+        self.clock = clock;
+        self
+    }
+
+    /// How keys appear in logs and spans. Default [`KeyDisplay::Hashed`].
+    pub fn show_keys(mut self, keys: KeyDisplay) -> Self {
+        self.keys = keys;
+        self
+    }
+
+    /// The name of this instance, such as its host name. It is stored in the value of each lock, so that other instances
+    /// can log which one holds a lock. Default: none.
+    pub fn owner(mut self, label: OwnerLabel) -> Self {
+        self.owner = Some(label);
+        self
+    }
+
+    /// Starts the background thread.
+    ///
+    /// # Errors
+    ///
+    /// If the thread cannot be started.
+    pub fn build(self) -> Result<Locker, ConfigError> {
+        let Self { store, settings, prefix, name, store_name, keeper, clock, keys, owner } = self;
+        let store_metrics = StoreMetrics::new(store_name, &clock);
+        if let Some(problem) = prefix_problem(&prefix) {
+            log::write(move || {
+                tracing::warn!(
+                    "lock prefix {problem}: instances exclude each other only with exactly the same prefix"
+                )
+            });
+        }
+        let availability = Arc::<Availability>::default();
+        let store = store.metered(Meter {
+            availability: Arc::clone(&availability),
+            metrics: store_metrics.clone(),
+            clock: clock.clone(),
+        });
+        let keeper =
+            Keeper::start(keeper, clock.clone(), &*store, store_metrics.clone()).map_err(|error| {
+                ConfigError::new("background thread", format!("cannot be started: {error}"))
+                    .with_source(error)
+            })?;
+        let engine = Arc::new(Engine {
+            names: LockNames::new(store_metrics.clone()),
+            flights: Flights::default(),
+            store,
+            store_metrics,
+            availability,
+            keeper,
+            table: Table::new(settings.tuning().hand_over),
+            hot_keys: HotKeys::default(),
+            clock: clock.clone(),
+            prefix,
+            tasks: TaskTracker::new(),
+            release_tasks: ReleaseTasks::default(),
+            shutdown: CancellationToken::new(),
+        });
+        let metrics = LockMetrics::new(name, keys, clock);
+        Ok(Locker::from_context(
+            LockContext { engine, settings, metrics, typical_hold: Arc::default() },
+            owner,
+        ))
+    }
+}

@@ -1,0 +1,340 @@
+//! The lock without HTTP: [`Locker`].
+
+mod acquire_all;
+mod builder;
+
+use std::borrow::Cow;
+use std::fmt;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+pub use self::acquire_all::LockGuards;
+pub(crate) use self::acquire_all::Locks;
+pub use self::builder::LockerBuilder;
+use crate::clock::Moment;
+use crate::error::{AcquireError, LockError};
+use crate::key::LockKey;
+use crate::lock::acquisition::{Patience, acquire};
+use crate::lock::engine::LockContext;
+use crate::lock::hold::{HeldLock, LockGuard};
+use crate::lock::settings::LockSettings;
+use crate::store::{Check, OwnerLabel, OwnerToken, StoreError};
+use crate::telemetry::{LockMetrics, static_name};
+
+/// Acquires locks. Build one for each process, and clone it: clones share the connections, the background thread and the
+/// settings.
+///
+/// ```
+/// use std::time::Duration;
+/// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// // In production: RedisStore::new("redis://127.0.0.1/")?
+/// let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
+/// let key = LockKey::from_parts(["invoice-run", "2026-12"])?;
+///
+/// let guard = locker.acquire(&key).await?;
+/// assert!(locker.try_acquire(&key).await.is_err());
+/// guard.release().await?;
+///
+/// // For one job: another name in the metrics, and a longer wait.
+/// let patient = locker.settings().to_builder().max_wait(Duration::from_secs(10)).build()?;
+/// let jobs = locker.with_name("jobs").with_settings(patient);
+/// let sum = jobs.with_lock(&key, |_held| async { 1 + 1 }).await?;
+/// assert_eq!(sum, 2);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Locker {
+    pub(crate) context: Arc<LockContext>,
+    pub(super) owner: Option<OwnerLabel>,
+}
+
+impl Locker {
+    /// The same locker with other settings, for one route or job.
+    #[must_use]
+    pub fn with_settings(&self, settings: LockSettings) -> Self {
+        self.with_context(LockContext { settings, ..LockContext::clone(&self.context) })
+    }
+
+    /// The same locker under another name in metrics and logs. Use one name for each route or job.
+    ///
+    /// Call it at start-up and clone the result: each call has its own limit for log lines.
+    #[must_use]
+    pub fn with_name(&self, name: impl Into<Cow<'static, str>>) -> Self {
+        let metrics = self.context.metrics.renamed(static_name(name.into()));
+        self.with_context(LockContext {
+            metrics,
+            typical_hold: Arc::default(),
+            ..LockContext::clone(&self.context)
+        })
+    }
+
+    /// The same locker with one more part in the owner label of its locks, as in `billing-1/nightly`.
+    ///
+    /// ```
+    /// # use tower_redis_lock::{AcquireError, LockKey, Locker, MemoryStore, OwnerLabel};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let locker =
+    ///     Locker::builder(MemoryStore::new(), "billing:").owner(OwnerLabel::new("billing-1")?).build()?;
+    /// let key = LockKey::new("invoices")?;
+    /// let guard = locker.with_owner(OwnerLabel::new("nightly")?).acquire(&key).await?;
+    /// match locker.try_acquire(&key).await {
+    ///     Err(AcquireError::Contended(holder)) => assert_eq!(holder.label(), Some("billing-1/nightly")),
+    ///     other => panic!("{other:?}"),
+    /// }
+    /// # drop(guard);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_owner(&self, part: OwnerLabel) -> Self {
+        let owner = Some(match &self.owner {
+            Some(label) => label.and(&part),
+            None => part,
+        });
+        Self { owner, ..self.clone() }
+    }
+
+    pub(super) fn with_context(&self, context: LockContext) -> Self {
+        Self::from_context(context, self.owner.clone())
+    }
+
+    pub(super) fn from_context(context: LockContext, owner: Option<OwnerLabel>) -> Self {
+        let LockContext { engine, settings, metrics, .. } = &context;
+        engine.names.built(metrics.name(), settings.ttl(), settings.max_wait());
+        Self { context: Arc::new(context), owner }
+    }
+
+    /// The settings.
+    pub fn settings(&self) -> &LockSettings {
+        &self.context.settings
+    }
+
+    /// Exports all series of the store and of every [name](Self::with_name) of this locker with
+    /// their initial values.
+    ///
+    /// Call it if you install a recorder of your own after you have built the locker. Otherwise,
+    /// dashboards and alerts miss each name until its first acquisition.
+    ///
+    /// The gauges of `ttl` and `max_wait` show the settings of one locker of each name. So if a
+    /// layer or job has other settings, give it a name of its own.
+    pub fn register_metrics(&self) {
+        self.context.register_metrics();
+        self.context.engine.names.register();
+    }
+
+    /// Checks whether the store can be used: its address, the credentials, and the permission for each command, on each
+    /// master of a cluster. Call it at start-up, so that a mistake is known before the first request.
+    ///
+    /// What works less well on this server is logged once, as a warning.
+    ///
+    /// # Errors
+    ///
+    /// The first step that failed; the message names it.
+    ///
+    /// # Cancel safety
+    ///
+    /// If dropped, the locks of the check expire within seconds.
+    pub async fn check(&self) -> Result<(), StoreError> {
+        self.check_store(true).await
+    }
+
+    /// [`check`](Self::check) for an application that does not use
+    /// [fencing tokens](HeldLock::fencing_token), on a server that forbids what they need.
+    ///
+    /// # Errors
+    ///
+    /// As [`check`](Self::check).
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`check`](Self::check).
+    pub async fn check_without_fencing(&self) -> Result<(), StoreError> {
+        self.check_store(false).await
+    }
+
+    async fn check_store(&self, needs_fencing: bool) -> Result<(), StoreError> {
+        let LockContext { engine, settings, .. } = &*self.context;
+        let check =
+            Check { prefix: &engine.prefix, command_timeout: settings.command_timeout(), needs_fencing };
+        // A store can fail without waiting, and a loop of such calls would block its thread.
+        yield_now().await;
+        engine.store.check(check).await
+    }
+
+    pub(crate) fn metrics(&self) -> &LockMetrics {
+        &self.context.metrics
+    }
+
+    /// Acquires the lock, and waits for it for up to `max_wait`.
+    ///
+    /// While the store is known to be down, this fails at once, so pause before you try again. For
+    /// work that waits for its lock forever, use [`run_as_leader`](Self::run_as_leader).
+    ///
+    /// # Errors
+    ///
+    /// - [`AcquireError::Contended`] if the lock stayed held,
+    /// - [`AcquireError::QueueFull`] if too many requests of this process wait for it already,
+    /// - [`AcquireError::LimitReached`] instead of these two, if the key has a limit,
+    /// - [`AcquireError::Store`] if the store cannot be used,
+    /// - [`AcquireError::ShuttingDown`] after [`shutdown`](Self::shutdown) was called.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time. A lock that was acquired at that moment is released in the background.
+    pub async fn acquire(&self, key: &LockKey) -> Result<LockGuard, AcquireError> {
+        self.run_acquisition(key, self.context.settings.max_wait(), false).await
+    }
+
+    /// [`acquire`](Self::acquire) with another limit than `max_wait`. Zero: one attempt.
+    ///
+    /// # Errors
+    ///
+    /// As [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`acquire`](Self::acquire).
+    pub async fn acquire_within(&self, key: &LockKey, max_wait: Duration) -> Result<LockGuard, AcquireError> {
+        self.run_acquisition(key, max_wait, false).await
+    }
+
+    /// Acquires the lock if it is free, with one attempt.
+    ///
+    /// Assign the guard to a variable. `if locker.try_acquire(&key).await.is_err()` would release the lock at once.
+    ///
+    /// # Errors
+    ///
+    /// As [`acquire`](Self::acquire).
+    ///
+    /// # Cancel safety
+    ///
+    /// As [`acquire`](Self::acquire).
+    pub async fn try_acquire(&self, key: &LockKey) -> Result<LockGuard, AcquireError> {
+        self.acquire_within(key, Duration::ZERO).await
+    }
+
+    /// Acquires the lock, runs `work` and releases the lock. If the lock is lost, `work` is stopped at its current await,
+    /// or continues with [`OnLost::Notify`](crate::OnLost::Notify).
+    ///
+    /// # Errors
+    ///
+    /// [`LockError::Acquire`] if the lock was not acquired, [`LockError::Lost`] if `work` was stopped. A failed release is
+    /// logged and counted, and does not replace the result of `work`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time: `work` is dropped and the lock is released.
+    pub async fn with_lock<F: Future>(
+        &self,
+        key: &LockKey,
+        work: impl FnOnce(HeldLock) -> F,
+    ) -> Result<F::Output, LockError> {
+        let guard = self.acquire(key).await?;
+        let output = guard.held().run_as_set(work(guard.held().clone())).await?;
+        let _ = guard.release().await;
+        Ok(output)
+    }
+
+    /// Refuses new acquisitions, ends those that wait, and waits for up to `limit` until all locks are released. Call it
+    /// when the server has finished its requests. A [leader](Self::run_as_leader) is asked to return.
+    ///
+    /// This concerns all clones of this locker, also those with other settings or names. Locks that are still held
+    /// afterwards are renewed as long as the process runs.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time; acquisitions stay refused. Call it again to continue waiting.
+    pub async fn shutdown(&self, limit: Duration) -> ShutdownReport {
+        let engine = &self.context.engine;
+        // A release may be waiting because its runtime has ended.
+        engine.keeper.ensure_running();
+        engine.tasks.close();
+        engine.shutdown.cancel();
+        let unfinished = match timeout(limit, engine.tasks.wait()).await {
+            // There may be acquisitions that are being refused.
+            Ok(()) => 0,
+            Err(_) => engine.tasks.len(),
+        };
+        ShutdownReport { unfinished }
+    }
+
+    /// Acquires the lock unless it is held. If the store does not answer, this retries for up to `max_wait`.
+    pub(super) async fn acquire_unless_held(&self, key: &LockKey) -> Result<LockGuard, AcquireError> {
+        self.run_acquisition(key, self.context.settings.max_wait(), true).await
+    }
+
+    /// The same with another limit, but this fails at once while the store is known to be down.
+    pub(super) async fn acquire_if_free(
+        &self,
+        key: &LockKey,
+        limit: Duration,
+    ) -> Result<LockGuard, AcquireError> {
+        let is_down = self.context.engine.is_down();
+        self.run_acquisition(key, if is_down { Duration::ZERO } else { limit }, !is_down).await
+    }
+
+    async fn run_acquisition(
+        &self,
+        key: &LockKey,
+        max_wait: Duration,
+        unless_held: bool,
+    ) -> Result<LockGuard, AcquireError> {
+        let now = self.context.engine.clock.now();
+        let patience = Patience { began: now, give_up: now + max_wait, unless_held };
+        self.acquire_stored(self.context.prefixed(key), patience, now).await
+    }
+
+    /// Acquires a key that has its prefix.
+    fn acquire_stored(
+        &self,
+        key: LockKey,
+        patience: Patience,
+        now: Moment,
+    ) -> impl Future<Output = Result<LockGuard, AcquireError>> {
+        let token = self.owner.as_ref().map_or_else(OwnerToken::random, OwnerToken::labelled);
+        acquire(&self.context, key, token, patience, now)
+    }
+
+    /// Whether `held` is a lock that this locker could acquire for `key`. Of a key with a limit, that is any place within the
+    /// limit; of a key without one, only the first place.
+    pub(crate) fn holds(&self, held: &HeldLock, key: &LockKey) -> bool {
+        Arc::ptr_eq(&held.hold().context().engine, &self.context.engine)
+            && held.is_held()
+            && self.context.prefixed(key).places().contains(held.key())
+    }
+}
+
+impl fmt::Debug for Locker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Locker")
+            .field("name", &self.context.metrics.name())
+            .field("store", &self.context.engine.store)
+            .field("settings", &self.context.settings)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The result of [`Locker::shutdown`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShutdownReport {
+    unfinished: usize,
+}
+
+impl ShutdownReport {
+    /// How many locks are still held or not confirmed as released. They expire after their ttl.
+    ///
+    /// A handler that continues without its client ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)) also counts if it
+    /// runs without a lock or would continue without it ([`OnLost::Notify`](crate::OnLost::Notify)).
+    pub fn unfinished(&self) -> usize {
+        self.unfinished
+    }
+}

@@ -1,0 +1,177 @@
+//! The store as the engine uses it: without its type, and with each answer noted and counted.
+
+use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use crate::clock::{Clock, Moment};
+use crate::key::LockKey;
+use crate::lock::store_health::availability::Availability;
+use crate::store::{
+    Acquire, AcquirePlace, Attempt, ChangeSink, Check, Fence, Holder, KeyWatch, LockStore, Looking,
+    Operation, Owned, OwnerToken, Release, Renewal, StoreError, Unanswered,
+};
+use crate::telemetry::StoreMetrics;
+
+type Command<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+
+/// The operations of [`LockStore`].
+pub(crate) trait MeteredStore: Debug + Send + Sync {
+    fn acquire<'a>(&'a self, attempt: Attempt<'a>) -> Command<'a, Acquire>;
+    fn acquire_place<'a>(&'a self, attempt: Attempt<'a>) -> Command<'a, AcquirePlace>;
+    fn renew<'a>(&'a self, owned: Owned<'a>, ttl: Duration) -> Command<'a, Renewal>;
+    fn release<'a>(&'a self, owned: Owned<'a>) -> Command<'a, Release>;
+    fn hand_over<'a>(&'a self, owned: Owned<'a>, next: &'a OwnerToken, ttl: Duration)
+    -> Command<'a, Release>;
+    fn fence<'a>(&'a self, owned: Owned<'a>) -> Command<'a, Fence>;
+    fn holder<'a>(&'a self, key: &'a LockKey, timeout: Duration) -> Command<'a, Option<Holder>>;
+    /// Not counted: a failure means that the order of commands is unknown, and a release follows.
+    fn clean_up<'a>(&'a self, owned: Owned<'a>, unanswered: &'a Unanswered) -> Command<'a, Release>;
+    /// Not counted, because the caller gets the error at start-up.
+    fn check<'a>(&'a self, check: Check<'a>) -> Command<'a, ()>;
+    fn open_watch(&self, changes: ChangeSink) -> Command<'_, Option<Arc<dyn KeyWatch>>>;
+    fn isolated(&self) -> Arc<dyn MeteredStore>;
+}
+
+/// A store in a builder, which does not know the names of its metrics yet.
+pub(crate) trait IntoMetered: Debug + Send + Sync {
+    fn metered(self: Box<Self>, meter: Meter) -> Arc<dyn MeteredStore>;
+}
+
+impl<S: LockStore> IntoMetered for S {
+    fn metered(self: Box<Self>, meter: Meter) -> Arc<dyn MeteredStore> {
+        Arc::new(Metered { store: *self, meter, reconnects: AtomicU64::new(0) })
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Meter {
+    pub(crate) availability: Arc<Availability>,
+    pub(crate) metrics: StoreMetrics,
+    pub(crate) clock: Clock,
+}
+
+impl Meter {
+    /// If the recorder panics, the caller still learns that it holds a lock.
+    fn finished(&self, operation: Operation, started: Moment, error: Option<&StoreError>, reconnects: u64) {
+        let now = self.clock.now();
+        if error.is_none() {
+            self.availability.any_answered(now);
+        }
+        let _ = catch_unwind(AssertUnwindSafe(|| {
+            self.metrics.operation_finished(operation, now, now.since(started), error);
+            if reconnects > 0 {
+                self.metrics.reconnected(reconnects);
+            }
+        }));
+    }
+}
+
+#[derive(Debug)]
+struct Metered<S> {
+    store: S,
+    meter: Meter,
+    reconnects: AtomicU64,
+}
+
+impl<S: LockStore> Metered<S> {
+    fn run<'a, T>(
+        &'a self,
+        operation: Operation,
+        command: impl Future<Output = Result<T, StoreError>> + Send + 'a,
+    ) -> Command<'a, T> {
+        let started = self.meter.clock.now();
+        Box::pin(command.inspect(move |result| {
+            let total = self.store.reconnects();
+            let counted = self.reconnects.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |counted| {
+                (total > counted).then_some(total)
+            });
+            self.meter.finished(
+                operation,
+                started,
+                result.as_ref().err(),
+                counted.map_or(0, |counted| total - counted),
+            );
+        }))
+    }
+}
+
+impl<S: LockStore> MeteredStore for Metered<S> {
+    fn acquire<'a>(&'a self, attempt: Attempt<'a>) -> Command<'a, Acquire> {
+        self.run(Operation::Acquire, self.store.acquire(attempt))
+    }
+
+    fn acquire_place<'a>(&'a self, attempt: Attempt<'a>) -> Command<'a, AcquirePlace> {
+        self.run(Operation::Acquire, self.store.acquire_place(attempt))
+    }
+
+    fn renew<'a>(&'a self, owned: Owned<'a>, ttl: Duration) -> Command<'a, Renewal> {
+        self.run(Operation::Renew, self.store.renew(owned, ttl))
+    }
+
+    fn release<'a>(&'a self, owned: Owned<'a>) -> Command<'a, Release> {
+        self.run(Operation::Release, self.store.release(owned))
+    }
+
+    fn hand_over<'a>(
+        &'a self,
+        owned: Owned<'a>,
+        next: &'a OwnerToken,
+        ttl: Duration,
+    ) -> Command<'a, Release> {
+        self.run(Operation::Release, self.store.hand_over(owned, next, ttl))
+    }
+
+    fn fence<'a>(&'a self, owned: Owned<'a>) -> Command<'a, Fence> {
+        self.run(Operation::Fence, self.store.fence(owned))
+    }
+
+    fn holder<'a>(&'a self, key: &'a LockKey, timeout: Duration) -> Command<'a, Option<Holder>> {
+        self.run(Operation::Watch, self.store.holder(key, timeout))
+    }
+
+    fn clean_up<'a>(&'a self, owned: Owned<'a>, unanswered: &'a Unanswered) -> Command<'a, Release> {
+        Box::pin(self.store.clean_up(owned, unanswered).inspect(|result| {
+            if result.is_ok() && !unanswered.is_empty() {
+                self.meter.availability.any_answered(self.meter.clock.now());
+            }
+        }))
+    }
+
+    fn check<'a>(&'a self, check: Check<'a>) -> Command<'a, ()> {
+        Box::pin(self.store.check_with(check))
+    }
+
+    fn open_watch(&self, changes: ChangeSink) -> Command<'_, Option<Arc<dyn KeyWatch>>> {
+        let started = self.meter.clock.now();
+        Box::pin(self.store.open_watch(changes).map(move |opened| {
+            // A success is no answer of the server: a watch may connect when it is first used.
+            let watch =
+                opened.inspect_err(|error| self.meter.finished(Operation::Watch, started, Some(error), 0))?;
+            Ok(watch.map(|watch| Arc::new(MeteredWatch(watch, self.meter.clone())) as _))
+        }))
+    }
+
+    fn isolated(&self) -> Arc<dyn MeteredStore> {
+        Box::new(self.store.isolated()).metered(self.meter.clone())
+    }
+}
+
+#[derive(Debug)]
+struct MeteredWatch(Arc<dyn KeyWatch>, Meter);
+
+impl KeyWatch for MeteredWatch {
+    fn look<'a>(&'a self, owned: Owned<'a>) -> Looking<'a> {
+        let (Self(watch, meter), started) = (self, self.1.clock.now());
+        Box::pin(
+            watch
+                .look(owned)
+                .inspect(move |result| meter.finished(Operation::Watch, started, result.as_ref().err(), 0)),
+        )
+    }
+}

@@ -1,0 +1,58 @@
+//! The keys of the table. A request looks its entry up four times, so the hash is computed once.
+
+use std::collections::hash_map::RandomState;
+use std::hash::{BuildHasher, Hash, Hasher};
+use std::sync::LazyLock;
+
+use crate::key::LockKey;
+
+/// Clients choose keys, so they must not know the seed.
+static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+
+/// Equal for all limits and places of a key.
+#[derive(Clone, Debug, Eq)]
+pub(super) struct TableKey {
+    pub(super) hash: u64,
+    pub(super) key: LockKey,
+}
+
+impl TableKey {
+    pub(super) fn new(key: LockKey) -> Self {
+        // Only the bytes: `Hash` would add their length.
+        let mut hasher = SEED.build_hasher();
+        hasher.write(key.whole().as_bytes());
+        Self { hash: hasher.finish(), key }
+    }
+}
+
+impl PartialEq for TableKey {
+    fn eq(&self, other: &Self) -> bool {
+        self.hash == other.hash && self.key.whole() == other.key.whole()
+    }
+}
+
+impl Hash for TableKey {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.hash);
+    }
+}
+
+/// Returns the hash of a [`TableKey`].
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct KnownHash(u64);
+
+impl Hasher for KnownHash {
+    fn write(&mut self, bytes: &[u8]) {
+        for &byte in bytes {
+            self.0 = self.0.rotate_left(8) ^ u64::from(byte);
+        }
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
