@@ -7,6 +7,9 @@
 //! because the crate sends both on the same connection. It can overtake a hand-over, which another request has sent. So if it does
 //! not find the token, a second release follows after a time-out.
 //!
+//! A refused attempt leaves an entry in the queue of Redis. Whenever the key is free, Redis may offer it to any entry, for one tick.
+//! That covers each order of the entries, and a queue that is lost. The request claims the offer with its next attempt, which can be late.
+//!
 //! Simplified: no hand-over is later than that second release. And a lock that is lost is always released, although the crate
 //! does not release it if it has expired.
 
@@ -15,7 +18,7 @@ mod steps;
 
 use stateright::{Model, Property};
 
-use self::state::{Command, Message, Phase, Request, State};
+use self::state::{Command, Key, Message, Phase, Request, State};
 use super::{check_all, is_broken};
 
 /// Ticks until the key expires.
@@ -59,6 +62,10 @@ enum Safeguard {
     NoHandOverInDoubt,
     /// A request that ends lets the next one of its queue continue.
     NextInQueue,
+    /// An attempt that finds an offer extends it to the ttl.
+    ClaimExtends,
+    /// An offer that is not claimed expires after one tick.
+    ShortOffer,
 }
 
 struct Protocol {
@@ -80,6 +87,8 @@ enum Action {
     /// A process stops waiting for a late answer.
     TimeOut(Message),
     Replicate,
+    /// Redis writes the token of this request's entry into the free key.
+    Offer(usize),
     Fault(Fault),
 }
 
@@ -97,11 +106,13 @@ enum Fault {
     Crash(usize),
     /// A replica replaces the server, without the last writes.
     FailOver,
+    /// The queue is corrupted, and has an entry for a request that holds the lock.
+    Forge(usize),
 }
 
 const ONE_HOLDER: &str = "a lock has at most one holder";
 const EXPIRES: &str = "a key that its owner does not renew is gone after the ttl";
-const LEAVES_NO_KEY: &str = "a request that has ended leaves no key";
+const LEAVES_NO_KEY: &str = "a request that has ended leaves no key but an offer";
 const ALL_END: &str = "no request waits forever";
 const OVERLAP: &str = "two handlers overlap after a fail-over";
 
@@ -121,6 +132,9 @@ impl Model for Protocol {
             }
         }
         for (number, request) in state.requests.iter().enumerate() {
+            if state.key.is_none() && state.entries[number] {
+                actions.push(Action::Offer(number));
+            }
             match request.phase {
                 // The two requests of the first process are alike.
                 Phase::New if number != 1 || state.requests[0].phase != Phase::New => {
@@ -162,6 +176,7 @@ impl Model for Protocol {
             Action::Deliver(message) => self.deliver(&mut state, message),
             Action::TimeOut(message) => self.time_out(&mut state, message),
             Action::Replicate => state.replica = state.key,
+            Action::Offer(request) => self.offer(&mut state, request),
             Action::Fault(fault) => self.inject(&mut state, fault),
         }
         state.messages.sort_unstable();
@@ -175,7 +190,9 @@ impl Model for Protocol {
             Property::always(LEAVES_NO_KEY, |_, state: &State| {
                 // A fail-over can restore a key that was released. It expires.
                 let has_ended = |owner: usize| state.requests[owner].phase == Phase::Ended;
-                state.key.is_none_or(|key| !has_ended(key.owner)) || state.since_fail_over.is_some()
+                let is_short_offer = |key: Key| key.is_offer && key.left == 1;
+                state.key.is_none_or(|key| !has_ended(key.owner) || is_short_offer(key))
+                    || state.since_fail_over.is_some()
             }),
             Property::eventually(ALL_END, |_, state: &State| state.requests.iter().all(Request::is_over)),
             Property::sometimes(OVERLAP, |model, state| model.holders(state) > 1),
@@ -207,6 +224,8 @@ fn without_one_safeguard_a_property_is_violated() {
         (Safeguard::SecondCleanUp, LEAVES_NO_KEY),
         (Safeguard::NoHandOverInDoubt, LEAVES_NO_KEY),
         (Safeguard::NextInQueue, ALL_END),
+        (Safeguard::ClaimExtends, ONE_HOLDER),
+        (Safeguard::ShortOffer, LEAVES_NO_KEY),
     ] {
         let model = Protocol { without: Some(without) };
         assert!(is_broken(property, model), "without {without:?}, still: {property}");

@@ -10,6 +10,8 @@ pub(super) struct State {
     /// Ticks since the last fail-over, up to the ttl.
     pub(super) since_fail_over: Option<u8>,
     pub(super) requests: [Request; REQUESTS],
+    /// Which requests have an entry in the queue of Redis.
+    pub(super) entries: [bool; REQUESTS],
     /// Commands and answers on their way, sorted.
     pub(super) messages: Vec<Message>,
     pub(super) missed_tick: bool,
@@ -23,6 +25,8 @@ pub(super) struct Key {
     pub(super) left: u8,
     /// Ticks since its owner has set or renewed it.
     pub(super) unused: u8,
+    /// Its owner has not claimed it.
+    pub(super) is_offer: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -101,6 +105,7 @@ impl State {
             replica: None,
             since_fail_over: None,
             requests: [Request::NEW; REQUESTS],
+            entries: [false; REQUESTS],
             messages: Vec::new(),
             missed_tick: false,
             faults_left: FAULTS,
@@ -182,6 +187,9 @@ impl State {
         for (number, request) in self.requests.iter().enumerate() {
             if matches!(request.phase, Phase::Queued | Phase::Acquiring | Phase::Waiting) {
                 faults.push(Fault::Cancel(number));
+            }
+            if request.phase == Phase::Holding {
+                faults.push(Fault::Forge(number));
             }
         }
         for &message in &self.messages {

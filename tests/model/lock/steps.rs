@@ -87,16 +87,30 @@ impl Protocol {
             return self.receive(state, message, succeeded);
         }
         let answer = Some(self.execute(&mut state.key, message));
+        if message.command != Command::Renew {
+            state.entries[message.from] = message.command == Command::Acquire && answer == Some(false);
+        }
         if message.is_awaited {
             state.messages.push(Message { answer, ..message });
         }
     }
 
+    pub(super) fn offer(&self, state: &mut State, owner: usize) {
+        let left = if self.has(Safeguard::ShortOffer) { 1 } else { TTL };
+        state.key = Some(Key { owner, left, unused: 0, is_offer: true });
+        state.entries[owner] = false;
+    }
+
     /// Redis executes a command. `true` if it did what the command says.
     fn execute(&self, key: &mut Option<Key>, Message { from, command, .. }: Message) -> bool {
         let owner = key.map(|key| key.owner);
-        let owned_by = |owner| Some(Key { owner, left: TTL, unused: 0 });
+        let owned_by = |owner| Some(Key { owner, left: TTL, unused: 0, is_offer: false });
         match command {
+            Command::Acquire if owner == Some(from) && !self.has(Safeguard::ClaimExtends) => {
+                if key.is_some_and(|key| !key.is_offer) {
+                    *key = owned_by(from);
+                }
+            }
             Command::Acquire
                 if owner.is_none_or(|owner| owner == from) || !self.has(Safeguard::FreeAtAcquisition) =>
             {
@@ -222,6 +236,7 @@ impl Protocol {
                     }
                 }
             }
+            Fault::Forge(request) => state.entries[request] = true,
             Fault::FailOver => {
                 state.key = state.replica.take();
                 state.since_fail_over = Some(0);
