@@ -17,6 +17,8 @@ mod curve;
 mod foreign;
 #[path = "compare/hot_key.rs"]
 mod hot_key;
+#[path = "compare/instances.rs"]
+mod instances;
 #[path = "compare/load.rs"]
 mod load;
 #[path = "compare/losses.rs"]
@@ -70,6 +72,9 @@ async fn measure(plan: Plan) {
     let mut server = Server::start().await;
     let mut report = Report::new(plan.writes);
     report.table("machine", vec!["measured on".to_owned()], vec![vec![server.describe().await]]);
+    if plan.includes("instances") {
+        instances::measure(&server, &plan, &mut report).await;
+    }
     if plan.includes("instructions") {
         instructions::measure(&server, &mut report).await;
     }

@@ -224,6 +224,17 @@ impl LockKey {
         Self(Arc::new(Name { bytes, text: Text::Place(self.clone(), number), limit: None, prefix: *prefix }))
     }
 
+    /// The name of the queue of this key, which all its places share. It starts with the prefix too.
+    pub(crate) fn queue(&self) -> Vec<u8> {
+        let Name { bytes, prefix, .. } = &*self.whole().0;
+        let prefix = &bytes[..*prefix as usize];
+        // Each release needs it, so the usual case has one allocation and one search.
+        if bytes.iter().fold(false, |has_brace, byte| has_brace | matches!(byte, b'{' | b'}')) {
+            return beside(&[prefix, b"queue:"].concat(), bytes);
+        }
+        [prefix, b"queue:{", bytes, b"}"].concat()
+    }
+
     pub(crate) fn limit(&self) -> Option<NonZeroU8> {
         self.0.limit
     }

@@ -97,6 +97,7 @@ use std::time::Duration;
 
 pub use super::check::Check;
 pub use super::owned::Owned;
+use super::queue::Waiter;
 pub use super::unanswered::Unanswered;
 pub use super::watch::{Change, ChangeSink, KeyWatch, Looking, OpenedWatch, Ownership};
 use super::{Holder, OwnerToken, StoreError};
@@ -118,6 +119,8 @@ pub struct Attempt<'a> {
     pub timeout: Duration,
     /// The store adds each connection that may still deliver this attempt if it is not answered.
     pub unanswered: &'a Unanswered,
+    /// Set for an attempt that is to respect the queue.
+    pub(crate) waiter: Option<&'a Waiter>,
 }
 
 impl<'a> Attempt<'a> {
@@ -129,7 +132,7 @@ impl<'a> Attempt<'a> {
         timeout: Duration,
         unanswered: &'a Unanswered,
     ) -> Self {
-        Self { key, token, ttl, number: 1, timeout, unanswered }
+        Self { key, token, ttl, number: 1, timeout, unanswered, waiter: None }
     }
 
     /// The attempt after this one.
@@ -181,6 +184,16 @@ pub enum Release {
     Missing,
     /// Another token holds it; nothing was changed.
     NotOwned,
+    /// The token held the lock, and the queue of the store decides who gets it next. After a
+    /// hand-over, the next token does not hold it. See [`LockStore::has_queue`].
+    PassedOn,
+}
+
+impl Release {
+    /// Whether the token held the lock, and does not any more.
+    pub(crate) fn has_ended_lock(self) -> bool {
+        matches!(self, Self::Released | Self::PassedOn)
+    }
 }
 
 /// The result of a request for a fencing token.
@@ -294,6 +307,14 @@ pub trait LockStore: Debug + Send + Sync + 'static {
     /// As [`check`](Self::check), which the default calls, with the settings of the locker.
     fn check_with(&self, check: Check<'_>) -> impl Future<Output = Result<(), StoreError>> + Send {
         self.check(check.prefix)
+    }
+
+    /// Whether the store serves waiting processes in order of arrival. Default `false`.
+    ///
+    /// Only a `RedisStore` has a queue. A store that wraps one can forward this method, if it passes
+    /// each [`Attempt`] and [`Owned`] on unchanged, and returns the results unchanged.
+    fn has_queue(&self) -> bool {
+        false
     }
 
     /// How many connections were replaced so far because they broke or led to a former master, for the metrics. Default 0.

@@ -17,6 +17,8 @@ pub struct Holder {
     remaining: Option<Duration>,
     in_this_process: bool,
     key: Option<LockKey>,
+    /// The position of the refused token in the queue of the store, from 1; 0 without an entry.
+    pub(crate) position: u8,
 }
 
 /// Most characters of another program's text that are shown.
@@ -25,14 +27,14 @@ const SHOWN: usize = 20;
 impl Holder {
     /// A holder with this token, whose lock expires after `remaining`; `None` if it has no expiry.
     pub const fn new(token: OwnerToken, remaining: Option<Duration>) -> Self {
-        Self { token: Some(token), remaining, in_this_process: false, key: None }
+        Self { token: Some(token), remaining, in_this_process: false, key: None, position: 0 }
     }
 
     /// Reads the value that is stored for a lock. The token stays unknown if the value is empty, longer than 128 bytes or
     /// not UTF-8.
     pub fn from_value(value: &[u8], remaining: Option<Duration>) -> Self {
         let token = std::str::from_utf8(value).ok().and_then(OwnerToken::stored);
-        Self { token, remaining, in_this_process: false, key: None }
+        Self { token, remaining, in_this_process: false, key: None, position: 0 }
     }
 
     pub(crate) fn in_this_process(self, in_this_process: bool) -> Self {

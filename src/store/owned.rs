@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::OwnerToken;
+use super::queue::Turn;
 use crate::key::LockKey;
 
 /// The lock of a command, and the token that holds it or may hold it.
@@ -15,11 +16,13 @@ pub struct Owned<'a> {
     pub token: &'a OwnerToken,
     /// Time limit of this command.
     pub timeout: Duration,
+    /// Set for a release or hand-over that is to respect the queue.
+    pub(crate) turn: Option<&'a Turn>,
 }
 
 impl<'a> Owned<'a> {
     /// A command about the lock `key`, which `token` may hold.
     pub const fn new(key: &'a LockKey, token: &'a OwnerToken, timeout: Duration) -> Self {
-        Self { key, token, timeout }
+        Self { key, token, timeout, turn: None }
     }
 }

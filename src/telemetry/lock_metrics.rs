@@ -223,7 +223,7 @@ impl LockMetrics {
     /// A clean-up ended with this answer of the store.
     pub(crate) fn cleaned_up(&self, key: &LockKey, result: &Result<Release, StoreError>) {
         self.count_clean_up(match result {
-            Ok(Release::Released) => CleanupOutcome::Removed,
+            Ok(Release::Released | Release::PassedOn) => CleanupOutcome::Removed,
             Ok(_) => CleanupOutcome::NotOwned,
             Err(error) => {
                 self.log_clean_up(key, error.to_string());
@@ -286,7 +286,7 @@ impl ForcedRelease<'_> {
 impl Drop for ForcedRelease<'_> {
     fn drop(&mut self) {
         let outcome = match &self.result {
-            Some(Ok(Release::Released)) => ForcedReleaseOutcome::Released,
+            Some(Ok(Release::Released | Release::PassedOn)) => ForcedReleaseOutcome::Released,
             Some(Ok(Release::Missing)) => ForcedReleaseOutcome::Missing,
             Some(Ok(Release::NotOwned)) => ForcedReleaseOutcome::NotOwned,
             Some(Err(_)) | None => ForcedReleaseOutcome::Error,

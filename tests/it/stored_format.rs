@@ -11,7 +11,7 @@ use tower_redis_lock::{
     RedisStore, RouteKey,
 };
 
-use crate::support::eventually::secs;
+use crate::support::eventually::{eventually_some, secs};
 use crate::support::history::now_us;
 use crate::support::redis_server::RedisServer;
 
@@ -152,4 +152,43 @@ async fn fencing_token_is_the_time_in_microseconds_or_continues_a_greater_counte
     let ahead = token + 3_600_000_000;
     let () = redis.command(&["SET", COUNTER, &ahead.to_string(), "PX", "60000"]).await;
     assert_eq!(next().await, ahead + 1);
+}
+
+/// Format 2.
+#[tokio::test]
+async fn queue_has_a_header_and_a_line_for_each_waiting_process() {
+    let redis = RedisServer::start().await;
+    for (key, name) in
+        [("a", "shop:queue:{shop:a}"), ("{a}", "shop:queue:shop:{a}:"), ("a}", "shop:queue:{16798}shop:a}}")]
+    {
+        let key = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap());
+        let _guards = locker(&redis, "shop:").acquire_all(&key.places()).await.unwrap();
+        let waiter = locker(&redis, "shop:").with_owner(OwnerLabel::new("new-1").unwrap());
+        let text = tokio::select! {
+            result = waiter.acquire_within(&key, secs(60)) => panic!("{result:?}"),
+            text = eventually_some("the queue", secs(10), async || redis.get(name).await) => text,
+        };
+        let (numbers, token) = text.rsplit_once(' ').unwrap();
+        check_token(token, "4", ":new-1");
+        let lines =
+            numbers.lines().map(|line| line.split(' ').map(|number| number.parse().unwrap()).collect());
+        let [header, entry]: [Vec<i64>; 2] = lines.collect::<Vec<_>>().try_into().unwrap();
+        let (&[2, clock, 0, 0], &[since, until, 50..=2000, 1, 2]) = (&header[..], &entry[..]) else {
+            panic!("{text}")
+        };
+        assert!(since <= clock - 1000 && until == clock, "{text}");
+        assert!(redis.pttl(name).await <= 1000 && redis.pttl(name).await != -1);
+    }
+}
+
+#[tokio::test]
+async fn release_offers_the_lock_to_the_oldest_stored_entry_that_accepts_its_place() {
+    let redis = RedisServer::start().await;
+    let guard = locker(&redis, "shop:").acquire(&order()).await.unwrap();
+    let queue =
+        format!("2 2000 0 0\n-5 2000 2000 2 2 second-place\n7 2000 2000 1 3 {RUNNING}\n9 2000 50 1 1 later");
+    let () = redis.command(&["SET", "shop:queue:{shop:order:42}", &queue, "PX", "1000"]).await;
+    guard.release().await.unwrap();
+    assert_eq!(redis.get("shop:order:42").await.as_deref(), Some(RUNNING));
+    assert!((1..=2000).contains(&redis.pttl("shop:order:42").await));
 }

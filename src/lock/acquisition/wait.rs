@@ -1,6 +1,7 @@
 //! Waits for a change in this process, or for a lock to become free in the store.
 
 use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -13,7 +14,7 @@ use crate::lock::backoff::Backoff;
 use crate::lock::claim::Claim;
 use crate::lock::engine::{Engine, LockContext};
 use crate::lock::keeper::WakeUps;
-use crate::store::OwnerToken;
+use crate::store::{Holder, OwnerToken};
 use crate::telemetry::WakeCause;
 
 /// Processes that wait for a lock learn of its release at the same moment. They ask for it at
@@ -24,28 +25,58 @@ const TICK: Duration = Duration::from_millis(1);
 /// While the store reports changes, it is asked this many times less often. Reports can be lost.
 const WHILE_WATCHED: u32 = 4;
 
-/// What an acquisition needs only if it has to wait.
+/// An entry in the queue of the store is valid for a second, and each attempt renews it.
+const RENEW_ENTRY: Duration = Duration::from_millis(330);
+/// Without reports, a waiter with an entry asks again after its position times a step: an eighth
+/// of the holder's time so far, but at least this. The offer for it lasts that much longer.
+pub(super) const FIRST_STEP: Duration = Duration::from_millis(4);
+/// The same limit is in `acquire_queued.lua`.
+const LONGEST_POLL: Duration = Duration::from_millis(250);
+
+/// What an acquisition needs only if the store refuses it.
 pub(super) struct Waiting {
-    pub(super) wake_ups: Option<WakeUps>,
+    wake_ups: Option<WakeUps>,
     backoff: Backoff,
-    /// Of the last refusal: whether there was a holder, and the remaining time of its lock.
-    holder: Option<Option<Duration>>,
+    /// The holder that the last refusal has named, and since when it has had the lock.
+    holder: Option<(Holder, Moment)>,
+    /// The step that the last attempt has announced, and the one that suits the holder.
+    steps: (Duration, Duration),
     give_up: Moment,
 }
 
 impl Waiting {
     pub(super) fn new(backoff: Backoff) -> Self {
-        Self { wake_ups: None, backoff, holder: None, give_up: Moment(0) }
+        Self { wake_ups: None, backoff, holder: None, steps: (FIRST_STEP, FIRST_STEP), give_up: Moment(0) }
+    }
+
+    /// Returns the [`step`](crate::store::queue::Waiter::step) of an attempt that is about to be sent.
+    pub(super) fn before_attempt(&mut self) -> Duration {
+        let is_watched =
+            self.wake_ups.as_ref().inspect(|wake_ups| wake_ups.forget()).is_some_and(WakeUps::all_taken);
+        self.steps.0 = if is_watched { Duration::ZERO } else { self.steps.1 };
+        self.steps.0
     }
 
     /// The store has refused an attempt. The last one is due at `give_up`.
-    pub(super) fn refused(&mut self, error: &AcquireError, give_up: Moment) {
-        self.holder =
-            if let AcquireError::Contended(holder) = error { Some(holder.remaining()) } else { None };
+    pub(super) fn refused(&mut self, error: &AcquireError, ttl: Duration, (now, give_up): (Moment, Moment)) {
         self.give_up = give_up;
+        let earlier = self.holder.take();
+        let AcquireError::Contended(holder) = error else { return };
+        let since =
+            earlier.filter(|(earlier, _)| earlier.token() == holder.token()).map_or(now, |(_, since)| since);
+        // If the holder has the same ttl, what is left of that shows how long it has run at least.
+        let used = holder.remaining().filter(|left| *left > ttl / 2).map(|left| ttl.saturating_sub(left));
+        self.steps.1 = (now.since(since).max(used.unwrap_or_default()) / 8).max(FIRST_STEP);
+        self.holder = Some((holder.clone(), since));
     }
 
-    /// Waits until the lock may be free. Returns what has ended the wait, unless it was a shutdown.
+    /// For the next claim of the line.
+    pub(super) fn into_wake_ups(self) -> Option<WakeUps> {
+        self.wake_ups.inspect(WakeUps::forget)
+    }
+
+    /// Waits until the lock may be free, or offered. Returns what has ended the wait, unless it was
+    /// a shutdown.
     pub(super) async fn until_free(
         &mut self,
         claim: &Claim,
@@ -53,31 +84,61 @@ impl Waiting {
         woken: &Notify,
     ) -> Option<WakeCause> {
         let LockContext { engine, settings, .. } = &*claim.context;
-        let new = || {
-            inherited.unwrap_or_else(|| WakeUps::new(claim.key(), &claim.token, settings.command_timeout()))
+        let new = || match inherited {
+            Some(inherited) => inherited.of(&claim.token),
+            None => WakeUps::new(claim.key(), &claim.token, settings.command_timeout()),
         };
-        let wake_ups = self.holder.map(|_| &*self.wake_ups.get_or_insert_with(new));
-        let (now, expires) =
-            (engine.clock.now(), self.holder.flatten().map(|left| left.saturating_add(TICK)));
-        let pause =
-            self.backoff.next_delay().min(self.give_up.since(now)).min(expires.unwrap_or(Duration::MAX));
-        let reported = async {
+        let holder = self.holder.as_ref().map(|(holder, _)| holder);
+        let wake_ups = holder.map(|_| &*self.wake_ups.get_or_insert_with(new));
+        let position = holder.map_or(0, |holder| holder.position);
+        let expires = holder.and_then(Holder::remaining).map(|left| left.saturating_add(TICK));
+        let poll = if position > 0 { RENEW_ENTRY } else { self.backoff.next_delay() };
+        let pause = poll.min(self.give_up.since(engine.clock.now())).min(expires.unwrap_or(Duration::MAX));
+        let unwatched = (self.steps.0.min(self.steps.1) * position.into()).min(LONGEST_POLL);
+        let changed = async {
             let Some(wake_ups) = wake_ups else { return pending().await };
             wake_ups.watch(&engine.keeper);
-            loop {
-                wake_ups.free().notified().await;
-                sleep(SPREAD.mul_f64(fastrand::f64())).await;
-                if !wake_ups.all_taken() {
-                    return;
-                }
+            match position {
+                0 => until_reported_free(wake_ups).await,
+                _ => until_turn(wake_ups, position, unwatched).await,
             }
         };
         tokio::select! {
             biased;
             () = engine.shutdown.cancelled() => None,
             () = woken.notified() => Some(WakeCause::Local),
-            () = reported => Some(WakeCause::Push),
+            cause = changed => Some(cause),
             () = sleep(pause) => Some(if expires == Some(pause) { WakeCause::Ttl } else { WakeCause::Poll }),
+        }
+    }
+}
+
+/// For a waiter without an entry in a queue, which competes with all others.
+async fn until_reported_free(wake_ups: &WakeUps) -> WakeCause {
+    loop {
+        wake_ups.free().notified().await;
+        sleep(SPREAD.mul_f64(fastrand::f64())).await;
+        if !wake_ups.all_taken() || wake_ups.is_offered() {
+            return WakeCause::Push;
+        }
+    }
+}
+
+/// For a waiter with an entry. If the key is not watched, this returns after `unwatched`.
+///
+/// The waiter does not wait until the watch has read the key, which would add a round trip to each
+/// turn. Each turn ahead of it causes at least one report, so it asks when the next one can be its own.
+/// It asks one report earlier still, to learn when the offer to a process that was killed expires.
+async fn until_turn(wake_ups: &WakeUps, position: u8, unwatched: Duration) -> WakeCause {
+    let mut poll = pin!(sleep(unwatched));
+    loop {
+        if wake_ups.is_offered() || wake_ups.reports() >= u32::from(position - 1).max(1) {
+            return WakeCause::Push;
+        }
+        tokio::select! {
+            () = wake_ups.reported().notified() => {}
+            () = wake_ups.free().notified() => if wake_ups.is_any_free() { return WakeCause::Push },
+            () = &mut poll, if !wake_ups.all_taken() => if !wake_ups.all_taken() { return WakeCause::Poll },
         }
     }
 }

@@ -16,6 +16,7 @@ use crate::lock::engine::LockContext;
 use crate::lock::store_health::availability::PROBE_EVERY;
 use crate::lock::store_health::metered_store::MeteredStore;
 use crate::lock::table::{Departure, Ticket};
+use crate::store::queue::Turn;
 use crate::store::{Attempt, Owned, OwnerToken, Release, StoreError, Unanswered};
 
 const FIRST_RETRY: Duration = Duration::from_millis(50);
@@ -95,11 +96,12 @@ impl CleanUp {
         let results = join_all(places.iter().map(|place| self.remove_from(place, store))).await;
         // The token is in one place at most.
         let result = results.into_iter().max_by_key(|result| match result {
-            Ok(Release::Released) => 2,
+            Ok(Release::Released | Release::PassedOn) => 2,
             Err(_) => 1,
             Ok(_) => 0,
         });
-        if let Some(result) = result {
+        // To leave the queue is a normal end of waiting.
+        if let Some(result) = result.filter(|_| self.plan.traces.may_arrive() || self.plan.traces.hold) {
             self.context.metrics.cleaned_up(key, &result);
         }
     }
@@ -107,7 +109,8 @@ impl CleanUp {
     /// Tells the table, so that other claims need not wait for the rest of the work.
     fn report(&self, needs_clean_up: bool) {
         let (engine, was_removed) = (&self.context.engine, self.was_removed.load(Ordering::Relaxed));
-        let departure = Departure { needs_clean_up, explains_nothing: true, was_removed, round_trip: None };
+        let departure =
+            Departure { needs_clean_up, explains_nothing: true, was_removed, ..Departure::default() };
         engine.table.depart(&self.ticket, departure, engine.clock.now());
     }
 
@@ -127,14 +130,20 @@ impl CleanUp {
     }
 
     async fn remove_from(&self, place: &LockKey, store: &dyn MeteredStore) -> Result<Release, StoreError> {
-        let owned = Owned::new(place, &self.token, self.context.settings.command_timeout());
+        let mut owned = Owned::new(place, &self.token, self.context.settings.command_timeout());
+        owned.turn = store.has_queue().then_some(&Turn::CLEAN_UP);
         // Only the place that was held is kept.
         let kept_until = if place == self.ticket.key() { self.plan.kept_until } else { Moment(0) };
-        let release = match self.in_order(owned, kept_until).await {
-            Some(release) => release,
-            None => self.until_answered(owned, kept_until, store).await?,
+        let traces = self.plan.traces;
+        let release = if traces.entry && !traces.may_hold() && self.unanswered.is_empty() {
+            // Not repeated, because an entry and an offer expire within a second.
+            store.release(owned).await?
+        } else if let Some(release) = self.in_order(owned, kept_until).await {
+            release
+        } else {
+            self.until_answered(owned, kept_until, store).await?
         };
-        if release == Release::Released {
+        if release.has_ended_lock() {
             self.was_removed.store(true, Ordering::Relaxed);
         }
         Ok(release)
@@ -148,7 +157,7 @@ impl CleanUp {
         }
         let result = self.context.engine.store.clean_up(owned, &self.unanswered).await;
         match result {
-            Ok(Release::Released) => Some(Release::Released),
+            Ok(release) if release.has_ended_lock() => Some(release),
             Ok(release) if !self.plan.traces.may_hold() => Some(release),
             _ => None,
         }
@@ -193,7 +202,7 @@ impl CleanUp {
                 result = self.keep_after_expiry(owned, kept_until, store).await;
             }
             let pause = match result {
-                Ok(release) if release == Release::Released || !may_still_arrive => return Ok(release),
+                Ok(release) if release.has_ended_lock() || !may_still_arrive => return Ok(release),
                 Ok(_) => {
                     may_still_arrive = false;
                     self.report(true);
@@ -223,7 +232,9 @@ pub(crate) async fn give_back(
     if rest < SHORTEST_REST {
         return store.release(owned).await;
     }
-    Box::pin(async { store.hand_over(owned, &owned.token.finished(), rest).await }).await
+    // The lock is kept, however many processes wait.
+    let owned = Owned::new(owned.key, owned.token, owned.timeout);
+    Box::pin(async move { store.hand_over(owned, &owned.token.finished(), rest).await }).await
 }
 
 impl Drop for CleanUp {

@@ -26,6 +26,7 @@ use crate::key::LockKey;
 use crate::lock::engine::LockContext;
 use crate::lock::keeper::WakeUps;
 use crate::lock::table::{Departure, Handed, LocalHolder, Next, Request, Successor, Table, Ticket};
+use crate::store::queue::Turn;
 use crate::store::{OwnerToken, Unanswered};
 
 pub(crate) struct Claim {
@@ -53,6 +54,8 @@ pub(crate) struct Traces {
     pub(crate) grant: bool,
     /// The token has held the lock, and its release is not confirmed.
     pub(crate) hold: bool,
+    /// The token may have an entry in the queue of the store, and so get an offer.
+    pub(crate) entry: bool,
 }
 
 /// How a held lock has ended.
@@ -66,6 +69,8 @@ pub(crate) struct Ending {
     pub(crate) awaits_permission: bool,
     /// How long the release took, if one was sent.
     pub(crate) round_trip: Option<Duration>,
+    /// See [`Departure::was_passed_on`].
+    pub(crate) was_passed_on: bool,
 }
 
 impl Claim {
@@ -123,7 +128,7 @@ impl Claim {
     }
 
     /// See [`Table::release`].
-    pub(crate) fn release(&self, may_hand_over: bool, now: Moment) -> Option<Successor> {
+    pub(crate) fn release(&self, may_hand_over: bool, now: Moment) -> (Turn, Option<Successor>) {
         self.table().release(&self.ticket, may_hand_over, now)
     }
 
@@ -145,7 +150,7 @@ impl Claim {
             unanswered: Unanswered::new(),
             duty: Mutex::new(None),
         };
-        claim.depart(duty, Ending::default(), orphan.ttl, now);
+        claim.depart(duty, Ending::default(), orphan.request.ttl, now);
     }
 
     /// Ends the claim of a held lock. Only the first call counts.
@@ -163,13 +168,14 @@ impl Claim {
             explains_nothing: kept_until > now,
             was_removed: !traces.hold && ending.round_trip.is_some(),
             round_trip: ending.round_trip,
+            was_passed_on: ending.was_passed_on,
         };
         let left = self.table().depart(&self.ticket, departure, now);
         if let Some(orphan) = left.orphan {
             self.adopt(orphan, now);
         }
         traces.grant |= left.was_handed_over;
-        if traces != Traces::default() && !left.is_passed_on {
+        if traces != Traces::default() && !left.is_orphan {
             let task = task.unwrap_or_else(|| self.context.engine.tasks.token());
             let plan = Plan { traces, ttl, kept_until, awaits_permission: ending.awaits_permission };
             CleanUp::new(&self.context, (&self.ticket, &self.token), self.unanswered.take(), plan, task)

@@ -35,6 +35,7 @@ pub(crate) trait MeteredStore: Debug + Send + Sync {
     /// Not counted, because the caller gets the error at start-up.
     fn check<'a>(&'a self, check: Check<'a>) -> Command<'a, ()>;
     fn open_watch(&self, changes: ChangeSink) -> Command<'_, Option<Arc<dyn KeyWatch>>>;
+    fn has_queue(&self) -> bool;
     fn isolated(&self) -> Arc<dyn MeteredStore>;
 }
 
@@ -155,6 +156,10 @@ impl<S: LockStore> MeteredStore for Metered<S> {
                 opened.inspect_err(|error| self.meter.finished(Operation::Watch, started, Some(error), 0))?;
             Ok(watch.map(|watch| Arc::new(MeteredWatch(watch, self.meter.clone())) as _))
         }))
+    }
+
+    fn has_queue(&self) -> bool {
+        self.store.has_queue()
     }
 
     fn isolated(&self) -> Arc<dyn MeteredStore> {

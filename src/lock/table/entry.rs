@@ -1,24 +1,26 @@
 //! The claims of one key, and how they change their phases.
 
-use std::collections::VecDeque;
 use std::sync::Weak;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::Change;
 use super::fairness::Fairness;
-use super::record::{Freed, Handed, Line, LocalHolder, Phase, Record, Seeker, held_in_this_process};
+use super::record::{Freed, Handed, Line, LocalHolder, Phase, Record, Request, Seeker, held_in_this_process};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::lock::keeper::WakeUps;
 use crate::store::OwnerToken;
+use crate::store::queue::Turn;
 
 /// After so many attempts beyond its last one, a claim waits only for its predecessors. If other
 /// processes hold some places, the release of some rival can always be under way.
 const MAX_RETRIES: u8 = 16;
 
 pub(super) struct Entry {
-    /// In order of arrival, and so of their ids.
-    pub(super) records: VecDeque<Record>,
+    /// In order of arrival, and so of their ids. Most keys never have a second claim.
+    pub(super) records: SmallVec<[Record; 1]>,
     pub(super) fairness: Fairness,
 }
 
@@ -26,7 +28,7 @@ pub(super) struct Entry {
 pub(crate) struct Successor {
     pub(super) id: u64,
     pub(crate) token: OwnerToken,
-    pub(crate) ttl: Duration,
+    pub(crate) request: Request,
 }
 
 /// What the owner of a claim knows about its token.
@@ -40,6 +42,8 @@ pub(crate) struct Departure {
     pub(crate) was_removed: bool,
     /// How long the release took.
     pub(crate) round_trip: Option<Duration>,
+    /// Its answer was [`PassedOn`](crate::store::Release::PassedOn).
+    pub(crate) was_passed_on: bool,
 }
 
 /// What the owner of a claim learns when it departs.
@@ -48,32 +52,40 @@ pub(crate) struct Left {
     /// The lock was handed over to the token, or may have been. So it is `Leaving` in any case.
     pub(crate) was_handed_over: bool,
     /// A hand-over to the token is under way. Its sender will own the claim.
-    pub(crate) is_passed_on: bool,
+    pub(crate) is_orphan: bool,
     /// As the result of [`Entry::handed_over`], for a hand-over whose sender has not reported.
     pub(crate) orphan: Option<Successor>,
 }
 
 impl Entry {
     pub(super) fn new(fairness: Fairness) -> Self {
-        // Most keys never have a second claim.
-        Self { records: VecDeque::with_capacity(1), fairness }
+        Self { records: SmallVec::new(), fairness }
     }
 
     /// Returns its index.
     pub(super) fn push(&mut self, record: Record) -> usize {
-        self.records.push_back(record);
+        self.records.push(record);
         self.records.len() - 1
     }
 
     pub(super) fn index_of(&self, id: u64) -> Option<usize> {
-        match self.records.front() {
+        match self.records.first() {
             Some(first) if first.id == id => Some(0),
             _ => self.records.binary_search_by_key(&id, |record| record.id).ok(),
         }
     }
 
     /// Lets the first waiter of each line ask, unless another claim blocks it.
+    #[inline]
     pub(super) fn advance(&mut self, change: &mut Change<'_>) {
+        match &mut self.records[..] {
+            [only] if only.phase == Phase::Waiting => only.start_asking(change),
+            [] | [_] => {}
+            _ => self.advance_lines(change),
+        }
+    }
+
+    fn advance_lines(&mut self, change: &mut Change<'_>) {
         let mut done = None;
         for index in 0..self.records.len() {
             let Record { phase, line, .. } = self.records[index];
@@ -136,24 +148,29 @@ impl Entry {
         index: usize,
         may_hand_over: bool,
         change: &mut Change<'_>,
-    ) -> Option<Successor> {
+    ) -> (Turn, Option<Successor>) {
         let Record { id, line, phase: Phase::Holding | Phase::Releasing { .. }, .. } = self.records[index]
         else {
-            return None;
+            return (Turn::CLEAN_UP, None);
         };
         let pauses = self.fairness.releasing(change.now, change.turn_limit, self.uses_all_places(line));
         self.records[index].phase = Phase::Releasing { pauses };
-        if pauses || !may_hand_over || line.has_limit() {
-            return None;
-        }
+        let next = (may_hand_over && !pauses && !line.has_limit() && self.records.len() > 1)
+            .then(|| self.choose_successor(id, line))
+            .flatten();
+        let pause_after = if pauses { Duration::ZERO } else { change.turn_limit.1 };
+        (self.fairness.turn(change.now, pause_after, next.as_ref().map(|next| next.request.since)), next)
+    }
+
+    fn choose_successor(&mut self, giver: u64, line: Line) -> Option<Successor> {
         let is_admitted = |record: &Record| record.seeker.as_ref().is_some_and(|seeker| seeker.is_admitted);
         let mut waiters =
             self.records.iter_mut().filter(|record| record.line == line && record.phase == Phase::Waiting);
         let next = waiters.find(|record| is_admitted(record))?;
         next.phase = Phase::Receiving;
         let seeker = next.seeker.as_mut()?;
-        seeker.giver = id;
-        Some(Successor { id: next.id, token: next.token.clone(), ttl: seeker.request.ttl })
+        seeker.giver = giver;
+        Some(Successor { id: next.id, token: next.token.clone(), request: seeker.request })
     }
 
     /// Whether other processes may be waiting because of this one.
@@ -183,8 +200,8 @@ impl Entry {
         let seeker = next.seeker.as_mut()?;
         seeker.handed = handed;
         seeker.set_refusal(Some(held_in_this_process()), change);
-        let ttl = seeker.request.ttl;
-        (next.gone_on != u64::MAX).then(|| Successor { id: next.id, token: next.token.clone(), ttl })
+        let request = seeker.request;
+        (next.gone_on != u64::MAX).then(|| Successor { id: next.id, token: next.token.clone(), request })
     }
 
     pub(super) fn depart(&mut self, index: usize, departure: Departure, change: &mut Change<'_>) -> Left {
@@ -192,6 +209,9 @@ impl Entry {
         let Record { phase, line, place, .. } = self.records[index];
         if let (Phase::Releasing { pauses }, Some(round_trip)) = (phase, departure.round_trip) {
             self.fairness.released(change.now, round_trip, pauses);
+            if departure.was_passed_on {
+                self.fairness.passed_on();
+            }
         }
         // Nearly always, a claim that leaves nothing in the store is the only one.
         if self.records.len() == 1 && self.records[0].seeker.is_none() && !departure.needs_clean_up {
@@ -200,7 +220,7 @@ impl Entry {
         }
         if phase == Phase::Receiving {
             self.go_on(index, change);
-            return Left { is_passed_on: true, ..left };
+            return Left { is_orphan: true, ..left };
         }
         left.orphan = self.handed_over(index, Handed::Maybe, change);
         let seeker = self.records[index].end_seeking(change);

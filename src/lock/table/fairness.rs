@@ -1,4 +1,5 @@
-//! Leaves a lock to rivals that the store does not know of.
+//! Leaves a lock to rivals that have no entry in a queue: earlier releases, hand-written locks, and
+//! all processes of a store without a queue.
 //!
 //! Within one process, a lock is handed over without becoming free, and even a released lock is
 //! taken again before another process learns that it was free. So after 0.5 s without a free moment,
@@ -8,18 +9,24 @@
 use std::time::Duration;
 
 use crate::clock::Moment;
+use crate::store::queue::Turn;
 
 /// Upper limit of a round trip, so that one slow release does not delay other requests for long.
 const SLOWEST: Duration = Duration::from_millis(250);
 /// What a rival needs for its timers and threads.
 const REACTION: Duration = Duration::from_millis(5);
+/// For this time after it has got the lock, a process hands it over also if others have waited for
+/// longer. Passing it to another process takes two round trips, which would dominate short work.
+const BATCH: Duration = Duration::from_millis(10);
+/// Longer than any `max_wait`.
+const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
 /// Keys without a claim whose state is kept. It matters for a few milliseconds only.
 const SLOTS: usize = 256;
 
 /// The consecutive turns of this process with one key.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fairness {
-    /// When the lock was acquired after a free moment.
+    /// When the lock was acquired after a free moment, or from the queue of the store.
     began: Moment,
     /// The end of the first turn. Not set if `turns` is 0.
     since: Moment,
@@ -41,6 +48,8 @@ impl Fairness {
     pub(super) fn acquired(&mut self, sent: Moment) {
         if sent >= self.chance_until {
             (self.began, self.turns) = (sent, 0);
+        } else if self.began == Moment(0) {
+            self.began = sent;
         }
     }
 
@@ -73,6 +82,22 @@ impl Fairness {
         if pauses {
             self.pause_until = self.chance_until;
         }
+    }
+
+    /// The queue of the store has passed the lock on, or enforces the pause itself.
+    pub(super) fn passed_on(&mut self) {
+        (self.began, self.pause_until) = (Moment(0), Moment(0));
+    }
+
+    /// What a queue needs to apply the same rule to all its processes. `next` is when the request
+    /// arrived to which the lock would be handed over.
+    pub(super) fn turn(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> Turn {
+        let next_waited = match next {
+            Some(_) if now.since(self.began) < BATCH => FOREVER,
+            Some(since) => now.since(since),
+            None => Duration::ZERO,
+        };
+        Turn { pause_after, pause: self.pause(), next_waited }
     }
 
     fn round_trip(&self) -> Duration {

@@ -55,7 +55,7 @@ impl Model {
     fn depart(&self, ticket: &Ticket, token: &OwnerToken, departure: Departure) {
         let left = self.table.depart(ticket, departure, NOW);
         assert!(left.orphan.is_none(), "each hand-over was reported");
-        if (departure.needs_clean_up || left.was_handed_over) && !left.is_passed_on {
+        if (departure.needs_clean_up || left.was_handed_over) && !left.is_orphan {
             thread::yield_now();
             let was_removed = self.store.lock().take_if(|holder| holder == token).is_some();
             self.table.depart(ticket, Departure { was_removed, ..Departure::default() }, NOW);
@@ -107,7 +107,7 @@ impl Model {
         if chance(0.5) {
             self.table.go_on(ticket, NOW);
         }
-        let next = self.table.release(ticket, true, NOW).map(|next| next.token);
+        let next = self.table.release(ticket, true, NOW).1.map(|next| next.token);
         let (is_executed, is_answered) = (chance(0.8), chance(0.7));
         let mut store = self.store.lock();
         assert_eq!(store.as_ref(), Some(token), "the holder in the store");

@@ -66,6 +66,7 @@ use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::keeper::WakeUps;
 use crate::store::OwnerToken;
+use crate::store::queue::Turn;
 use crate::sync::Mutex;
 
 pub(crate) struct Table {
@@ -76,7 +77,8 @@ pub(crate) struct Table {
 
 #[derive(Default)]
 struct State {
-    entries: HashMap<TableKey, Entry, BuildHasherDefault<KnownHash>>,
+    /// Boxed, because a map is up to half empty.
+    entries: HashMap<TableKey, Box<Entry>, BuildHasherDefault<KnownHash>>,
     recent: Recent,
     counts: Counts,
 }
@@ -104,15 +106,25 @@ struct Change<'a> {
     after: &'a mut After,
 }
 
+/// Empty for a free lock, so it is made on demand.
 #[derive(Default)]
-struct After {
+struct After(Option<Box<Deferred>>);
+
+#[derive(Default)]
+struct Deferred {
     to_wake: Vec<Arc<Notify>>,
     to_drop: Vec<AcquireError>,
 }
 
-impl Drop for After {
+impl Drop for Deferred {
     fn drop(&mut self) {
         self.to_wake.iter().for_each(|task| task.notify_one());
+    }
+}
+
+impl Change<'_> {
+    fn deferred(&mut self) -> &mut Deferred {
+        self.after.0.get_or_insert_default()
     }
 }
 
@@ -157,7 +169,8 @@ impl Table {
         let mut record = Record::new(Line::of(&key.key), token.clone(), request);
         let (id, next) = {
             let State { entries, recent, counts } = &mut *self.state.lock();
-            let entry = entries.entry(key.clone()).or_insert_with(|| Entry::new(recent.get(key.hash)));
+            let entry =
+                entries.entry(key.clone()).or_insert_with(|| Box::new(Entry::new(recent.get(key.hash))));
             record.id = counts.next_event();
             let (id, index) = (record.id, entry.push(record));
             (
@@ -206,9 +219,15 @@ impl Table {
         self.change(ticket, now, Entry::go_on);
     }
 
-    /// The release is about to be sent. Returns the claim to which it must hand the lock over.
-    pub(crate) fn release(&self, ticket: &Ticket, may_hand_over: bool, now: Moment) -> Option<Successor> {
-        self.change(ticket, now, |entry, index, change| entry.release(index, may_hand_over, change))?
+    /// The release is about to be sent. Returns its turn in a queue, and the claim to which it must hand the lock over.
+    pub(crate) fn release(
+        &self,
+        ticket: &Ticket,
+        may_hand_over: bool,
+        now: Moment,
+    ) -> (Turn, Option<Successor>) {
+        self.change(ticket, now, |entry, index, change| entry.release(index, may_hand_over, change))
+            .unwrap_or((Turn::CLEAN_UP, None))
     }
 
     /// Tells the successor of a claim what became of the hand-over. Returns the successor if its

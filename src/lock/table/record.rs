@@ -241,12 +241,14 @@ impl Seeker {
     }
 
     pub(super) fn wake(&mut self, change: &mut Change<'_>) {
-        change.after.to_wake.extend(self.waker.take());
+        if let Some(waker) = self.waker.take() {
+            change.deferred().to_wake.push(waker);
+        }
     }
 
     pub(super) fn set_refusal(&mut self, refusal: Option<AcquireError>, change: &mut Change<'_>) {
         if let Some(earlier @ AcquireError::Store(_)) = std::mem::replace(&mut self.refusal, refusal) {
-            change.after.to_drop.push(earlier);
+            change.deferred().to_drop.push(earlier);
         }
     }
 

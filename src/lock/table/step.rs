@@ -157,7 +157,7 @@ impl Entry {
         let is_explained = self.is_explained(index, holder);
 
         let is_waiter = |other: &&Record| other.line == line && other.phase == Phase::Waiting;
-        let ahead = self.records.range(..index).filter(is_waiter).count();
+        let ahead = self.records[..index].iter().filter(is_waiter).count();
         let is_admitted =
             was_admitted || request.waits() && self.has_room(index, ahead, refusal.is_some(), change);
         if is_admitted && now < request.give_up {

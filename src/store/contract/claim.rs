@@ -115,7 +115,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     pub(super) async fn clean_up_unknown(&self) {
         match self.store.clean_up(self.owned(), &self.unanswered).await {
             Ok(Release::Released | Release::Missing) => {}
-            Ok(Release::NotOwned) => panic!("{:?} is held by another token", self.key),
+            Ok(Release::NotOwned | Release::PassedOn) => panic!("{:?} is held by another token", self.key),
             // The connection is lost. An acquire that is still on its way arrives within the time limit.
             Err(error) if error.kind() == StoreErrorKind::Connect => {
                 sleep(SHORT).await;

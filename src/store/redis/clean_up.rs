@@ -1,12 +1,13 @@
 //! Releases that cannot overtake an attempt without an answer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::commands;
 use super::connection::link::{Link, Reply};
-use crate::store::{Attempt, Owned, Release, StoreError, StoreErrorKind, Unanswered};
+use super::protocol::request::Request;
+use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 
 /// The connections, each of them once.
 fn links(unanswered: &Unanswered) -> Vec<Arc<Link>> {
@@ -41,13 +42,16 @@ pub(super) fn resolved<T>(
     result
 }
 
-/// Releases the lock on every connection that may still deliver an attempt of the token.
-pub(super) async fn clean_up(owned: Owned<'_>, unanswered: &Unanswered) -> Result<Release, StoreError> {
+/// Sends `release` on every connection that may still deliver an attempt of the token.
+pub(super) async fn clean_up(
+    release: &Request<'_>,
+    limit: Duration,
+    unanswered: &Unanswered,
+) -> Result<Release, StoreError> {
     let mut outcome = Ok(Release::Missing);
     for link in links(unanswered) {
-        let release =
-            async { Arc::clone(&link).request(&commands::release(owned), owned.timeout).await?.released() };
-        let result = timeout(owned.timeout, release).await.unwrap_or_else(|_| {
+        let release = async { Arc::clone(&link).request(release, limit).await?.released() };
+        let result = timeout(limit, release).await.unwrap_or_else(|_| {
             // If requests are cancelled early, none of them notices that the connection is silent.
             link.suspect();
             Err(StoreError::new(StoreErrorKind::Timeout, "no answer"))

@@ -19,6 +19,8 @@ macro_rules! script {
 
 static ACQUIRE: Script = script!("acquire");
 static ACQUIRE_PLACE: Script = script!("acquire_place");
+static ACQUIRE_QUEUED: Script = script!("queue", "acquire_queued");
+static RELEASE_QUEUED: Script = script!("release_unqueued", "queue", "release_queued", "not_ours");
 static RENEW: Script = script!("renew", "not_ours");
 static LOOK: Script = script!("look", "not_ours");
 static RELEASE: Script = script!("release", "not_ours");
@@ -48,6 +50,21 @@ pub(crate) fn acquire<'a>(attempt: &Attempt<'a>) -> Request<'a> {
 pub(crate) fn acquire_place<'a>(attempt: &Attempt<'a>, places: &'a [&'a [u8]]) -> Request<'a> {
     let args = [token(attempt.token), span(attempt.ttl), None];
     script(&ACQUIRE_PLACE, Keys::All(places), args).noted_in(attempt.unanswered)
+}
+
+/// The arguments of a script with a queue.
+pub(crate) type Args<'a> = [Option<Arg<'a>>; 7];
+
+pub(crate) fn acquire_queued<'a>(
+    attempt: &Attempt<'a>,
+    keys: &'a [&'a [u8]],
+    args: &'a Args<'a>,
+) -> Request<'a> {
+    Request::new(Command::Queued { script: &ACQUIRE_QUEUED, keys, args }).noted_in(attempt.unanswered)
+}
+
+pub(crate) fn release_queued<'a>(keys: &'a [&'a [u8]], args: &'a Args<'a>) -> Request<'a> {
+    Request::new(Command::Queued { script: &RELEASE_QUEUED, keys, args })
 }
 
 pub(crate) fn renew(owned: Owned<'_>, ttl: Duration) -> Request<'_> {
@@ -88,12 +105,16 @@ fn script<'a>(script: &'static Script, keys: Keys<'a>, args: [Option<Arg<'a>>; 3
     Request::new(Command::Script { script, keys, args })
 }
 
-fn token(token: &OwnerToken) -> Option<Arg<'_>> {
+pub(crate) fn token(token: &OwnerToken) -> Option<Arg<'_>> {
     Some(Arg::Token(token))
 }
 
-fn span(span: Duration) -> Option<Arg<'static>> {
-    Some(Arg::Millis(millis(span)))
+pub(crate) fn number(number: u8) -> Option<Arg<'static>> {
+    Some(Arg::Number(number.into()))
+}
+
+pub(crate) fn span(span: Duration) -> Option<Arg<'static>> {
+    Some(Arg::Number(millis(span)))
 }
 
 fn millis(span: Duration) -> u64 {
@@ -137,13 +158,7 @@ impl Reply {
     }
 
     pub(crate) fn acquired(&self) -> Result<Acquire, StoreError> {
-        match self.answer() {
-            [Value::Int(1)] => Ok(Acquire::Acquired),
-            [Value::Int(0), Value::Int(remaining), Value::BulkString(value)] => {
-                Ok(Acquire::Held(holder_of(value, *remaining)))
-            }
-            _ => Err(self.unexpected("an answer")),
-        }
+        Ok(self.place(1)?.map_or_else(Acquire::Held, |_| Acquire::Acquired))
     }
 
     /// The number of the place that was acquired, or the holder whose lock expires first.
@@ -151,6 +166,11 @@ impl Reply {
         match self.answer() {
             [Value::Int(0), Value::Int(remaining), Value::BulkString(value)] => {
                 Ok(Err(holder_of(value, *remaining)))
+            }
+            [Value::Int(0), Value::Int(remaining), Value::BulkString(value), Value::Int(position)] => {
+                let mut holder = holder_of(value, *remaining);
+                holder.position = u8::try_from(*position).unwrap_or_default();
+                Ok(Err(holder))
             }
             [Value::Int(number)] => match usize::try_from(*number) {
                 Ok(number) if (1..=places).contains(&number) => Ok(Ok(number)),
@@ -175,6 +195,7 @@ impl Reply {
             [Value::Int(1)] => Ok(Release::Released),
             [Value::Int(0)] => Ok(Release::Missing),
             [Value::Int(-1)] => Ok(Release::NotOwned),
+            [Value::Int(2)] => Ok(Release::PassedOn),
             _ => Err(self.unexpected("an answer")),
         }
     }

@@ -1,6 +1,7 @@
 //! [`RedisStore`]: the operations of a lock store, as commands.
 
 use std::fmt;
+use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::connection::link::Reply;
 use super::connection::optional::Optional;
 use super::diagnosis::{self, Diagnosis, Warned};
 use super::protocol::classify::is_split;
+use super::queue::{Queue, release_args};
 use super::routing::router::Router;
 use super::watch::RedisWatch;
 use crate::clock::{Clock, Moment};
@@ -31,6 +33,7 @@ pub struct RedisStore {
     router: Router,
     /// The `GET` after `SET`. If it is of no use here, each attempt uses the script.
     get: Arc<Optional>,
+    queue: Arc<Queue>,
     warned: Arc<Warned>,
 }
 
@@ -38,7 +41,7 @@ impl RedisStore {
     pub(super) fn on(router: Router) -> Self {
         let warned = Arc::<Warned>::default();
         warned.log(&diagnosis::tls(router.connector()));
-        Self { router, get: Arc::default(), warned }
+        Self { router, get: Arc::default(), queue: Arc::default(), warned }
     }
 
     /// As [`Locker::check`](crate::Locker::check), for a locker with this prefix and the default settings.
@@ -87,7 +90,10 @@ impl RedisStore {
         attempt: Attempt<'_>,
         left: Duration,
     ) -> Result<Acquire, StoreError> {
-        let second = self.router.run(attempt.key, left, &commands::acquire(&attempt)).await;
+        if matches!(set, Set::Exists { .. }) && attempt.waiter.is_some() {
+            self.queue.note_contention(attempt.key, &first);
+        }
+        let second = self.attempt_by_script(&attempt, left).await;
         let second = match set {
             Set::Exists { is_large } => {
                 if is_large {
@@ -109,8 +115,67 @@ impl RedisStore {
     }
 
     async fn acquire_by_script(&self, attempt: Attempt<'_>, limit: Duration) -> Result<Acquire, StoreError> {
-        let reply = self.router.run(attempt.key, limit, &commands::acquire(&attempt)).await?;
+        let reply = self.attempt_by_script(&attempt, limit).await?;
         resolved(&attempt, &reply, reply.acquired())
+    }
+
+    async fn attempt_by_script(&self, attempt: &Attempt<'_>, limit: Duration) -> Result<Reply, StoreError> {
+        let end = Clock::system().now() + limit;
+        match self.attempt_in_order(attempt, slice::from_ref(attempt.key), limit).await {
+            Some(reply) => reply,
+            None => {
+                self.router
+                    .run(attempt.key, end.since(Clock::system().now()), &commands::acquire(attempt))
+                    .await
+            }
+        }
+    }
+
+    /// `None` if the attempt has to do without the queue.
+    async fn attempt_in_order(
+        &self,
+        attempt: &Attempt<'_>,
+        places: &[LockKey],
+        limit: Duration,
+    ) -> Option<Result<Reply, StoreError>> {
+        let waiter = attempt.waiter.filter(|_| self.queue.is_used())?;
+        let reply = Box::pin(self.queue.acquire(&self.router, (attempt, *waiter), places, limit)).await?;
+        Some(reply.inspect(|reply| {
+            if reply.answer().len() > 1 {
+                self.queue.note_contention(attempt.key, reply);
+            }
+        }))
+    }
+
+    /// Releases the lock, or hands it over to `next`.
+    async fn give_up(
+        &self,
+        owned: Owned<'_>,
+        next: Option<(&OwnerToken, Duration)>,
+    ) -> Result<Release, StoreError> {
+        let mut in_order = None;
+        if let Some(turn) = owned.turn.filter(|_| self.queue.is_used()) {
+            in_order = self.queue.release(&self.router, (owned, turn), next).await;
+        }
+        let is_in_order = in_order.is_some();
+        let reply = match in_order {
+            Some(reply) => reply?,
+            None => {
+                let request = next
+                    .map_or(commands::release(owned), |(next, ttl)| commands::hand_over(owned, next, ttl));
+                self.router.run(owned.key, owned.timeout, &request).await?
+            }
+        };
+        let release = match reply.released()? {
+            // An earlier try may have succeeded without an answer. A hand-over would show that itself.
+            Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
+            Release::Missing | Release::NotOwned if reply.was_repeated && is_in_order => Release::PassedOn,
+            release => release,
+        };
+        if release.has_ended_lock() {
+            self.router.ended(owned, next.filter(|(next, _)| next.is_finished()));
+        }
+        Ok(release)
     }
 
     /// Asks for one place after the other, because Redis refuses to look at keys on two nodes.
@@ -133,7 +198,7 @@ impl RedisStore {
         }
         let mut holders = Vec::new();
         for place in places {
-            let attempt = Attempt { key: &place, ..*attempt };
+            let attempt = Attempt { key: &place, waiter: None, ..*attempt };
             match self.acquire_by_script(attempt, end.since(clock.now())).await? {
                 Acquire::Acquired => return Ok(AcquirePlace::Acquired(place)),
                 Acquire::Held(holder) => holders.push(holder),
@@ -152,11 +217,12 @@ impl fmt::Debug for RedisStore {
 
 impl LockStore for RedisStore {
     async fn acquire(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
-        if attempt.number > 1 || !self.get.is_on() {
-            return Box::pin(self.acquire_by_script(attempt, attempt.timeout)).await;
-        }
         let clock = Clock::system();
         let started = clock.now();
+        let expects_queue = attempt.waiter.is_some() && self.queue.is_expected(attempt.key, started);
+        if attempt.number > 1 || !self.get.is_on() || expects_queue {
+            return Box::pin(self.acquire_by_script(attempt, attempt.timeout)).await;
+        }
         let reply = self.router.run(attempt.key, attempt.timeout, &commands::set(&attempt)).await;
         let reply = reply.inspect_err(|error| {
             if error.kind() == StoreErrorKind::Connect && error.is_unresolved() && !self.get.has_worked() {
@@ -184,7 +250,11 @@ impl LockStore for RedisStore {
         let keys: Vec<_> = places.iter().map(LockKey::as_bytes).collect();
         let request = commands::acquire_place(&attempt, &keys);
         let end = Clock::system().now() + attempt.timeout;
-        let reply = match self.router.run(attempt.key, attempt.timeout, &request).await {
+        let reply = match self.attempt_in_order(&attempt, &places, attempt.timeout).await {
+            Some(reply) => reply,
+            None => self.router.run(attempt.key, end.since(Clock::system().now()), &request).await,
+        };
+        let reply = match reply {
             Err(error) if is_split(&error) => {
                 return Box::pin(self.acquire_one_of(&attempt, places, end)).await;
             }
@@ -201,14 +271,7 @@ impl LockStore for RedisStore {
     }
 
     async fn release(&self, owned: Owned<'_>) -> Result<Release, StoreError> {
-        let reply = self.router.run(owned.key, owned.timeout, &commands::release(owned)).await?;
-        let release = reply.released()?;
-        // An earlier try may have released it without an answer.
-        let release = if reply.was_repeated { Release::Released } else { release };
-        if release == Release::Released {
-            self.router.ended(owned, None);
-        }
-        Ok(release)
+        self.give_up(owned, None).await
     }
 
     async fn hand_over(
@@ -217,12 +280,7 @@ impl LockStore for RedisStore {
         next: &OwnerToken,
         ttl: Duration,
     ) -> Result<Release, StoreError> {
-        let request = commands::hand_over(owned, next, ttl);
-        let release = self.router.run(owned.key, owned.timeout, &request).await?.released()?;
-        if release == Release::Released {
-            self.router.ended(owned, next.is_finished().then_some((next, ttl)));
-        }
-        Ok(release)
+        self.give_up(owned, Some((next, ttl))).await
     }
 
     async fn fence(&self, owned: Owned<'_>) -> Result<Fence, StoreError> {
@@ -233,8 +291,15 @@ impl LockStore for RedisStore {
     }
 
     async fn clean_up(&self, owned: Owned<'_>, unanswered: &Unanswered) -> Result<Release, StoreError> {
-        let release = clean_up(owned, unanswered).await?;
-        if release == Release::Released {
+        let release = match owned.turn.filter(|_| self.queue.is_used()) {
+            Some(turn) => {
+                let queue = owned.key.queue();
+                let (keys, args) = ([owned.key.as_bytes(), &queue], release_args(owned, turn, None));
+                clean_up(&commands::release_queued(&keys, &args), owned.timeout, unanswered).await?
+            }
+            None => clean_up(&commands::release(owned), owned.timeout, unanswered).await?,
+        };
+        if release.has_ended_lock() {
             self.router.ended(owned, None);
         }
         Ok(release)
@@ -262,6 +327,10 @@ impl LockStore for RedisStore {
         let diagnosis = Examination { store: self, router: &self.router, check }.run(is_default_user).await;
         diagnosis.findings.iter().for_each(|finding| self.warned.log(finding));
         diagnosis.error.map_or(Ok(()), Err)
+    }
+
+    fn has_queue(&self) -> bool {
+        true
     }
 
     fn reconnects(&self) -> u64 {

@@ -9,6 +9,7 @@ mod fairness;
 mod holder;
 mod leader;
 mod limit;
+mod order;
 mod panicking_recorder;
 mod queue;
 mod release;

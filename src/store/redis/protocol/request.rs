@@ -32,6 +32,12 @@ pub(crate) enum Command<'a> {
         keys: Keys<'a>,
         args: [Option<Arg<'a>>; 3],
     },
+    /// A script whose last key is a queue.
+    Queued {
+        script: &'static Script,
+        keys: &'a [&'a [u8]],
+        args: &'a [Option<Arg<'a>>],
+    },
     /// `DELIFEQ key token`, or the script that does the same.
     Delete {
         script: &'static Script,
@@ -51,7 +57,7 @@ pub(crate) enum Keys<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum Arg<'a> {
     Token(&'a OwnerToken),
-    Millis(u64),
+    Number(u64),
 }
 
 /// Called by its digest, and sent in full if the server does not know it.
@@ -113,6 +119,11 @@ impl<'a> Request<'a> {
         matches!(self.command, Command::Set { .. } | Command::Questions([_, _]))
     }
 
+    /// Whether the store sends commands with one key each if its keys are on two nodes.
+    pub(crate) fn has_fallback(&self) -> bool {
+        self.unanswered.is_some() || matches!(self.command, Command::Queued { .. })
+    }
+
     pub(crate) fn is_delete(&self) -> bool {
         matches!(self.command, Command::Delete { .. })
     }
@@ -121,7 +132,7 @@ impl<'a> Request<'a> {
     pub(crate) fn is_script(&self, call: Call) -> bool {
         match self.command {
             Command::Set { .. } | Command::Delete { .. } => !call.is_native,
-            Command::Script { .. } => true,
+            Command::Script { .. } | Command::Queued { .. } => true,
             Command::Questions(_) => false,
         }
     }
@@ -130,7 +141,7 @@ impl<'a> Request<'a> {
     pub(crate) fn write(&self, call: Call, out: &mut impl Commands) -> usize {
         match self.command {
             Command::Set { script, key, token, ttl } if !call.is_native => {
-                let args = [Some(Arg::Token(token)), Some(Arg::Millis(ttl))];
+                let args = [Some(Arg::Token(token)), Some(Arg::Number(ttl))];
                 self.write_script(script, call, Keys::One(key), &args, out)
             }
             Command::Set { key, token, ttl, .. } => {
@@ -154,6 +165,9 @@ impl<'a> Request<'a> {
                 self.write_script(script, call, Keys::One(key), &[Some(Arg::Token(token))], out)
             }
             Command::Script { script, keys, args } => self.write_script(script, call, keys, &args, out),
+            Command::Queued { script, keys, args } => {
+                self.write_script(script, call, Keys::All(keys), args, out)
+            }
             Command::Questions(questions) => {
                 for question in questions {
                     let (name, words) = question.split_first().unwrap_or((&"", &[]));
@@ -194,7 +208,7 @@ impl<'a> Request<'a> {
         for arg in args {
             match arg {
                 Arg::Token(token) => out.text(token.as_str().as_bytes()),
-                Arg::Millis(millis) => out.number(*millis),
+                Arg::Number(number) => out.number(*number),
             }
         }
         self.count(1)
@@ -290,7 +304,7 @@ mod tests {
     fn both_kinds_of_connections_send_the_same_bytes() {
         static SCRIPT: Script = Script::new("return ARGV[1]");
         let (key, token) = (&LockKey::new("k\r\n").expect("valid"), &OwnerToken::random());
-        let args = [Some(Arg::Token(token)), Some(Arg::Millis(u64::MAX)), None];
+        let args = [Some(Arg::Token(token)), Some(Arg::Number(u64::MAX)), None];
         let commands = [
             Command::Set { script: &SCRIPT, key, token, ttl: 30_000 },
             Command::Script { script: &SCRIPT, keys: Keys::One(key), args },

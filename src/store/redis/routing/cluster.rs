@@ -146,8 +146,7 @@ impl Cluster {
                     && timeout(left(), self.works_without(&server, key)).await.unwrap_or(false);
                 return Err(if works { error.not_fault_of_store() } else { error });
             }
-            // The store asks for one key after the other.
-            if request.unanswered.is_some() && is_split(&error) {
+            if request.has_fallback() && is_split(&error) {
                 return Err(of_node(error, &server));
             }
             if let Some((address, has_moved)) = redirect(&error) {

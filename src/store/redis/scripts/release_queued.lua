@@ -1,0 +1,31 @@
+-- ARGV from 3: number of the place, ms of a pause, ms without a free moment after which a pause is
+-- due; for a hand-over also the next token, its ttl, and the ms that it has waited.
+-- Answers as release.lua, or 2 if the queue decides who is next, and the next token is not.
+if successor and holder == successor then
+  -- Sent twice, it succeeds twice.
+  redis.call('PEXPIRE', KEYS[1], ARGV[7])
+  return call
+end
+if holder == ARGV[2] then
+  -- First, because a full server refuses SET only as the first write of a script.
+  redis.call('DEL', KEYS[1])
+  local index, answer = oldest(tonumber(ARGV[3])), {call, 2}
+  if index and busy == 0 and now >= pause then busy = now end
+  if index and now < pause then
+    -- Another place has begun a pause.
+  elseif index and now - busy >= tonumber(ARGV[5]) then
+    -- The key stays free for rivals that have no entry.
+    busy, pause = 0, now + math.min(ARGV[4], LIFE)
+  elseif successor and (not index or now - ARGV[8] <= entries[index][1]) then
+    redis.call('SET', KEYS[1], successor, 'NX', 'PX', ARGV[7])
+    if not index then return call end
+    answer = call
+  elseif index then
+    offer(KEYS[1], index)
+  else
+    busy, answer = 0, call
+  end
+  save()
+  return answer
+end
+if earlier then save() end
