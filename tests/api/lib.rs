@@ -1,5 +1,5 @@
-//! Uses every public item of commit e6190f8: paths, signatures, variants, fields, trait
-//! implementations and metric names, each with no more features than it needed then.
+//! Uses every public item of commits e6190f8 and 7b3d18b: paths, signatures, variants, fields,
+//! trait implementations and metric names, each with no more features than it needed then.
 //!
 //! Nothing here runs. If it no longer compiles, some program of a user does not either: change the
 //! crate, not this package. `./tests/run.sh api` compiles it with each feature.
@@ -51,9 +51,12 @@ macro_rules! implements {
 mod clauses;
 mod custom_store;
 mod inspection;
+mod key_functions;
 mod layer;
+mod leaders_and_checks;
 mod locks;
 mod metric_names;
+mod other_crates;
 mod stores;
 mod values;
 

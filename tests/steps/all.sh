@@ -132,7 +132,7 @@ step_licences() {
 step_scripts() {
   local folder files status=0
   folder=$(from_conda_forge shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0)
-  need_release
+  need_releases
   mapfile -t files < <(new_files '*.sh')
   "$folder/shellcheck" --external-sources .ci/run tests/run.sh "${files[@]}" || status=1
   mapfile -t files < <(new_files '*.py')

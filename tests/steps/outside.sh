@@ -70,12 +70,17 @@ step_package() {
 }
 
 step_upgrade() {
-  need_release
+  local release source
+  need_releases
   build_examples
   build_outside
-  git archive "${release:?}" | tar -xm -C "$outside"
-  # Without what only its benchmarks need, and with a version that tells the two builds apart.
-  sed -i -E '/^(plotters|rslock) /d; s/^version = .*/version = "0.0.0"/' "$outside/Cargo.toml"
-  (cd "$outside" && cargo build --example orders)
-  python3 tests/steps/side_by_side.py "$outside/target/debug/examples/orders" "$ORDERS"
+  for release in "${releases[@]:?}"; do
+    echo "beside commit $release"
+    source=$outside/$release
+    git archive --prefix "$release/" "$release" | tar -xm -C "$outside"
+    # Without what only its benchmarks need, and with a version that tells the builds apart.
+    sed -i -E "/^(plotters|rslock) /d; s/^version = .*/version = \"0.0.0-commit-$release\"/" "$source/Cargo.toml"
+    (cd "$source" && cargo build --example orders)
+    python3 tests/steps/side_by_side.py "$outside/target/debug/examples/orders" "$ORDERS"
+  done
 }

@@ -1,8 +1,8 @@
 # shellcheck shell=bash
 # What several steps need.
 
-# The commit whose API and stored format are kept.
-release=e6190f87965b3fe5e49b5125cddcdc1686648f3e
+# The commits whose API and stored format are kept, oldest first.
+releases=(e6190f87965b3fe5e49b5125cddcdc1686648f3e 7b3d18be936e6e22652905ca12de456b9f543db1)
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
 target=$(cargo metadata --no-deps --format-version 1 | sed 's/.*"target_directory":"\([^"]*\)".*/\1/') || exit
@@ -63,14 +63,14 @@ from_conda_forge() { # NAME=VERSION...
   echo "$folder/bin"
 }
 
-need_release() {
-  git cat-file -e "$release" && return
-  echo "this step needs the commit $release; in a shallow clone, run 'git fetch --unshallow'" >&2
+need_releases() {
+  git cat-file -e "${releases[0]}" && return
+  echo "this step needs the commit ${releases[0]}; in a shallow clone, run 'git fetch --unshallow'" >&2
   return 1
 }
 
-# The files that the release does not have.
+# The files that the first release does not have.
 new_files() { # PATTERN...
-  git diff --name-only --no-renames --diff-filter=A "$release" -- "$@"
+  git diff --name-only --no-renames --diff-filter=A "${releases[0]}" -- "$@"
   git ls-files --others --exclude-standard -- "$@"
 }
