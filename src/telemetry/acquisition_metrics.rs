@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use metrics::{counter, histogram};
 use tracing::Span;
 use tracing::field::{Empty, debug};
 use tracing::level_filters::LevelFilter;
 
 use super::lock_metrics::RaisedGauge;
 use super::names::*;
+use super::series_key::{counter, histogram};
 use super::throttle::contain_panic;
 use super::{AcquisitionOutcome, LockMetrics, WakeCause};
 use crate::clock::Moment;
@@ -58,15 +58,15 @@ impl<'a> AcquisitionMetrics<'a> {
     /// The acquisition waits behind `ahead` requests of this process for the same key.
     pub(crate) fn queued(&self, ahead: usize) {
         let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
-        histogram!(QUEUE_DEPTH, "lock" => self.metrics.name()).record(ahead);
+        histogram(QUEUE_DEPTH, &[("lock", self.metrics.name())]).record(ahead);
     }
 
     pub(crate) fn woken(&self, cause: WakeCause) {
-        counter!(WAKEUPS, "lock" => self.metrics.name(), "cause" => cause.as_str()).increment(1);
+        counter(WAKEUPS, &[("lock", self.metrics.name()), ("cause", cause.as_str())]).increment(1);
     }
 
     pub(crate) fn found_held(&self) {
-        counter!(CONTENTION, "lock" => self.metrics.name()).increment(1);
+        counter(CONTENTION, &[("lock", self.metrics.name())]).increment(1);
     }
 
     pub(crate) fn acquired(&mut self, at: Moment) {

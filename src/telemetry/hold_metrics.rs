@@ -1,6 +1,5 @@
 //! The metrics and the span of one held lock.
 
-use metrics::gauge;
 use tracing::Span;
 use tracing::field::Empty;
 use tracing::level_filters::LevelFilter;
@@ -10,6 +9,7 @@ use super::lock_metrics::{LockMetrics, LogLine, RaisedGauge};
 use super::names::LEADER;
 use super::oldest_hold::LongHold;
 use super::recorder::current_recorder;
+use super::series_key::gauge;
 use super::throttle::contain_panic;
 use crate::clock::Moment;
 use crate::error::LostReason;
@@ -69,7 +69,7 @@ impl HoldMetrics {
             Role::Leader(raised) => {
                 let recorder = current_recorder();
                 if raised.iter().all(|(known, _)| *known != recorder) {
-                    raised.push((recorder, RaisedGauge::new(&gauge!(LEADER, "lock" => metrics.name()))));
+                    raised.push((recorder, RaisedGauge::new(&gauge(LEADER, &[("lock", metrics.name())]))));
                 }
             }
         });

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{Counter, Gauge, Histogram, counter, histogram};
+use metrics::{Counter, Gauge, Histogram};
 
 use super::cached_handle::{CachedHandle, Entry};
 use super::key_display::KeyDisplay;
@@ -11,7 +11,7 @@ use super::labels::*;
 use super::lock_log::LockLog;
 use super::names::*;
 use super::recorder::OncePerRecorder;
-use super::series_key::SeriesKey;
+use super::series_key::{SeriesKey, counter, histogram};
 use super::throttle::{Throttle, contain_panic};
 use crate::clock::{Clock, Moment};
 use crate::error::LostReason;
@@ -189,12 +189,12 @@ impl LockMetrics {
     }
 
     pub(crate) fn renewal_finished(&self, outcome: RenewalOutcome) {
-        counter!(RENEWALS, "lock" => self.name(), "outcome" => outcome.as_str()).increment(1);
+        counter(RENEWALS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
     /// A renewal succeeded when this share of the lease was left.
     pub(crate) fn renewed_with(&self, share_left: f64) {
-        histogram!(RENEWAL_MARGIN, "lock" => self.name()).record(share_left);
+        histogram(RENEWAL_MARGIN, &[("lock", self.name())]).record(share_left);
     }
 
     /// `times`: how long the lock was held, and its ttl. Returns the log line.
@@ -205,19 +205,19 @@ impl LockMetrics {
         reason: LostReason,
         times: (Duration, Duration),
     ) -> LogLine {
-        counter!(LOST, "lock" => self.name(), "reason" => reason.as_str()).increment(1);
+        counter(LOST, &[("lock", self.name()), ("reason", reason.as_str())]).increment(1);
         let (metrics, key, token) = (self.clone(), key.clone(), token.clone());
         Box::new(move || metrics.log().lost(&key, &token, reason, times))
     }
 
     /// A lock was refused because its key exists and has no expiry: another program has set it.
     pub(crate) fn no_expiry(&self, key: &LockKey, holder: &Holder) {
-        counter!(KEYS_WITHOUT_EXPIRY, "lock" => self.name()).increment(1);
+        counter(KEYS_WITHOUT_EXPIRY, &[("lock", self.name())]).increment(1);
         self.log().no_expiry(key, holder);
     }
 
     pub(crate) fn handed_over(&self) {
-        counter!(HANDOVERS, "lock" => self.name()).increment(1);
+        counter(HANDOVERS, &[("lock", self.name())]).increment(1);
     }
 
     /// A clean-up ended with this answer of the store.
@@ -244,7 +244,7 @@ impl LockMetrics {
     }
 
     fn count_clean_up(&self, outcome: CleanupOutcome) {
-        counter!(CLEANUPS, "lock" => self.name(), "outcome" => outcome.as_str()).increment(1);
+        counter(CLEANUPS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
     /// An operator releases a lock by force. The result counts and logs it when it is dropped.
@@ -258,15 +258,15 @@ impl LockMetrics {
     }
 
     pub(crate) fn bypassed(&self, reason: BypassReason) {
-        counter!(BYPASSED, "lock" => self.name(), "reason" => reason.as_str()).increment(1);
+        counter(BYPASSED, &[("lock", self.name()), ("reason", reason.as_str())]).increment(1);
     }
 
     pub(crate) fn rejected(&self, status: RejectionStatus) {
-        counter!(REJECTIONS, "lock" => self.name(), "status" => status.as_str()).increment(1);
+        counter(REJECTIONS, &[("lock", self.name()), ("status", status.as_str())]).increment(1);
     }
 
     pub(crate) fn handler_aborted(&self) {
-        counter!(HANDLERS_ABORTED, "lock" => self.name()).increment(1);
+        counter(HANDLERS_ABORTED, &[("lock", self.name())]).increment(1);
     }
 }
 
@@ -295,7 +295,7 @@ impl Drop for ForcedRelease<'_> {
         let error = result.as_ref().and_then(|result| result.as_ref().err());
         contain_panic(|| metrics.log().forced_release(key, outcome.as_str(), error));
         contain_panic(|| {
-            counter!(FORCED_RELEASES, "lock" => metrics.name(), "outcome" => outcome.as_str()).increment(1);
+            counter(FORCED_RELEASES, &[("lock", metrics.name()), ("outcome", outcome.as_str())]).increment(1);
         });
     }
 }

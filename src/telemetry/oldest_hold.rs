@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use metrics::gauge;
 use parking_lot::Mutex;
 
 use super::lock_metrics::LockMetrics;
 use super::names::OLDEST_HOLD;
 use super::recorder::current_recorder;
+use super::series_key::gauge;
 use super::throttle::contain_panic;
 use crate::clock::Moment;
 
@@ -47,7 +47,7 @@ impl LongHold {
 
 fn set_gauge(metrics: &LockMetrics, starts: &Starts) {
     let age = starts.keys().next().map_or(Duration::ZERO, |&oldest| metrics.clock().now().since(oldest));
-    gauge!(OLDEST_HOLD, "lock" => metrics.name()).set(age.as_secs_f64());
+    gauge(OLDEST_HOLD, &[("lock", metrics.name())]).set(age.as_secs_f64());
 }
 
 impl Drop for LongHold {

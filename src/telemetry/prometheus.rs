@@ -19,10 +19,10 @@ use bytes::Bytes;
 use http::{HeaderValue, Request, Response, header};
 use http_body_util::Full;
 pub use metrics_exporter_prometheus;
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 
 use super::lock_names::LockNames;
-use super::names::BUCKETS;
+use super::versions::collect_later_versions;
 use crate::store::ConfigError;
 
 /// Pause between upkeeps. It limits the memory of samples that were not scraped yet.
@@ -33,11 +33,12 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; c
 /// Installs the global recorder with this crate's buckets, starts a thread for its upkeep, and
 /// returns the service for `/metrics`. Call it once, before or after you build lockers and layers.
 ///
-/// The service also shows what the application records with the [`metrics`] crate.
+/// The service also shows what the application records with [`metrics`] 0.24 or 0.25. If the
+/// application has its own recorder for 0.25, install that one first; it keeps its metrics.
 ///
 /// # Errors
 ///
-/// If a recorder is installed already; a process has only one. The message says what to do.
+/// If a recorder for 0.24 is installed already; a process has only one. The message says what to do.
 pub fn install() -> Result<MetricsService, ConfigError> {
     install_with(PrometheusBuilder::new())
 }
@@ -54,6 +55,7 @@ pub fn install_with(builder: PrometheusBuilder) -> Result<MetricsService, Config
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
     metrics::set_global_recorder(recorder).map_err(|_| refuse(INSTALLED_ALREADY.to_owned()))?;
+    collect_later_versions();
     LockNames::register_all();
     let service = MetricsService::new(handle.clone());
     // A thread, because the recorder outlives any runtime.
@@ -72,8 +74,8 @@ const INSTALLED_ALREADY: &str = "is installed already, and a process has only on
     telemetry::prometheus::with_buckets. For axum-prometheus and other recorders, see guide/metrics.md";
 
 /// Sets the bucket edges of this crate's histograms. Without them, the exporter makes summaries, whose quantiles
-/// cannot be combined across instances. Other histograms are not changed. With another version of the exporter, pass
-/// [`BUCKETS`] to its `set_buckets_for_metric`.
+/// cannot be combined across instances. Other histograms are not changed. With another version of the exporter, use
+/// [`with_buckets!`](crate::with_buckets).
 ///
 /// If you set an `idle_timeout`, limit it to `MetricKindMask::HISTOGRAM`. Otherwise the exporter removes counters that are 0, and the
 /// alert on the first lost lock stays silent, because its counter appears with the value 1.
@@ -81,11 +83,8 @@ const INSTALLED_ALREADY: &str = "is installed already, and a process has only on
 /// # Errors
 ///
 /// None occurs: the exporter refuses only empty lists of edges.
-pub fn with_buckets(mut builder: PrometheusBuilder) -> Result<PrometheusBuilder, BuildError> {
-    for (name, edges) in BUCKETS {
-        builder = builder.set_buckets_for_metric(Matcher::Full(name.to_owned()), edges)?;
-    }
-    Ok(builder)
+pub fn with_buckets(builder: PrometheusBuilder) -> Result<PrometheusBuilder, BuildError> {
+    with_buckets!(builder)
 }
 
 /// Runs the exporter's upkeep every five seconds, and never returns. Spawn it if you create the recorder with

@@ -1,28 +1,47 @@
-//! The name and labels of a series that is looked up often.
-//!
-//! The macros of `metrics` build and hash them for each look-up, which is half of its cost.
+//! Looks up series. The macros of `metrics` are not used, because they know one version only.
 
-use metrics::{Counter, Gauge, Histogram, Key, Level, Metadata, with_recorder};
+use metrics::{Counter, Gauge, Histogram, Key, Level, Metadata};
+
+use super::versions::with_recorder;
 
 static METADATA: Metadata<'_> = Metadata::new(module_path!(), Level::INFO, Some(module_path!()));
 
+type Labels = [(&'static str, &'static str)];
+
+pub(super) fn counter(name: &'static str, labels: &Labels) -> Counter {
+    SeriesKey(key(name, labels)).counter()
+}
+
+pub(super) fn gauge(name: &'static str, labels: &Labels) -> Gauge {
+    SeriesKey(key(name, labels)).gauge()
+}
+
+pub(super) fn histogram(name: &'static str, labels: &Labels) -> Histogram {
+    SeriesKey(key(name, labels)).histogram()
+}
+
+fn key(name: &'static str, labels: &Labels) -> Key {
+    Key::from_parts(name, labels.iter().map(Into::into).collect::<Vec<_>>())
+}
+
+/// For a series that is looked up often: to build and hash its key is half of the cost.
 #[derive(Debug)]
 pub(super) struct SeriesKey(Key);
 
 impl SeriesKey {
-    pub(super) fn new(name: &'static str, labels: &[(&'static str, &'static str)]) -> Self {
-        Self(Key::from_parts(name, labels.iter().map(Into::into).collect::<Vec<_>>()).to_retained())
+    pub(super) fn new(name: &'static str, labels: &Labels) -> Self {
+        Self(key(name, labels).to_retained())
     }
 
     pub(super) fn counter(&self) -> Counter {
-        with_recorder(|recorder| recorder.register_counter(&self.0, &METADATA))
+        with_recorder(|recorder, _| recorder.register_counter(&self.0, &METADATA))
     }
 
     pub(super) fn gauge(&self) -> Gauge {
-        with_recorder(|recorder| recorder.register_gauge(&self.0, &METADATA))
+        with_recorder(|recorder, _| recorder.register_gauge(&self.0, &METADATA))
     }
 
     pub(super) fn histogram(&self) -> Histogram {
-        with_recorder(|recorder| recorder.register_histogram(&self.0, &METADATA))
+        with_recorder(|recorder, _| recorder.register_histogram(&self.0, &METADATA))
     }
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use metrics::gauge;
 use parking_lot::Mutex;
 
 use super::recorder::current_recorder;
+use super::series_key::gauge;
 use super::throttle::contain_panic;
 
 /// For each series, the number of lockers that report "does not work" and "works".
@@ -67,7 +67,7 @@ impl SharedState {
             Some([0, _]) => 1.0,
             Some(_) => 0.0,
         };
-        gauge!(self.gauge, "store" => self.store).set(value);
+        gauge(self.gauge, &[("store", self.store)]).set(value);
     }
 }
 

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use metrics::{Histogram, counter};
+use metrics::Histogram;
 
 use super::cached_handle::CachedHandle;
 use super::names::*;
 use super::recorder::OncePerRecorder;
 use super::registration::register_store;
-use super::series_key::SeriesKey;
+use super::series_key::{SeriesKey, counter};
 use super::shared_state::SharedState;
 use super::throttle::Throttle;
 use crate::clock::{Clock, Moment};
@@ -88,7 +88,7 @@ impl StoreMetrics {
     }
 
     pub(crate) fn reconnected(&self, times: u64) {
-        counter!(STORE_RECONNECTS, "store" => self.0.store).increment(times);
+        counter(STORE_RECONNECTS, &[("store", self.0.store)]).increment(times);
     }
 
     pub(crate) fn operation_finished(
@@ -114,7 +114,8 @@ impl StoreMetrics {
     #[cold]
     fn failed(&self, operation: Operation, error: &StoreError) {
         let (store, kind, label) = (self.0.store, error.kind(), operation.as_str());
-        counter!(STORE_ERRORS, "store" => store, "operation" => label, "kind" => kind.as_str()).increment(1);
+        counter(STORE_ERRORS, &[("store", store), ("operation", label), ("kind", kind.as_str())])
+            .increment(1);
         if operation == Operation::Watch {
             // Locks work without it, and the watch logs when it closes.
             return;

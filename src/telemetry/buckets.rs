@@ -1,0 +1,21 @@
+//! Histogram buckets for any version of `metrics-exporter-prometheus`.
+
+/// Sets this crate's histogram buckets on a `PrometheusBuilder` of any version, and returns
+/// `Result<PrometheusBuilder, BuildError>`. Other histograms are not changed.
+///
+/// The macro needs no feature. It uses the crate that your code names `metrics_exporter_prometheus`.
+///
+/// ```
+/// use metrics_exporter_prometheus::PrometheusBuilder;
+///
+/// let recorder = tower_redis_lock::with_buckets!(PrometheusBuilder::new())?.build_recorder();
+/// # Ok::<_, metrics_exporter_prometheus::BuildError>(())
+/// ```
+#[macro_export]
+macro_rules! with_buckets {
+    ($builder:expr) => {
+        $crate::telemetry::names::BUCKETS.into_iter().try_fold($builder, |builder, (name, edges)| {
+            builder.set_buckets_for_metric(metrics_exporter_prometheus::Matcher::Full(name.into()), edges)
+        })
+    };
+}
