@@ -6,6 +6,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 export PATH=$PATH:/usr/sbin # Debian's folder for nutcracker
 ./tests/install.sh redis-server=redis-server nutcracker=nutcracker redis-cli=redis-tools curl=curl
 cargo fmt --all --check
-cargo clippy --all-targets --all-features -- -D warnings
-cargo build --all-features --example orders --example locks
-cargo test --all-features --lib --test it -- --test-threads 6 --skip orders:: --skip examples::
+cargo clippy --all-targets -- -D warnings
+cargo build --example orders --example locks
+cargo test --lib --test it -- --test-threads 6 --skip orders:: --skip examples::

@@ -6,7 +6,7 @@ COPY examples examples
 COPY benches benches
 COPY tests tests
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
-    cargo build --locked --release --example orders --all-features && cp target/release/examples/orders /orders
+    cargo build --locked --release --example orders && cp target/release/examples/orders /orders
 
 FROM debian:bookworm-slim
 COPY --from=build /orders /usr/local/bin/orders

@@ -14,7 +14,7 @@ export PATH=$PATH:/usr/sbin # Debian's folder for nutcracker
 export PYTHONDONTWRITEBYTECODE=1
 
 build_examples() {
-  [ -n "$examples_are_built" ] || cargo build --all-features --examples || return
+  [ -n "$examples_are_built" ] || cargo build --examples || return
   examples_are_built=yes
 }
 
@@ -25,7 +25,7 @@ build_tests() {
 
 # Builds a test program and prints its path. Unlike `cargo test`, it can run during another build.
 test_program() { # --lib | --test it
-  cargo test --all-features --no-run --message-format json-render-diagnostics "$@" |
+  cargo test --no-run --message-format json-render-diagnostics "$@" |
     sed -n 's/.*"executable":"\([^"]*\)".*/\1/p'
 }
 

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use bb8_redis::{RedisConnectionManager, bb8};
 use redis::{Client, ConnectionInfo};
 
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+use super::connection::certificates::Certificates;
 use super::connection::connector::Connector;
-#[cfg(feature = "tls-rustls")]
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 use super::connection::settings::host;
 use super::connection::settings::{Options, Settings};
 use super::routing::cluster::Cluster;
@@ -28,7 +30,8 @@ impl RedisStore {
     /// | `redis-cluster://[user:password@]host:port,host:port` | the cluster of these nodes |
     /// | `unix:///path` | one server on this machine |
     ///
-    /// For TLS, write `rediss` instead of `redis`, and enable the feature `tls-rustls`. If the sentinels have a password of their own,
+    /// For TLS, write `rediss` instead of `redis`, and enable the feature `tls-rustls` or
+    /// `tls-rustls-aws-lc`. If the sentinels have a password of their own,
     /// append `?sentinel_password=…`, and `&sentinel_username=…`.
     ///
     /// # Errors
@@ -43,8 +46,8 @@ impl RedisStore {
         RedisStoreBuilder {
             url: url.to_owned(),
             options: Options::default(),
-            #[cfg(feature = "tls-rustls")]
-            certificates: redis::TlsCertificates { client_tls: None, root_cert: None },
+            #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+            certificates: Certificates::default(),
         }
     }
 
@@ -52,7 +55,7 @@ impl RedisStore {
     pub fn from_client(client: &Client) -> Self {
         let info = client.get_connection_info().clone();
         let options = Options {
-            #[cfg(feature = "tls-rustls")]
+            #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
             hosts_in_url: vec![host(&info).to_owned()],
             ..Options::default()
         };
@@ -83,25 +86,24 @@ impl RedisStore {
 pub struct RedisStoreBuilder {
     url: String,
     options: Options,
-    #[cfg(feature = "tls-rustls")]
-    certificates: redis::TlsCertificates,
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+    certificates: Certificates,
 }
 
 impl RedisStoreBuilder {
     /// Trusts the certificates that these authorities (PEM) have signed, and no others. Default: those of the system.
     ///
     /// For a server with a self-signed certificate, pass that certificate.
-    #[cfg(feature = "tls-rustls")]
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub fn ca_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
-        self.certificates.root_cert = Some(pem.into());
+        self.certificates = self.certificates.ca_certificates(pem);
         self
     }
 
     /// Presents this certificate (PEM) to servers that ask for one.
-    #[cfg(feature = "tls-rustls")]
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub fn client_certificate(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        self.certificates.client_tls =
-            Some(redis::ClientTlsConfig { client_cert: certificate.into(), client_key: key.into() });
+        self.certificates = self.certificates.client_certificate(certificate, key);
         self
     }
 
@@ -110,22 +112,34 @@ impl RedisStoreBuilder {
     ///
     /// ```
     /// # use tower_redis_lock::RedisStore;
-    /// use tower_redis_lock::redis::TlsCertificates;
+    /// use tower_redis_lock::store::Certificates;
     ///
-    /// let builder = RedisStore::builder("rediss://cache.example/").certificates(|| {
-    ///     Ok(TlsCertificates { root_cert: Some(std::fs::read("/run/tls/ca.crt")?), client_tls: None })
-    /// });
+    /// let builder = RedisStore::builder("rediss://cache.example/")
+    ///     .reload_certificates(|| Ok(Certificates::default().ca_certificates(std::fs::read("/run/tls/ca.crt")?)));
     /// ```
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+    pub fn reload_certificates(
+        mut self,
+        read: impl Fn() -> Result<Certificates, Box<dyn std::error::Error + Send + Sync>> + Send + Sync + 'static,
+    ) -> Self {
+        self.options.certificates = Some(Arc::new(read));
+        self
+    }
+
+    /// [`reload_certificates`](Self::reload_certificates) with the type of the `redis` crate.
     #[cfg(feature = "tls-rustls")]
     pub fn certificates(
-        mut self,
+        self,
         read: impl Fn() -> Result<redis::TlsCertificates, Box<dyn std::error::Error + Send + Sync>>
         + Send
         + Sync
         + 'static,
     ) -> Self {
-        self.options.certificates = Some(Arc::new(read));
-        self
+        self.reload_certificates(move || {
+            let redis::TlsCertificates { root_cert, client_tls } = read()?;
+            let client = client_tls.map(|client| (client.client_cert, client.client_key));
+            Ok(Certificates { authorities: root_cert, client })
+        })
     }
 
     /// Expects certificates for this name. Default: the server's own name or address, and for a
@@ -160,9 +174,9 @@ impl RedisStoreBuilder {
     /// If the URL is malformed, or a certificate cannot be read. The error names the part that is wrong.
     pub fn build(self) -> Result<RedisStore, ConfigError> {
         let Location { hosts, topology } = url::parse(&self.url)?;
-        #[cfg(feature = "tls-rustls")]
+        #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
         let options = self.tls_options(&hosts)?;
-        #[cfg(not(feature = "tls-rustls"))]
+        #[cfg(not(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc")))]
         let options = self.options;
         let login = hosts[0].redis_settings();
         if options.credentials.is_none() && login.username().is_some() && login.password().is_none() {
@@ -194,11 +208,11 @@ impl RedisStoreBuilder {
         }))
     }
 
-    #[cfg(feature = "tls-rustls")]
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     fn tls_options(self, hosts: &[ConnectionInfo]) -> Result<Options, ConfigError> {
         let Self { mut options, certificates, .. } = self;
         options.hosts_in_url = hosts.iter().map(|info| host(info).to_owned()).collect();
-        if certificates.root_cert.is_some() || certificates.client_tls.is_some() {
+        if certificates.authorities.is_some() || certificates.client.is_some() {
             options.certificates.get_or_insert(Arc::new(move || Ok(certificates.clone())));
         }
         if options.certificates.is_some() && !matches!(hosts[0].addr(), redis::ConnectionAddr::TcpTls { .. })

@@ -21,7 +21,7 @@ fn image_of_the_demo_stack_copies_all_files_that_cargo_needs() {
     assert!(context.join("Cargo.lock").exists());
     // The plan of the build, which stable versions of Cargo print only with this variable.
     let mut build = Command::new(env!("CARGO"));
-    build.args(["build", "--offline", "--locked", "--example", "orders", "--all-features"]);
+    build.args(["build", "--offline", "--locked", "--example", "orders"]);
     build.args(["-Zunstable-options", "--unit-graph"]).env("RUSTC_BOOTSTRAP", "1");
     let output = build.current_dir(&context).output().unwrap();
     std::fs::remove_dir_all(&context).unwrap();

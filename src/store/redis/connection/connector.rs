@@ -274,7 +274,7 @@ impl Connector {
                 let stream = tokio::net::UnixStream::connect(path).await?;
                 (Transport::Pipe(Pipe::new(stream, tracking)), Stage::Greeting)
             }
-            #[cfg(feature = "tls-rustls")]
+            #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
             ConnectionAddr::TcpTls { host, port, insecure, tls_params: None } => {
                 let certificates = settings.options.read_certificates()?;
                 let stream = tcp::connect(host, *port, info.tcp_settings(), progress).await?;
@@ -286,13 +286,15 @@ impl Connector {
                     {
                         // The application may have given the `redis` crate other roots than the system's.
                         Err(error)
-                            if certificates.root_cert.is_none()
+                            if certificates.authorities.is_none()
                                 && error.to_string().contains("UnknownIssuer") =>
                         {
-                            let other = by_redis_rs(tracking).await;
-                            Transport::Multiplexed(
-                                other.map_err(|other| if other.is_io_error() { error } else { other })?,
-                            )
+                            let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
+                                // The second: `redis` is compiled without TLS.
+                                redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
+                                _ => other,
+                            });
+                            Transport::Multiplexed(other?)
                         }
                         stream => Transport::Pipe(Pipe::new(stream?, tracking)),
                     };

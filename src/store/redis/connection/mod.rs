@@ -1,12 +1,14 @@
 //! Opens and drives connections. TCP, TLS and Unix sockets are streams under the same `Pipe`.
 
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+pub(super) mod certificates;
 pub(super) mod connector;
 mod greeting;
 pub(super) mod link;
 pub(super) mod optional;
 mod redis_rs;
 mod pipe;
-#[cfg(feature = "tls-rustls")]
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 pub(super) mod tls;
 mod tcp;
 pub(super) mod settings;

@@ -58,12 +58,19 @@ impl Multiplexed {
             // The certificate is checked for the name, and the connection goes to the host.
             config = config.set_dns_resolver(Fixed(std::mem::replace(host, name.clone())));
         }
-        #[cfg(feature = "tls-rustls")]
+        #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
         super::tls::ensure_provider();
         let client = match info.set_addr(server) {
             #[cfg(feature = "tls-rustls")]
             info if options.certificates.is_some() => {
-                Client::build_with_tls(info, options.read_certificates()?)
+                let given = options.read_certificates()?;
+                let client_tls = given
+                    .client
+                    .map(|(client_cert, client_key)| redis::ClientTlsConfig { client_cert, client_key });
+                Client::build_with_tls(
+                    info,
+                    redis::TlsCertificates { client_tls, root_cert: given.authorities },
+                )
             }
             info => Client::open(info),
         };

@@ -8,13 +8,15 @@ use futures_util::future::BoxFuture;
 use redis::io::tcp::socket2::TcpKeepalive;
 use redis::{ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError, RedisResult};
 
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+use super::certificates::Certificates;
 use crate::store::redis::protocol::topology::Address;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// Username and password; an empty username is that of the default user.
 type GetCredentials = dyn Fn() -> BoxFuture<'static, Result<(String, String), BoxError>> + Send + Sync;
-#[cfg(feature = "tls-rustls")]
-type ReadCertificates = dyn Fn() -> Result<redis::TlsCertificates, BoxError> + Send + Sync;
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+type ReadCertificates = dyn Fn() -> Result<Certificates, BoxError> + Send + Sync;
 type MapAddress = dyn Fn(&str, u16) -> Address + Send + Sync;
 
 /// What is the same for all servers of a store.
@@ -22,21 +24,19 @@ type MapAddress = dyn Fn(&str, u16) -> Address + Send + Sync;
 pub(crate) struct Options {
     pub(crate) server_name: Option<String>,
     /// A server that is announced by its IP address may have a certificate for one of these.
-    #[cfg(feature = "tls-rustls")]
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub(crate) hosts_in_url: Vec<String>,
-    #[cfg(feature = "tls-rustls")]
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub(crate) certificates: Option<Arc<ReadCertificates>>,
     pub(crate) credentials: Option<Arc<GetCredentials>>,
     pub(crate) map_address: Option<Arc<MapAddress>>,
 }
 
-#[cfg(feature = "tls-rustls")]
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 impl Options {
     /// Reads the certificates again, because they may have been renewed.
-    pub(crate) fn read_certificates(&self) -> RedisResult<redis::TlsCertificates> {
-        let Some(read) = &self.certificates else {
-            return Ok(redis::TlsCertificates { client_tls: None, root_cert: None });
-        };
+    pub(crate) fn read_certificates(&self) -> RedisResult<Certificates> {
+        let Some(read) = &self.certificates else { return Ok(Certificates::default()) };
         let message = "cannot read the TLS certificates";
         read().map_err(|error| (ErrorKind::InvalidClientConfig, message, error.to_string()).into())
     }

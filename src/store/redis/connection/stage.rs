@@ -15,7 +15,7 @@ pub(crate) enum Stage {
     Credentials,
     Dns,
     Socket,
-    #[cfg_attr(not(feature = "tls-rustls"), expect(dead_code))]
+    #[cfg_attr(not(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc")), expect(dead_code))]
     Tls,
     /// The first commands, on TCP without TLS.
     PlainGreeting,

@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use redis::{ErrorKind, RedisError, RedisResult, TlsCertificates};
+use redis::{ErrorKind, RedisError, RedisResult};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
+use super::certificates::Certificates;
 use super::settings::Options;
 
 /// The server at the other end of a stream.
@@ -31,7 +32,7 @@ pub(super) async fn connect(
     stream: TcpStream,
     peer: Peer<'_>,
     options: &Options,
-    certificates: &TlsCertificates,
+    certificates: &Certificates,
 ) -> RedisResult<TlsStream<TcpStream>> {
     let name = options.server_name.as_deref().unwrap_or(peer.host);
     let name = ServerName::try_from(name.to_owned()).map_err(unusable)?;
@@ -58,11 +59,15 @@ pub(super) async fn connect(
 /// several. The program's own choice wins.
 #[allow(deprecated, reason = "programs that want post-quantum algorithms install another provider")]
 pub(super) fn ensure_provider() -> Arc<CryptoProvider> {
+    #[cfg(not(feature = "tls-rustls"))]
+    use crypto::aws_lc_rs::default_provider;
+    #[cfg(feature = "tls-rustls")]
+    use crypto::ring::default_provider;
     loop {
         match CryptoProvider::get_default() {
             Some(provider) => return Arc::clone(provider),
             // Fails only if another thread was faster.
-            None => drop(crypto::ring::default_provider().install_default()),
+            None => drop(default_provider().install_default()),
         }
     }
 }
@@ -73,22 +78,21 @@ pub(crate) struct Parsed {
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
-pub(crate) fn parse(certificates: &TlsCertificates) -> RedisResult<Parsed> {
+pub(crate) fn parse(certificates: &Certificates) -> RedisResult<Parsed> {
     // Errors of the PEM parser can contain a line of the key.
     let all = |pem: &[u8]| {
         let all = CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         all.ok().filter(|all| !all.is_empty()).ok_or_else(|| unusable("no certificate in PEM format"))
     };
     let mut parsed = Parsed { given: Vec::new(), roots: None, identity: None };
-    if let Some(pem) = &certificates.root_cert {
+    if let Some(pem) = &certificates.authorities {
         parsed.given = all(pem)?;
         let roots = parsed.roots.insert(RootCertStore::empty());
         parsed.given.iter().try_for_each(|root| roots.add(root.clone())).map_err(unusable)?;
     }
-    if let Some(client) = &certificates.client_tls {
-        let key = PrivateKeyDer::from_pem_slice(&client.client_key)
-            .map_err(|_| unusable("no key in PEM format"))?;
-        parsed.identity = Some((all(&client.client_cert)?, key));
+    if let Some((certificate, key)) = &certificates.client {
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|_| unusable("no key in PEM format"))?;
+        parsed.identity = Some((all(certificate)?, key));
     }
     Ok(parsed)
 }
