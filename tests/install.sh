@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Installs the Debian packages of programs that are missing. Each argument: program=package.
+# Installs the Debian packages of programs that are missing. Each argument: program=package,
+# or /path/of/a/file=package.
 set -euo pipefail
 
 PATH=$PATH:/usr/sbin
 missing=()
 for pair in "$@"; do
+  [[ $pair == /* && -e ${pair%%=*} ]] && continue
   command -v "${pair%%=*}" >/dev/null || [[ " ${missing[*]:-} " == *" ${pair#*=} "* ]] || missing+=("${pair#*=}")
 done
 [ ${#missing[@]} -gt 0 ] || exit 0

@@ -14,8 +14,8 @@ source tests/steps/all.sh
 
 usual=(format lints tests)
 # Steps that mostly wait, and steps without time limits, which use the processor meanwhile.
-waiting=(dashboards incidents)
-compiling=(member-lints scripts licences links docs api fuzz-targets interleavings oldest-rust package)
+waiting=(dashboards incidents own-exporter)
+compiling=(member-lints scripts licences links docs api fuzz-targets interleavings oldest-rust package applications requirements)
 # Steps that need the processor and have time limits.
 alone=(versions members portable-clock upgrade chaos)
 rest=("${waiting[@]}" "${compiling[@]}" "${alone[@]}")

@@ -3,6 +3,7 @@
 
 source tests/steps/tools.sh
 source tests/steps/outside.sh
+source tests/steps/dependencies.sh
 
 install_programs_for() { # STEP...
   local step programs=() redis=(redis-server=redis-server redis-cli=redis-tools)
@@ -18,7 +19,11 @@ install_programs_for() { # STEP...
         programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm)
         ;;
       package | upgrade) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
-      links) programs+=(python3=python3) ;;
+      applications | own-exporter)
+        programs+=("${redis[@]}" openssl=openssl prometheus=prometheus python3=python3)
+        programs+=(pkg-config=pkg-config /usr/include/openssl/ssl.h=libssl-dev)
+        ;;
+      links | requirements) programs+=(python3=python3) ;;
       scripts | licences) programs+=(git=git) ;;
     esac
     case $step in
@@ -30,14 +35,15 @@ install_programs_for() { # STEP...
 
 step_format() {
   cargo fmt --all --check
+  rustfmt --edition 2024 --check tests/applications/*.rs
 }
 
 step_lints() {
-  cargo clippy --locked --all-targets --all-features -- -D warnings
+  cargo clippy --locked --all-targets -- -D warnings
 }
 
 step_tests() {
-  cargo test --all-features --no-fail-fast -- --quiet --test-threads "$threads" --skip orders::chaos
+  cargo test --no-fail-fast -- --quiet --test-threads "$threads" --skip orders::chaos
 }
 
 step_chaos() {
@@ -68,7 +74,7 @@ step_interleavings() {
 step_portable_clock() {
   build_examples
   export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/steps/with-portable-clock.sh
-  cargo test --all-features --no-run --lib --test it
+  cargo test --no-run --lib --test it
   run_tests "$(test_program --lib)" ::
   run_tests "$(test_program --test it)" lock::runtimes store::cluster store::over_tcp store::sentinels
 }
@@ -89,7 +95,7 @@ step_members() {
 
 step_api() {
   local feature
-  for feature in "" axum inspect prometheus store-contract tls-rustls; do
+  for feature in "" axum inspect prometheus store-contract tls-rustls tls-rustls-aws-lc; do
     echo "with ${feature:-no} feature"
     cargo clippy --quiet --package frozen-api --features "$feature" -- -D warnings # lints the library too
   done

@@ -12,15 +12,19 @@ readme_block() { # LANGUAGE: prints the first block of code in it
   awk -v start="^\`\`\`$1" 'inside && /^```/ { exit } inside; $0 ~ start { inside = 1 }' README.md
 }
 
-# Builds and tries the README's program, with its addresses taken from the environment.
+# Prints the README's program, with its addresses taken from the environment.
+readme_program() {
+  readme_block rust |
+    sed 's|"redis://127.0.0.1/"|\&std::env::var("REDIS_URL")?|; s|"127.0.0.1:3000"|std::env::var("LISTEN")?|'
+}
+
+# Builds and tries that program.
 quick_start() { # [SED_COMMAND for the dependencies]
   local app=$outside/quick-start
   mkdir -p "$app/src"
   printf '[package]\nname = "quick-start"\nedition = "2024"\n' >"$app/Cargo.toml"
   readme_block toml | sed "${1:-}" | tee -a "$app/Cargo.toml"
-  readme_block rust |
-    sed 's|"redis://127.0.0.1/"|\&std::env::var("REDIS_URL")?|; s|"127.0.0.1:3000"|std::env::var("LISTEN")?|' \
-      >"$app/src/main.rs"
+  readme_program >"$app/src/main.rs"
   grep -q '"REDIS_URL"' "$app/src/main.rs"
   grep -q '"LISTEN"' "$app/src/main.rs"
   cp Cargo.lock "$app"

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
+from pathlib import Path
 
 HOST = "127.0.0.1"
 
@@ -46,14 +47,15 @@ def redis(*options: str, port_option: str = "--port") -> Iterator[int]:
 
 
 @contextmanager
-def redis_with_tls() -> Iterator[int]:
-    """Accepts only TLS, and has a self-signed certificate."""
+def redis_with_tls(files: Path | None = None) -> Iterator[int]:
+    """Accepts only TLS, and has a self-signed certificate, `certificate.pem` in `files`."""
     with tempfile.TemporaryDirectory() as folder:
-        key, certificate = f"{folder}/key.pem", f"{folder}/certificate.pem"
+        key, certificate = f"{folder}/key.pem", f"{files or folder}/certificate.pem"
         sign = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=redis"]
+        sign += ["-addext", "subjectAltName=DNS:localhost", "-addext", "basicConstraints=CA:FALSE"]
         subprocess.run([*sign, "-keyout", key, "-out", certificate], check=True, capture_output=True)
-        files = ["--tls-key-file", key, "--tls-cert-file", certificate, "--tls-auth-clients", "no"]
-        with redis(*files, "--port", "0", port_option="--tls-port") as port:
+        options = ["--tls-key-file", key, "--tls-cert-file", certificate, "--tls-auth-clients", "no"]
+        with redis(*options, "--port", "0", port_option="--tls-port") as port:
             yield port
 
 

@@ -1,0 +1,77 @@
+# shellcheck shell=bash
+# The steps that use other dependencies than those of Cargo.lock.
+
+# Sets `app` to a new copy of the README's quick start that does not depend on the lock
+# yet. Its lock file begins as a copy of ours, so that most dependencies are compiled already.
+new_application() { # NAME [ARGUMENT of cargo add]...
+  app=${outside:?}/$1
+  mkdir -p "$app/src"
+  printf '[package]\nname = "%s"\nedition = "2024"\n' "$1" >"$app/Cargo.toml"
+  readme_block toml | grep -v '^tower-redis-lock' >>"$app/Cargo.toml"
+  cp Cargo.lock "$app"
+  readme_program >"$app/src/main.rs"
+  [ $# -eq 1 ] || cargo add --quiet --manifest-path "$app/Cargo.toml" "${@:2}"
+}
+
+add_lock_and_build() { # [FEATURE]
+  cargo add --quiet --manifest-path "$app/Cargo.toml" --path "$PWD" --features "${1:-}"
+  cargo build --quiet --manifest-path "$app/Cargo.toml"
+}
+
+build_application() { # NAME FEATURE [ARGUMENT of cargo add]...
+  echo "building $1"
+  new_application "$1" "${@:3}"
+  cp "tests/applications/$1.rs" "$app/src/main.rs"
+  cp tests/applications/service.rs "$app/src"
+  add_lock_and_build "$2"
+}
+
+build_own_exporter() {
+  build_application own_exporter "" metrics@0.25 metrics-exporter-prometheus@0.19
+}
+
+step_applications() {
+  build_outside
+  echo "building the quick start, with an old lock file"
+  new_application old_lock_file
+  cargo update --quiet --manifest-path "$app/Cargo.toml" http-body --precise 1.0.1
+  add_lock_and_build
+  python3 tests/steps/lock_an_order.py "$outside/target/debug/old_lock_file"
+
+  build_own_exporter
+  build_application own_counters prometheus metrics@0.25 metrics-exporter-prometheus@0.19
+  build_application own_rustls tls-rustls-aws-lc rustls@0.23
+  build_application own_native_tls tls-rustls-aws-lc redis@1 --features tokio-native-tls-comp
+  python3 tests/steps/applications.py "$outside/target/debug"
+}
+
+step_own_exporter() {
+  build_outside
+  build_own_exporter
+  # This case starts the program, puts load on it, and fails if an open panel of the overview is empty.
+  RECIPES=$outside/target/debug/own_exporter dashboards/incidents/run.py own-builder
+}
+
+check_each_feature() {
+  local feature
+  for feature in "" $(sed -n '/^\[features\]/,/^$/s/^\([a-z-]*\) = .*/\1/p' Cargo.toml | grep -vx default); do
+    echo "$1 versions, with ${feature:-no} feature"
+    cargo check --quiet --locked --no-default-features --features "$feature"
+  done
+}
+
+step_requirements() {
+  build_outside
+  cp -rp src guide README.md "$outside"
+  # The library alone: the dependencies of tests and other packages would raise the lowest versions.
+  sed '/^\[workspace\]/,/^$/d; /dev-dependencies\]/,/^$/d; /^\[\[test\]\]/,/^$/d; /^\[profile.release/,/^$/d' \
+    Cargo.toml >"$outside/Cargo.toml"
+  cd "$outside" || exit
+  # Stable versions of Cargo accept the option with this variable.
+  RUSTC_BOOTSTRAP=1 cargo -Zdirect-minimal-versions generate-lockfile --quiet
+  cargo metadata --quiet --locked --all-features --format-version 1 | python3 "$OLDPWD/tests/steps/lowest_versions.py"
+  check_each_feature lowest
+  # Also those that need a newer Rust than the crate does.
+  CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=allow cargo generate-lockfile --quiet
+  check_each_feature newest
+}
