@@ -4,7 +4,7 @@
 mod tests;
 
 use percent_encoding::percent_decode_str;
-use redis::{ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
+use redis::{ConnectionAddr, ConnectionInfo, IntoConnectionInfo, RedisConnectionInfo};
 use url::{ParseError, Url, form_urlencoded};
 
 use crate::store::ConfigError;
@@ -27,6 +27,7 @@ pub(super) enum Topology {
     },
 }
 
+const HAS_TLS: bool = cfg!(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"));
 const SENTINEL_PORT: u16 = 26_379;
 const SCHEMES: &str = "must be redis://, redis+sentinel://, redis-cluster:// or unix://, or begin with rediss for TLS, \
     as in rediss://:password@host:6380";
@@ -40,9 +41,12 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     let (is_tls, topology) = match scheme.split_once(['+', '-']).unwrap_or((&scheme, "")) {
         ("unix", "") | ("redis" | "valkey", "unix") => return unix(rest),
         ("redis" | "valkey", topology) => (false, topology),
-        ("rediss" | "valkeys", topology) if cfg!(feature = "tls-rustls") => (true, topology),
+        ("rediss" | "valkeys", topology) if HAS_TLS => (true, topology),
         ("rediss" | "valkeys", _) => {
-            return Err(refuse("scheme", "for TLS needs the crate feature `tls-rustls`"));
+            return Err(refuse(
+                "scheme",
+                "for TLS needs the crate feature `tls-rustls` or `tls-rustls-aws-lc`",
+            ));
         }
         _ => return Err(refuse("scheme", SCHEMES)),
     };
@@ -176,17 +180,26 @@ impl Parts<'_> {
         protocol: &str,
     ) -> Result<ConnectionInfo, ConfigError> {
         let Self { user, database, fragment, .. } = self;
-        let scheme = if self.is_tls { "rediss" } else { "redis" };
-        let mut url = Url::parse(&format!("{scheme}://{user}{host}/{database}?protocol={protocol}"))
-            .map_err(|error| match error {
-                ParseError::InvalidPort => {
-                    refuse("port", "must be a number from 1 to 65535, as in redis://:password@host:6379")
+        // Not `rediss`, which the `redis` crate reads only with a TLS feature of its own.
+        let mut url =
+            Url::parse(&format!("redis://{user}{host}/{database}?protocol={protocol}")).map_err(|error| {
+                match error {
+                    ParseError::InvalidPort => {
+                        refuse("port", "must be a number from 1 to 65535, as in redis://:password@host:6379")
+                    }
+                    _ => refuse("host", HOST),
                 }
-                _ => refuse("host", HOST),
             })?;
         url.set_port(url.port().or(default_port)).map_err(|()| refuse("host", "is missing"))?;
-        url.set_fragment(Some(*fragment).filter(|fragment| !fragment.is_empty()));
-        url.into_connection_info().map_err(|_| refuse("host, user or password", "cannot be used"))
+        let info =
+            url.into_connection_info().map_err(|_| refuse("host, user or password", "cannot be used"))?;
+        Ok(match info.addr().clone() {
+            ConnectionAddr::Tcp(host, port) if self.is_tls => {
+                let insecure = !fragment.is_empty();
+                info.set_addr(ConnectionAddr::TcpTls { host, port, insecure, tls_params: None })
+            }
+            _ => info,
+        })
     }
 }
 

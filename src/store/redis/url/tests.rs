@@ -36,7 +36,7 @@ fn wrong_url_is_refused_with_the_name_of_the_part() {
     check("redis-cluster://:secret@h1,:7", "host");
     check("redis-cluster://:secret@h1,h2:secret", "port");
     check("redis-cluster://:secret@h1,h2/1", "database");
-    if cfg!(not(feature = "tls-rustls")) {
+    if !super::HAS_TLS {
         check("rediss-cluster://:secret@localhost/", "scheme of the Redis URL for TLS needs");
         check("rediss://:secret@localhost/", "scheme of the Redis URL for TLS needs");
     }
