@@ -114,15 +114,18 @@ pub fn label_names(metric: &str) -> Vec<&'static str> {
     [metric.subject].into_iter().chain(metric.labels.iter().map(|&(label, _)| label)).collect()
 }
 
-/// Bucket edges of [`ACQUIRE_DURATION`]. 0.25 is the edge of the latency objective.
-pub const ACQUIRE_BUCKETS: &[f64] =
-    &[0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
+/// Bucket edges of [`ACQUIRE_DURATION`]. 0.25 is the edge of the latency objective. Others lie just
+/// above usual time limits, so that a wait of 1.002 s is not shown as 2.5 s.
+pub const ACQUIRE_BUCKETS: &[f64] = &[
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.55, 1.0, 1.1, 1.5, 2.5, 3.5, 5.0, 5.5,
+    10.0,
+];
 /// Bucket edges of [`HOLD_DURATION`].
 pub const HOLD_BUCKETS: &[f64] =
     &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 120.0, 300.0];
 /// Bucket edges of [`STORE_OPERATION_DURATION`]: Redis answers in well under a millisecond.
 pub const STORE_BUCKETS: &[f64] =
-    &[0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0];
+    &[0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.55, 1.0];
 /// Bucket edges of [`RENEWAL_MARGIN`].
 pub const MARGIN_BUCKETS: &[f64] = &[0.0, 0.1, 0.2, 0.3, 0.4, 0.5, 0.6, 0.7, 0.8, 0.9];
 /// Bucket edges of [`QUEUE_DEPTH`].

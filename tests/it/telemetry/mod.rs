@@ -1,4 +1,5 @@
 //! Metrics, spans and log events.
 
+mod buckets;
 mod metrics;
 mod traces;
