@@ -35,6 +35,9 @@ const HOST: &str = "must be a name or an IP address, as in redis://:password@hos
 /// Reads `scheme://[user:password@]host[:port][,host…][/name][/database][?options][#insecure]`.
 pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     let url = unwrapped(url).replace(['\t', '\r', '\n'], "");
+    if url.is_empty() {
+        return Err(ConfigError::new("Redis URL", "is empty: write it as in redis://:password@host:6379"));
+    }
     let (scheme, rest) = url.split_once(':').unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();
     let (is_tls, topology) = match scheme.split_once(['+', '-']).unwrap_or((&scheme, "")) {

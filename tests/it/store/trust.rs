@@ -76,3 +76,32 @@ async fn self_signed_certificate_is_trusted_only_if_it_is_given_and_valid() {
         }
     }
 }
+
+/// As from `openssl x509 -req` without extensions, before OpenSSL 3.2.
+const VERSION_1: &str = "-----BEGIN CERTIFICATE-----
+MIHeMIGRAhRh/bc5CfJfRQ5SUNE0WpjYAvFT2DAFBgMrZXAwETEPMA0GA1UEAwwG
+Y2xpZW50MCAXDTI2MTIyNjAwNTYyOFoYDzIxMjYxMjAyMDA1NjI4WjARMQ8wDQYD
+VQQDDAZjbGllbnQwKjAFBgMrZXADIQB+K6zN/GZ3b3aDdg2DIH7anpsKcrdDwkMz
+e087qbgTAjAFBgMrZXADQQCVzgM3LHZi7Ro4gP1MgCcL9f5UyqAwEx5B915SDwgU
+prbpZLQ4sd0nFFOSD4t3pkv7RqWjkhLJXPhrZ2B7v1EO
+-----END CERTIFICATE-----";
+
+#[tokio::test]
+async fn error_names_the_certificate_that_has_to_change() {
+    let (files, port) = (Certificates::new(), free_port());
+    // The certificate of the client has a Common Name, and no other name.
+    let options = files.server_options(port, false);
+    let options: Vec<_> = options.iter().map(|option| option.replace("/server.", "/client.")).collect();
+    let _redis = RedisServer::start_with(&options.iter().map(String::as_str).collect::<Vec<_>>()).await;
+    let builder =
+        || RedisStore::builder(&format!("rediss://localhost:{port}")).ca_certificates(files.read("ca.pem"));
+    let with_client = |pem: Vec<u8>| builder().client_certificate(pem, files.read("client.key"));
+    for (builder, advice) in [
+        (builder(), "the server needs an X.509 v3 certificate with a subjectAltName"),
+        (with_client(VERSION_1.into()), "the `client_certificate` must be X.509 v3"),
+        (with_client(files.read("expired.pem")), "the key does not belong to the `client_certificate`"),
+    ] {
+        let error = builder.build().unwrap().probe("p:").await.unwrap_err().to_string();
+        assert!(error.contains(advice), "{error}");
+    }
+}

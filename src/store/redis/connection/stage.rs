@@ -35,8 +35,12 @@ impl Stage {
             (_, Tls) if says("UnknownIssuer") || says("CaUsedAsEndEntity") || says("BadSignature") => {
                 "the certificate is from an unknown authority: give its CA to `ca_certificates`"
             }
-            (_, Tls) if says("UnsupportedCertVersion") => {
-                "the server needs an X.509 v3 certificate, with a subjectAltName"
+            (_, Tls) if says("UnsupportedCertVersion") && says("settings cannot be used") => {
+                "the `client_certificate` must be X.509 v3: sign it with an extension, such as extendedKeyUsage"
+            }
+            (_, Tls) if says("KeyMismatch") => "the key does not belong to the `client_certificate`",
+            (_, Tls) if says("UnsupportedCertVersion") || says("not valid for any names") => {
+                "the server needs an X.509 v3 certificate with a subjectAltName; a Common Name is not enough"
             }
             (_, Tls) if says("not valid for name") => "`server_name` sets the name in its certificate",
             (_, Tls) if says("fatal alert") => "the server may require a valid `client_certificate`",

@@ -9,7 +9,8 @@ fn check(url: &str, message: &str) {
 #[test]
 fn wrong_url_is_refused_with_the_name_of_the_part() {
     check("localhost:6379", "scheme of the Redis URL must be redis://");
-    check("", "scheme");
+    check("", "Redis URL is empty");
+    check(" \"\"\n", "Redis URL is empty");
     check("http://:secret@localhost/", "scheme");
     check("redis://:secret@localhost:99999/", "port");
     check("redis://:secret@localhost:secret/", "port");
