@@ -25,18 +25,20 @@ use hyper::Uri;
 use hyper::body::Bytes;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use redis::aio::MultiplexedConnection;
 use serde_json::Value;
-use tower_redis_lock::store::{OwnerToken, Release};
+use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreErrorKind};
 use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, RedisStore};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+/// An operator also needs the answer of a slow server.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Show who holds which lock, and release a lock by its token.
 #[derive(Debug, Parser)]
 #[command(name = "locks")]
 struct Options {
-    /// URL of the Redis server that stores the locks
+    /// The Redis URL, as in the service
     #[arg(
         long,
         global = true,
@@ -110,7 +112,7 @@ enum Command {
     },
     /// Show one lock and its token
     Show {
-        /// The key without the prefix, as `list` shows it: up to 256 bytes
+        /// The key, as `list` shows it: up to 256 bytes
         #[arg(value_parser = lock_key)]
         key: LockKey,
     },
@@ -148,9 +150,11 @@ fn shown(text: &[u8]) -> String {
 async fn main() -> Result<()> {
     let options = Options::parse();
     let store = options.store()?;
-    let Options { redis_url, prefix, command, .. } = options;
-    // An operator also needs the answer of a slow server.
-    let settings = LockSettings::builder().command_timeout(Duration::from_secs(5)).build()?;
+    let Options { mut prefix, command, .. } = options;
+    if prefix.ends_with(|last: char| last.is_ascii_alphanumeric()) {
+        prefix.push(':'); // as `Locker` does
+    }
+    let settings = LockSettings::builder().command_timeout(TIMEOUT).build()?;
     let locker = Locker::builder(store.clone(), &prefix).settings(settings).build()?;
     match command {
         Command::Doctor => {
@@ -158,45 +162,63 @@ async fn main() -> Result<()> {
             println!("{diagnosis}");
             std::process::exit(diagnosis.error().is_some().into())
         }
-        Command::List { inspect } => list(&redis_url, prefix, inspect, &locker).await,
+        Command::List { inspect } => list(&store, &prefix, inspect, &locker).await,
         Command::Hot { url } => hot(url).await,
-        Command::Show { key } => show(&locker, &key).await,
+        Command::Show { key } => show(&locker, &prefix, &meant(&locker, &prefix, key).await?).await,
         Command::Digest { key } => {
+            if let Some(rest) = without(&prefix, &key) {
+                eprintln!(
+                    "{key} starts with the prefix. The digest of {rest} is {}",
+                    locker.shown_key(&rest)
+                );
+            }
             println!("{}", locker.shown_key(&key));
             Ok(())
         }
-        Command::Release { key, token, yes } => release(&locker, &key, &token, yes).await,
+        Command::Release { key, token, yes } => {
+            release(&locker, &meant(&locker, &prefix, key).await?, &token, yes).await
+        }
     }
 }
 
-async fn list(redis_url: &str, mut prefix: String, inspect: Vec<Uri>, locker: &Locker) -> Result<()> {
+fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
+    LockKey::new(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
+}
+
+/// A key that is copied from Redis has the prefix. But a key may also start with the same text, so
+/// the prefix is removed only if the key is free as it is given.
+async fn meant(locker: &Locker, prefix: &str, key: LockKey) -> Result<LockKey> {
+    Ok(match without(prefix, &key) {
+        Some(rest) if locker.holder(&key).await?.is_none() => rest,
+        _ => key,
+    })
+}
+
+async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Locker) -> Result<()> {
     let mut ages = HashMap::new();
     for url in inspect {
         ages.extend(ages_at(url).await?);
     }
-    if prefix.ends_with(|last: char| last.is_ascii_alphanumeric()) {
-        prefix.push(':'); // as `Locker` does
-    }
-    let mut connection = redis::Client::open(redis_url)?.get_multiplexed_async_connection().await?;
     let mut rows = Vec::new();
-    for stored in keys_below(&mut connection, &prefix).await? {
-        let mut read = redis::pipe();
-        let read = read.get(&stored).pttl(&stored).query_async::<(Option<Vec<u8>>, i64)>(&mut connection);
+    for stored in store.scan(prefix).await? {
+        let holder = match store.holder(&stored, TIMEOUT).await {
+            Err(error) if error.kind() == StoreErrorKind::WrongType => None,
+            holder => holder?,
+        };
         // Otherwise, it was released or is not a lock.
-        let (Ok((Some(value), left)), Ok(key)) = (read.await, LockKey::new(&stored[prefix.len()..])) else {
+        let (Some(holder), Ok(key)) = (holder, LockKey::new(&stored.as_bytes()[prefix.len()..])) else {
             continue;
         };
-        let holder = Holder::from_value(&value, u64::try_from(left).ok().map(Duration::from_millis));
         let inspected = holder.token().and_then(|token| ages.get(token.as_str().get(..TOKEN_SHOWN)?));
         let (digest, age) = match inspected {
             Some((digest, age)) => (digest.clone(), Some(*age)),
             // Logs show a digest of the whole key. It is unknown if the key was shortened or is a further place of a limit.
-            None if stored.ends_with(key.as_bytes()) && !key.as_bytes().starts_with(b"place:") => {
+            None if stored.as_bytes().ends_with(key.as_bytes()) && !key.as_bytes().starts_with(b"place:") => {
                 (locker.shown_key(&key), None)
             }
             None => ("-".to_owned(), None),
         };
-        rows.push((age, digest, shown(&stored[prefix.len()..]), holder));
+        rows.push((age, digest, shown(&stored.as_bytes()[prefix.len()..]), holder));
     }
     rows.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.2.cmp(&b.2)));
     println!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
@@ -216,7 +238,7 @@ async fn ages_at(url: Uri) -> Result<HashMap<String, (String, Duration)>> {
     let age = |lock: &Value| {
         let token = lock["token"].as_str()?.get(..TOKEN_SHOWN)?;
         let held_for = Duration::from_millis(lock["held_ms"].as_u64()?);
-        Some((token.to_owned(), (lock["key"].as_str()?.to_owned(), held_for)))
+        Some((token.to_owned(), (shown(lock["key"].as_str()?.as_bytes()), held_for)))
     };
     Ok(page["held"].as_array().into_iter().flatten().filter_map(age).collect())
 }
@@ -225,8 +247,9 @@ async fn hot(url: Uri) -> Result<()> {
     println!("{:>6}  {:16}  LOCK", "COUNT", "DIGEST");
     for (lock, keys) in inspection(url).await?["hot_keys"].as_object().into_iter().flatten() {
         for hot in keys.as_array().into_iter().flatten() {
-            let (count, key) = (hot["count"].to_string(), hot["key"].as_str().unwrap_or_default());
-            println!("{count:>6}  {key:16}  {lock}");
+            let (count, key) = (hot["count"].as_u64(), hot["key"].as_str().unwrap_or_default());
+            let (key, lock) = (shown(key.as_bytes()), shown(lock.as_bytes()));
+            println!("{:>6}  {key:16}  {lock}", count.unwrap_or_default());
         }
     }
     Ok(())
@@ -242,28 +265,10 @@ async fn inspection(url: Uri) -> Result<Value> {
     Ok(serde_json::from_slice(&response.into_body().collect().await?.to_bytes())?)
 }
 
-async fn keys_below(connection: &mut MultiplexedConnection, prefix: &str) -> Result<Vec<Vec<u8>>> {
-    let literal = |c: char| if "*?[]\\^-".contains(c) { format!("\\{c}") } else { c.to_string() };
-    let pattern = format!("{}*", prefix.chars().map(literal).collect::<String>());
-    let (mut cursor, mut keys) = (0, Vec::new());
-    loop {
-        let mut scan = redis::cmd("SCAN");
-        scan.arg(cursor).arg("MATCH").arg(&pattern).arg("COUNT").arg(1000);
-        let (next, found): (u64, Vec<Vec<u8>>) = scan.query_async(connection).await?;
-        keys.extend(found);
-        cursor = next;
-        if cursor == 0 {
-            // SCAN can return a key more than once.
-            keys.sort();
-            keys.dedup();
-            return Ok(keys);
-        }
-    }
-}
-
-async fn show(locker: &Locker, key: &LockKey) -> Result<()> {
+async fn show(locker: &Locker, prefix: &str, key: &LockKey) -> Result<()> {
     let Some(holder) = locker.holder(key).await? else {
         println!("{key} is free");
+        eprintln!("The prefix is {prefix:?}. If the service has another one, set --prefix or LOCK_PREFIX.");
         return Ok(());
     };
     println!("key        {key}");

@@ -69,6 +69,7 @@ impl<'a, S: LockStore> Examination<'a, S> {
             let tried = tried?;
             (round_trip, fencing) = (round_trip.max(tried.round_trip), fencing.and(tried.fencing));
         }
+        findings.extend(diagnosis::role(self.router.connector()));
         if self.check.needs_fencing {
             fencing.clone()?;
         }
@@ -137,7 +138,7 @@ impl<'a, S: LockStore> Examination<'a, S> {
     }
 
     /// Which servers there are, and a key for each master.
-    async fn topology(&self) -> Result<(Finding, Vec<LockKey>), StoreError> {
+    pub(super) async fn topology(&self) -> Result<(Finding, Vec<LockKey>), StoreError> {
         let mut keys = self.samples();
         if let Router::One(..) = self.router {
             // A node of a cluster redirects some of them.

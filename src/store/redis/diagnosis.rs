@@ -5,11 +5,12 @@ use std::fmt;
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
-use super::connection::connector::Connector;
+use super::connection::connector::{Connector, ON_REPLICA};
 use crate::log;
 use crate::store::{StoreError, prefix_problem};
 
 pub(super) const WATCH: &str = "watch";
+const ROLE: &str = "role";
 
 /// The result of [`RedisStore::diagnose`](crate::RedisStore::diagnose). `Display` prints a report.
 #[derive(Clone, Debug)]
@@ -39,6 +40,9 @@ impl fmt::Display for Diagnosis {
             }
         }
         match &self.error {
+            None if self.findings.iter().any(|finding| finding.advice.is_some()) => {
+                write!(f, "{:16}work, but see the advice above", "locks")
+            }
             None => write!(f, "{:16}work", "locks"),
             Some(error) => write!(f, "{:16}cannot work: {error}\n{:16}-> {}", "locks", "", advice(error)),
         }
@@ -53,12 +57,15 @@ fn advice(error: &StoreError) -> &'static str {
         _ if says("unknown command") => {
             "Check the scheme: redis+sentinel:// is for the addresses of sentinels, and only for those."
         }
+        NoReplicas if says("MISCONF") => "Redis cannot write to its disk: its log says why.",
+        NoReplicas => "Start the replicas, or lower min-replicas-to-write.",
+        ReadOnly if says("sentinels") => "Wait for the fail-over, or start one with SENTINEL FAILOVER.",
         Server => "Check the scheme, the database and the master name of the URL.",
         Connect | Timeout | Protocol => {
             "Check the scheme, host and port of the URL, the network, and the servers behind a proxy."
         }
         Auth => "Check the user and the password; special characters must be percent-encoded.",
-        Tls => "Check the certificates and the name of the server.",
+        Tls => "Check the certificates: guide/redis.md lists the settings for TLS.",
         NoPermission => "Give the user the permissions that guide/redis.md lists.",
         ReadOnly => "Use the address of the master, not that of a replica.",
         OutOfMemory => "Give the server more memory.",
@@ -112,6 +119,10 @@ pub(super) fn tls(connector: &Connector) -> Finding {
     }
 }
 
+pub(super) fn role(connector: &Connector) -> Option<Finding> {
+    connector.is_replica().then(|| Finding::weak(ROLE, "a replica that accepts writes", ON_REPLICA))
+}
+
 pub(super) fn prefix(prefix: &[u8]) -> Option<Finding> {
     let advice = "Instances exclude each other only with exactly the same prefix, such as shop:prod:.";
     Some(Finding::weak("prefix", prefix_problem(prefix)?, advice))
@@ -126,14 +137,28 @@ impl Warned {
         self.0.lock().contains(&topic)
     }
 
-    /// Logs a finding with advice, once.
+    /// Logs a finding with advice, once. The connector logs the role itself, also without a check.
     pub(super) fn log(&self, finding: &Finding) {
         let Finding { topic, state, advice: Some(advice) } = finding.clone() else { return };
         let mut topics = self.0.lock();
-        if !topics.contains(&topic) {
+        if topic != ROLE && !topics.contains(&topic) {
             topics.push(topic);
             drop(topics);
             log::write(move || tracing::warn!(topic, state, advice, "lock store has a weakness"));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::store::StoreErrorKind;
+
+    #[test]
+    fn each_kind_of_error_has_a_row_in_troubleshooting() {
+        let rows = include_str!("../../../guide/troubleshooting.md").lines();
+        let kinds: String = rows.filter_map(|row| row.strip_prefix('|')?.split('|').next()).collect();
+        for kind in StoreErrorKind::ALL {
+            assert!(kinds.contains(&format!("`{}`", kind.as_str())), "{kind:?}");
         }
     }
 }

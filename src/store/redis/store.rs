@@ -28,7 +28,7 @@ use crate::store::{
 /// [`guide::redis`](crate::guide::redis) lists the permissions and settings that the server needs, and what is stored.
 #[derive(Clone)]
 pub struct RedisStore {
-    router: Router,
+    pub(super) router: Router,
     /// The `GET` after `SET`. If it is of no use here, each attempt uses the script.
     get: Arc<Optional>,
     warned: Arc<Warned>,

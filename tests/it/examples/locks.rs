@@ -3,12 +3,16 @@ use std::process::Command;
 
 use axum::Router;
 use tower_redis_lock::inspect::InspectService;
+use tower_redis_lock::store::OwnerToken;
+use tower_redis_lock::telemetry::KeyDisplay;
 use tower_redis_lock::{LockKey, Locker, OwnerLabel, RedisStore};
 
 use super::{command, output};
-use crate::support::eventually::secs;
+use crate::support::cluster::Cluster;
+use crate::support::eventually::{eventually, secs};
 use crate::support::process::Process;
 use crate::support::redis_server::RedisServer;
+use crate::support::sentinels::Sentinel;
 
 fn locks(redis: &RedisServer, arguments: &[&str]) -> Command {
     let mut locks = command("locks");
@@ -113,4 +117,69 @@ async fn doctor_reports_weaknesses_and_fails_only_if_locks_cannot_work() {
     let mut doctor = Process::start(&mut locks(&redis, &["doctor"]), "build it with: cargo build --examples");
     assert_eq!(doctor.wait_exit(secs(60)).await.code(), Some(1));
     doctor.stdout.until("cannot work").await;
+}
+
+#[tokio::test]
+async fn list_shows_all_locks_for_each_url_that_a_service_takes() {
+    let (redis, cluster) = tokio::join!(RedisServer::start(), Cluster::shared());
+    let sentinel = Sentinel::start(redis.addr(), &[]).await;
+    for url in [
+        format!("\"{}\"\n", redis.url()),
+        format!("redis+sentinel://{}/m", sentinel.addr()),
+        cluster.url(),
+        cluster.nodes[0].url(),
+    ] {
+        let prefix = format!("[{}]:", OwnerToken::random().as_str());
+        let locker = Locker::new(RedisStore::new(&url).unwrap(), &prefix).unwrap();
+        locker.check().await.unwrap();
+        let mut guards = Vec::new();
+        for order in 0..30 {
+            guards.push(locker.acquire(&LockKey::new(format!("order:{order}")).unwrap()).await.unwrap());
+        }
+        let list = output(command("locks").args(["list", "--redis-url", &url, "--prefix", &prefix])).await;
+        assert_eq!(list.iter().filter(|line| line.contains(" order:")).count(), 30, "{url}: {list:#?}");
+    }
+}
+
+#[tokio::test]
+async fn key_with_the_prefix_is_shown_and_released_unless_it_is_a_key_itself() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["MSET", "shop:1", "one", "shop:2", "two", "shop:shop:2", "twice"]).await;
+    for (key, token) in [("shop:1", "one"), ("shop:2", "twice")] {
+        let shown = output(&mut locks(&redis, &["show", key])).await;
+        assert!(shown.last().unwrap().ends_with(token), "{shown:?}");
+        output(&mut locks(&redis, &["release", key, token, "--yes"])).await;
+    }
+    assert_eq!(redis.keys("*").await, [("shop:2".to_owned(), -1)]);
+}
+
+#[tokio::test]
+async fn control_characters_in_keys_of_an_instance_are_escaped() {
+    let redis = RedisServer::start().await;
+    let locker = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop");
+    let locker = locker.name("n\u{9b}").show_keys(KeyDisplay::Plain).build().unwrap();
+    let key = LockKey::new("a\x1b[2J\u{9b}b").unwrap();
+    let _held = locker.acquire(&key).await.unwrap();
+    assert!(locker.try_acquire(&key).await.is_err());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let inspect = format!("http://{}/locks", listener.local_addr().unwrap());
+    let app = Router::new().route_service("/locks", InspectService::new(locker));
+    tokio::spawn(async move { axum::serve(listener, app).await });
+
+    for arguments in [&["hot", &inspect][..], &["list", "--inspect", &inspect]] {
+        let text = output(&mut locks(&redis, arguments)).await.concat();
+        assert!(text.contains("[2J") && !text.contains(char::is_control), "{text:?}");
+    }
+}
+
+#[tokio::test]
+async fn doctor_blames_the_disk_after_a_failed_snapshot() {
+    let redis = RedisServer::start_with(&["--save", "3600 1", "--dbfilename", "blocked"]).await;
+    let (_, folder): (String, String) = redis.command(&["CONFIG", "GET", "dir"]).await;
+    std::fs::create_dir(format!("{folder}/blocked")).unwrap();
+    let () = redis.command(&["BGSAVE"]).await;
+    eventually("the failure", secs(30), async || redis.try_command::<()>(&["DEL", "k"]).await.is_err()).await;
+    let mut doctor = Process::start(&mut locks(&redis, &["doctor"]), "build it with: cargo build --examples");
+    assert_eq!(doctor.wait_exit(secs(60)).await.code(), Some(1));
+    doctor.stdout.until("-> Redis cannot write to its disk").await;
 }

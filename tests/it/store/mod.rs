@@ -16,6 +16,7 @@ mod sentinels;
 mod tls;
 mod trust;
 mod versions;
+mod writable_replica;
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! Opens the connections to one server.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use parking_lot::Mutex;
 use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisResult};
 use tokio::time::{sleep, timeout};
 
-use super::greeting::{Greeting, greet, log_in};
+use super::greeting::{Greeting, Hello, greet, log_in};
 use super::link::{Link, Transport};
 use super::optional::Optional;
 use super::pipe::Pipe;
@@ -22,6 +23,7 @@ use super::tracking::Tracking;
 use crate::clock::Clock;
 use crate::log;
 use crate::store::redis::protocol::classify::store_error;
+use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::Address;
 use crate::store::{ChangeSink, StoreError, StoreErrorKind};
 
@@ -30,6 +32,10 @@ use crate::store::{ChangeSink, StoreError, StoreErrorKind};
 const NEXT_HANDSHAKE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
 /// Time limit of each further handshake, so that few are open at a time.
 const FURTHER_HANDSHAKE: Duration = Duration::from_secs(5);
+/// Time limit of asking for the role.
+const ROLE: Duration = Duration::from_secs(2);
+pub(crate) const ON_REPLICA: &str =
+    "Its locks do not exclude those on the master: use the master's address, and set replica-read-only yes.";
 
 #[derive(Clone)]
 pub(crate) struct Connector {
@@ -55,6 +61,8 @@ pub(crate) struct Shared {
     fastest_handshake: Mutex<Option<Duration>>,
     hello: Arc<Optional>,
     delifeq: Arc<Optional>,
+    /// The server in the URL has said so in the last handshake.
+    is_replica: Arc<AtomicBool>,
 }
 
 impl Connector {
@@ -82,8 +90,9 @@ impl Connector {
 
     /// The same server over connections that are neither lent nor borrowed.
     pub(crate) fn apart(&self) -> Self {
+        let (hello, is_replica) = (Arc::clone(&self.shared.hello), Arc::clone(&self.shared.is_replica));
         Self {
-            shared: Arc::new(Shared { hello: Arc::clone(&self.shared.hello), ..Shared::default() }),
+            shared: Arc::new(Shared { hello, is_replica, ..Shared::default() }),
             changes: None,
             ..self.clone()
         }
@@ -127,6 +136,38 @@ impl Connector {
         links
             .filter(|link| !link.is_broken() && (link.tracking.is_none() || !self.is_watching()))
             .max_by_key(|link| (link.is_good(), link.tracking.is_none(), fastrand::u8(..)))
+    }
+
+    pub(crate) fn is_replica(&self) -> bool {
+        self.shared.is_replica.load(Ordering::Relaxed)
+    }
+
+    /// A master that becomes a replica can keep its connections, and can accept writes. If that has
+    /// happened, the next commands open new connections.
+    pub(crate) async fn confirm_role(self) {
+        let Some(link) = self.borrow() else { return };
+        let Some(question) = link.role_question else { return };
+        let reply = timeout(ROLE, link.request(&Request::new(Command::Questions(&[question])), ROLE)).await;
+        if let Ok(Ok(reply)) = reply
+            && Hello::read(reply.value).is_replica() == Some(true)
+        {
+            let (name, links) = (self.name(Stage::Greeting), self.shared.links.lock().clone());
+            let links = links.iter().filter(|(server, _)| *server == name);
+            links.filter_map(|(_, link)| link.upgrade()).for_each(|link| link.retire());
+        }
+    }
+
+    /// Refuses a replica that sentinels have named. For one in the URL, there is no other server.
+    fn accept_role(&self, is_replica: bool) -> Result<(), StoreError> {
+        if self.announced.is_some() && is_replica {
+            let message = "the server is a replica, although the sentinels name it as the master";
+            return Err(StoreError::new(StoreErrorKind::ReadOnly, message));
+        }
+        if !self.shared.is_replica.swap(is_replica, Ordering::Relaxed) && is_replica {
+            let server = self.name(Stage::Greeting);
+            log::write(move || tracing::warn!(server, advice = ON_REPLICA, "lock store is a replica"));
+        }
+        Ok(())
     }
 
     /// Opens a connection. The first of several handshakes to succeed or fail decides.
@@ -246,8 +287,10 @@ impl Connector {
             }
         };
         let greeted = greet(&transport, greeting).await?;
+        greeted.hello.is_replica().map_or(Ok(()), |is_replica| self.accept_role(is_replica))?;
         let mut link = Link::new(transport, greeted.round_trip);
-        link.delifeq = greeted.has_delifeq.then(|| Arc::clone(&self.shared.delifeq));
+        link.role_question = greeted.role_question;
+        link.delifeq = greeted.hello.has_delifeq().then(|| Arc::clone(&self.shared.delifeq));
         link.tracking = self.changes.as_ref().map(|_| {
             let message = "the server does not accept HELLO 3 or CLIENT TRACKING";
             let tracking = tracking.ok_or_else(|| StoreError::new(StoreErrorKind::NoPermission, message))?;

@@ -22,9 +22,21 @@ pub(super) enum Greeting {
     Tracking,
 }
 
+impl Greeting {
+    fn hello(self) -> Option<&'static [&'static str]> {
+        match self {
+            Self::Minimal => None,
+            Self::Hello => Some(&["HELLO"]),
+            Self::Resp3 | Self::Tracking => Some(&["HELLO", "3"]),
+        }
+    }
+}
+
 pub(super) struct Greeted {
     pub(super) round_trip: Duration,
-    pub(super) has_delifeq: bool,
+    pub(super) hello: Hello,
+    /// If the server is a master: the command that asks again, and does not change the protocol.
+    pub(super) role_question: Option<&'static [&'static str]>,
     /// The answer to an optional command that was refused. The connection works without it.
     pub(super) refusal: Option<StoreError>,
 }
@@ -66,10 +78,9 @@ pub(super) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
 /// Shows that the server works and accepts this client, and finds out what it offers.
 pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<Greeted, StoreError> {
     let sent = Clock::system().now();
-    let reply = match greeting {
-        Greeting::Minimal => call_unknown_script(transport).await?,
-        Greeting::Hello => send(transport, &["HELLO"]).await?,
-        Greeting::Resp3 | Greeting::Tracking => send(transport, &["HELLO", "3"]).await?,
+    let reply = match greeting.hello() {
+        None => call_unknown_script(transport).await?,
+        Some(hello) => send(transport, hello).await?,
     };
     let round_trip = Clock::system().now().since(sent);
     let mut refused = refusal(&reply);
@@ -82,7 +93,9 @@ pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
         }
         None => {}
     }
-    Ok(Greeted { round_trip, has_delifeq: has_delifeq(reply), refusal: refused })
+    let hello = Hello::read(reply);
+    let role_question = greeting.hello().filter(|_| hello.is_replica() == Some(false));
+    Ok(Greeted { round_trip, hello, role_question, refusal: refused })
 }
 
 /// Changes nothing, and every server or proxy on which a lock works answers it.
@@ -97,10 +110,27 @@ async fn call_unknown_script(transport: &Transport) -> Result<Value, StoreError>
     }
 }
 
-/// Whether the server is Valkey 9 or later.
-fn has_delifeq(greeting: Value) -> bool {
-    let fields: HashMap<String, Value> = from_redis_value(greeting).unwrap_or_default();
-    let text = |field| fields.get(field).and_then(|value| from_redis_value::<String>(value.clone()).ok());
-    let version = text("version").and_then(|version| version.split('.').next()?.parse().ok());
-    text("server").as_deref() == Some("valkey") && version >= Some(9)
+/// What a server says about itself. Empty if it has not answered `HELLO`.
+pub(super) struct Hello(HashMap<String, Value>);
+
+impl Hello {
+    pub(super) fn read(reply: Value) -> Self {
+        Self(from_redis_value(reply).unwrap_or_default())
+    }
+
+    fn text(&self, field: &str) -> Option<String> {
+        from_redis_value(self.0.get(field)?.clone()).ok()
+    }
+
+    /// Whether the server is Valkey 9 or later.
+    pub(super) fn has_delifeq(&self) -> bool {
+        let version = self.text("version").and_then(|version| version.split('.').next()?.parse().ok());
+        self.text("server").as_deref() == Some("valkey") && version >= Some(9)
+    }
+
+    /// `None` if the role is unknown, or does not matter: a replica in a cluster redirects all writes.
+    pub(super) fn is_replica(&self) -> Option<bool> {
+        let role = self.text("role").filter(|_| self.text("mode").as_deref() != Some("cluster"))?;
+        Some(role == "replica" || role == "slave")
+    }
 }

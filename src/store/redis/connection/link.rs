@@ -57,6 +57,8 @@ pub(crate) struct Link {
     evalsha: Optional,
     /// Set if the server has `DELIFEQ`, which needs a quarter of the time of a script.
     pub(super) delifeq: Option<Arc<Optional>>,
+    /// Set if the server was a master when the connection was opened: the command that asks again.
+    pub(super) role_question: Option<&'static [&'static str]>,
     /// For a connection of a watch: whether the server reports changes, or why it does not.
     pub(crate) tracking: Option<Result<(), StoreError>>,
 }
@@ -87,6 +89,7 @@ impl Link {
             opened_at: Clock::system().now(),
             evalsha: Optional::default(),
             delifeq: None,
+            role_question: None,
             tracking: None,
         }
     }
@@ -111,6 +114,11 @@ impl Link {
     /// The next command opens a new connection. Those under way may still be answered.
     pub(crate) fn suspect(&self) {
         self.mark(Health::Suspect);
+    }
+
+    /// No new command uses this connection.
+    pub(super) fn retire(&self) {
+        self.mark(Health::Broken);
     }
 
     /// Whether the other end has closed it.

@@ -17,6 +17,8 @@ use crate::store::redis::protocol::request::Request;
 use crate::store::{Owned, OwnerToken, StoreError};
 
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
+/// With one address, only a writable replica makes the question necessary, so it is asked rarely.
+const ROLE_EVERY: u64 = 5;
 const IDLE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
@@ -64,12 +66,14 @@ impl Router {
 
     /// Looks for servers that were replaced, as long as it is polled.
     pub(crate) async fn follow(self) {
-        loop {
+        for round in 1_u64.. {
             sleep(FOLLOW_EVERY).await;
             if let Self::Master(sentinels) = &self {
                 drop(sentinels.ask(Duration::MAX).await);
             } else if let Some(cluster) = self.cluster() {
                 drop(cluster.learn(ASK).await);
+            } else if round % ROLE_EVERY == 0 {
+                self.connector().clone().confirm_role().await;
             }
         }
     }

@@ -194,6 +194,9 @@ impl Sentinels {
 
     /// Asks all sentinels at once, and takes the answer that most of them give.
     async fn ask_within(&self, nearby: Duration, at_most: Duration) -> Result<Arc<Node>, StoreError> {
+        // After `FAILOVER` on the master, the sentinels name a replica for about 20 s.
+        let in_use = self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address));
+        drop(in_use.map(|master| detach(master.confirm_role())));
         let answers = self.sentinels.iter().map(|sentinel| async move {
             (sentinel, self.ask_one(&sentinel.server, sentinel.server.patience(nearby).min(at_most)).await)
         });
