@@ -6,7 +6,7 @@ groups:
     rules:
       - alert: TowerLockLost
         expr: |
-          sum by (job, lock, reason) (increase(tower_lock_lost_total{reason!="max_hold"}[5m])) > 0
+          sum by (cluster, namespace, job, lock, reason) (increase(tower_lock_lost_total{reason!="max_hold"}[5m])) > 0
         keep_firing_for: 10m
         labels:
           severity: critical
@@ -17,7 +17,7 @@ groups:
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklost
       - alert: TowerLockBypassed
         expr: |
-          sum by (job, lock) (rate(tower_lock_bypassed_total{reason="fail_open"}[5m])) > 0
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_bypassed_total{reason="fail_open"}[5m])) > 0
         for: 5m
         labels:
           severity: critical
@@ -31,12 +31,12 @@ groups:
       - alert: TowerLockNotLocking
         expr: |
           job_lock_reason:tower_lock_bypassed:rate5m{reason=~"no_key|disabled"}
-          > on (job, lock) group_left ()
+          > on (cluster, namespace, job, lock) group_left ()
           (0.25 * quantile_over_time(0.8, job_lock:tower_lock_acquisitions:rate5m[1d]) > 0)
           unless
           job_lock_reason:tower_lock_bypassed:rate5m
           < 2 * quantile_over_time(0.8, job_lock_reason:tower_lock_bypassed:rate5m[1d] offset 1h)
-          unless on (job, lock)
+          unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_acquisitions:rate5m > 0
         for: 5m
         labels:
@@ -49,12 +49,12 @@ groups:
       # Keys that are unique for each request look like perfect health, except that no request ever finds its lock taken.
       - alert: TowerLockContentionGone
         expr: |
-          sum by (job, lock) (increase(tower_lock_acquisitions_total{outcome="acquired"}[30m]))
-          * on (job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="acquired"}[30m]))
+          * on (cluster, namespace, job, lock)
           quantile_over_time(0.2, job_lock:tower_lock_contention_per_acquisitions:ratio_rate30m[1d])
           > 20
-          unless on (job, lock)
-          sum by (job, lock) (increase(tower_lock_contention_total[30m])) > 0
+          unless on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_contention_total[30m])) > 0
         for: 5m
         labels:
           severity: warning
@@ -67,11 +67,11 @@ groups:
       - alert: TowerLockRequestsGone
         expr: |
           min_over_time(job_lock:tower_lock_acquisitions:rate5m[1d] offset 6h) > 0
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_acquisitions:rate5m offset 1d
-          and on (job)
+          and on (cluster, namespace, job)
           tower_lock_build_info
-          unless on (job, lock)
+          unless on (cluster, namespace, job, lock)
           increase(tower_lock_acquisitions_total[15m]) > 0
         for: 10m
         labels:
@@ -86,8 +86,8 @@ groups:
       # Also if all instances are gone, and their series with them. That case ends after an hour.
       - alert: TowerLockNoLeader
         expr: |
-          group by (job, lock) (last_over_time(tower_lock_leader[1h]))
-          unless on (job, lock)
+          group by (cluster, namespace, job, lock) (last_over_time(tower_lock_leader[1h]))
+          unless on (cluster, namespace, job, lock)
           tower_lock_leader > 0
         for: 3m
         labels:
@@ -102,8 +102,8 @@ groups:
     rules:
       - alert: TowerLockAllRejected
         expr: |
-          sum by (job, lock) (rate(tower_lock_rejections_total{status=~"500|503"}[5m])) > 0
-          unless on (job, lock)
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_rejections_total{status=~"500|503"}[5m])) > 0
+          unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_acquisitions:rate5m > 0
         for: 5m
         labels:
@@ -116,7 +116,7 @@ groups:
       - alert: TowerLockRequestsRefused
         expr: |
           job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m > 0.03
-          unless on (job, lock)
+          unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m
           < 2 * avg_over_time(job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m[1d] offset 1h)
         for: 10m
@@ -129,9 +129,9 @@ groups:
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
       - alert: TowerLockHeldLeak
         expr: |
-          max by (job, instance, lock) (tower_lock_oldest_hold_seconds) > 600
+          max by (cluster, namespace, job, instance, lock) (tower_lock_oldest_hold_seconds) > 600
           or
-          sum by (job, instance, lock) (increase(tower_lock_lost_total{reason="max_hold"}[10m])) > 0
+          sum by (cluster, namespace, job, instance, lock) (increase(tower_lock_lost_total{reason="max_hold"}[10m])) > 0
         for: 1m
         labels:
           severity: warning
@@ -142,7 +142,7 @@ groups:
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockheldleak
       - alert: TowerLockKeyWithoutExpiry
         expr: |
-          sum by (job, lock) (increase(tower_lock_keys_without_expiry_total[10m])) > 0
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_keys_without_expiry_total[10m])) > 0
         for: 5m
         labels:
           severity: warning
@@ -157,9 +157,9 @@ groups:
           avg_over_time(up[5m]) < 0.9
           and
           up
-          and on (job, instance)
+          and on (cluster, namespace, job, instance)
           last_over_time(tower_lock_build_info[1d])
-          unless on (job, instance)
+          unless on (cluster, namespace, job, instance)
           resets(tower_lock_acquisitions_total[10m]) > 0
         for: 5m
         labels:
@@ -185,7 +185,7 @@ groups:
       # A single error is out of the window before the two minutes have passed. Failures of the watch raise TowerLockWatchDown instead.
       - alert: TowerLockStoreRefuses
         expr: |
-          sum by (job, store, kind) (increase(tower_lock_store_errors_total{operation!="watch",kind!~"timeout|connect|loading|busy|clusterdown"}[2m])) > 0
+          sum by (cluster, namespace, job, store, kind) (increase(tower_lock_store_errors_total{operation!="watch",kind!~"timeout|connect|loading|busy|clusterdown"}[2m])) > 0
         for: 2m
         labels:
           severity: critical
@@ -197,11 +197,11 @@ groups:
       # With little traffic, a single slow command is over 1 %. So more than ten have to be slow.
       - alert: TowerLockStoreSlow
         expr: |
-          max by (job, store) (
-            histogram_quantile(0.99, sum by (job, instance, store, le) (rate(tower_lock_store_operation_duration_seconds_bucket{outcome="ok"}[5m])))
+          max by (cluster, namespace, job, store) (
+            histogram_quantile(0.99, sum by (cluster, namespace, job, instance, store, le) (rate(tower_lock_store_operation_duration_seconds_bucket{outcome="ok"}[5m])))
             and
-            sum by (job, instance, store) (increase(tower_lock_store_operation_duration_seconds_bucket{outcome="ok",le="+Inf"}[5m]))
-            - sum by (job, instance, store) (increase(tower_lock_store_operation_duration_seconds_bucket{outcome="ok",le="0.1"}[5m]))
+            sum by (cluster, namespace, job, instance, store) (increase(tower_lock_store_operation_duration_seconds_bucket{outcome="ok",le="+Inf"}[5m]))
+            - sum by (cluster, namespace, job, instance, store) (increase(tower_lock_store_operation_duration_seconds_bucket{outcome="ok",le="0.1"}[5m]))
             > 10
           ) > 0.1
         for: 10m
@@ -214,9 +214,9 @@ groups:
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoreslow
       - alert: TowerLockRenewalsFailing
         expr: |
-          sum by (job, lock) (rate(tower_lock_renewals_total{outcome!="renewed"}[5m]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_renewals_total{outcome!="renewed"}[5m]))
           /
-          (sum by (job, lock) (rate(tower_lock_renewals_total[5m])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_renewals_total[5m])) > 0)
           > 0.05
         for: 5m
         labels:
@@ -228,9 +228,9 @@ groups:
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrenewalsfailing
       - alert: TowerLockReleasesFailing
         expr: |
-          sum by (job, lock) (rate(tower_lock_releases_total{outcome=~"error|late|not_owned"}[10m]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_releases_total{outcome=~"error|late|not_owned"}[10m]))
           /
-          (sum by (job, lock) (rate(tower_lock_releases_total[10m])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_releases_total[10m])) > 0)
           > 0.01
         for: 10m
         labels:
@@ -243,9 +243,9 @@ groups:
       # Only if it worked within the last day: some proxies never allow it. NaN, before the first watch, is not 0.
       - alert: TowerLockWatchDown
         expr: |
-          min by (job, store) (tower_lock_watch_up) == 0
-          and on (job, store)
-          max by (job, store) (max_over_time(tower_lock_watch_up[1d])) == 1
+          min by (cluster, namespace, job, store) (tower_lock_watch_up) == 0
+          and on (cluster, namespace, job, store)
+          max by (cluster, namespace, job, store) (max_over_time(tower_lock_watch_up[1d])) == 1
         for: 15m
         labels:
           severity: warning
@@ -257,10 +257,10 @@ groups:
       # For each service that runs. The second part is for a Prometheus that gets no lock metrics at all.
       - alert: TowerLockMetricsMissing
         expr: |
-          group by (job) (last_over_time(tower_lock_build_info[1d]))
-          unless on (job)
+          group by (cluster, namespace, job) (last_over_time(tower_lock_build_info[1d]))
+          unless on (cluster, namespace, job)
           last_over_time(tower_lock_build_info[10m])
-          and on (job)
+          and on (cluster, namespace, job)
           up == 1
           or on ()
           absent_over_time(tower_lock_build_info[10m]) == 1
@@ -275,9 +275,9 @@ groups:
       # A summary has a count too. Other buckets than the crate's are accepted if they have the edge that TowerLockStoreSlow reads.
       - alert: TowerLockBucketsMissing
         expr: |
-          group by (job) (
+          group by (cluster, namespace, job) (
             tower_lock_store_operation_duration_seconds_count
-            unless on (job, instance)
+            unless on (cluster, namespace, job, instance)
             tower_lock_store_operation_duration_seconds_bucket{le="0.1"}
           )
         for: 5m
@@ -296,10 +296,10 @@ groups:
       - alert: TowerLockErrorBudgetBurn
         expr: |
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate1h > (14.4 * 0.001)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate5m > (14.4 * 0.001)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[1h])) > 10
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[1h])) > 10
         for: 2m
         labels:
           severity: critical
@@ -313,10 +313,10 @@ groups:
       - alert: TowerLockErrorBudgetBurn
         expr: |
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate6h > (6 * 0.001)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate30m > (6 * 0.001)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[6h])) > 10
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[6h])) > 10
         for: 15m
         labels:
           severity: critical
@@ -330,10 +330,10 @@ groups:
       - alert: TowerLockErrorBudgetBurn
         expr: |
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate1d > (3 * 0.001)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate2h > (3 * 0.001)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[1d])) > 10
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[1d])) > 10
         for: 1h
         labels:
           severity: warning
@@ -347,10 +347,10 @@ groups:
       - alert: TowerLockErrorBudgetBurn
         expr: |
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate3d > (1 * 0.001)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate6h > (1 * 0.001)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[3d])) > 10
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[3d])) > 10
         for: 3h
         labels:
           severity: warning

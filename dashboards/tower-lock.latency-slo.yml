@@ -6,55 +6,55 @@ groups:
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate5m
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[5m]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[5m]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[5m])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[5m])) > 0)
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate30m
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[30m]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[30m]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[30m])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[30m])) > 0)
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate1h
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[1h]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[1h]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1h])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1h])) > 0)
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate2h
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[2h]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[2h]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[2h])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[2h])) > 0)
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate6h
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[6h]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[6h]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[6h])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[6h])) > 0)
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate1d
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[1d]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[1d]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1d])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1d])) > 0)
       - record: job_lock:tower_lock_slow_per_acquired:ratio_rate3d
         expr: |
           1 -
-          sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[3d]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_bucket{outcome="acquired", le="0.25"}[3d]))
           /
-          (sum by (job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[3d])) > 0)
+          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[3d])) > 0)
   - name: tower-lock.latency-slo
     rules:
       - alert: TowerLockLatencyBudgetBurn
         expr: |
           job_lock:tower_lock_slow_per_acquired:ratio_rate1h > (14.4 * 0.01)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_slow_per_acquired:ratio_rate5m > (14.4 * 0.01)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1h]))
-          - sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[1h]))
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1h]))
+          - sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[1h]))
           > 10
         for: 2m
         labels:
@@ -69,11 +69,11 @@ groups:
       - alert: TowerLockLatencyBudgetBurn
         expr: |
           job_lock:tower_lock_slow_per_acquired:ratio_rate6h > (6 * 0.01)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_slow_per_acquired:ratio_rate30m > (6 * 0.01)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[6h]))
-          - sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[6h]))
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[6h]))
+          - sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[6h]))
           > 10
         for: 15m
         labels:
@@ -88,11 +88,11 @@ groups:
       - alert: TowerLockLatencyBudgetBurn
         expr: |
           job_lock:tower_lock_slow_per_acquired:ratio_rate1d > (3 * 0.01)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_slow_per_acquired:ratio_rate2h > (3 * 0.01)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1d]))
-          - sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[1d]))
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[1d]))
+          - sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[1d]))
           > 10
         for: 1h
         labels:
@@ -107,11 +107,11 @@ groups:
       - alert: TowerLockLatencyBudgetBurn
         expr: |
           job_lock:tower_lock_slow_per_acquired:ratio_rate3d > (1 * 0.01)
-          and on (job, lock)
+          and on (cluster, namespace, job, lock)
           job_lock:tower_lock_slow_per_acquired:ratio_rate6h > (1 * 0.01)
-          and on (job, lock)
-          sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[3d]))
-          - sum by (job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[3d]))
+          and on (cluster, namespace, job, lock)
+          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_count{outcome="acquired"}[3d]))
+          - sum by (cluster, namespace, job, lock) (increase(tower_lock_acquire_duration_seconds_bucket{outcome="acquired",le="0.25"}[3d]))
           > 10
         for: 3h
         labels:

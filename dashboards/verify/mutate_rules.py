@@ -66,14 +66,14 @@ def mutants(text):
         ("no keep_firing_for", r"\n        keep_firing_for: \w+", ""),
         ("severity", r"severity: critical", "severity: warning"),
         ("severity", r"severity: warning", "severity: critical"),
-        ("no traffic guard", r"\n +and on \(job, lock\)\n.*> 0\.1\b", ""),
+        ("no traffic guard", r"\n +and on \(.*job, lock\)\n.*> 0\.1\b", ""),
         ("no guard against 0/0", r"\((.*) > 0\)$", r"(\1)"),  # in an alert a comparison follows: NaN is false
         ("no guard against NaN", r" >= 0", ""),
         ("absent -> present", "absent_over_time", "present_over_time"),
         ("denominator without contended", 'outcome!="cancelled"', 'outcome!~"cancelled|contended"'),
         ("denominator without queue_full", 'outcome!="cancelled"', 'outcome!~"cancelled|queue_full"'),
         ("denominator with cancelled", 'outcome!="cancelled"', 'outcome=~".+"'),
-        ("per instance", r"by \(job, (?!instance)", "by (job, instance, "),
+        ("per instance", r"(by \(cluster, namespace, job, )(?!instance)", r"\1instance, "),
         ("all outcomes", r'\{outcome="(ok|acquired)"', '{outcome=~".+"'),
         ("all reasons", r'reason="fail_open"', 'reason=~".+"'),
         ("without late", r"error\|late\|not_owned", "error|not_owned"),
@@ -81,8 +81,8 @@ def mutants(text):
         ("without error", r"error\|late\|not_owned", "late|not_owned"),
         ("max for min", r"min by", "max by"),
         ("no unless", r"\n +unless on.*\n.*", ""),
-        ("short window ignored", r"\n +and on \(job, lock\)\n.*ratio_rate.*", ""),
-        ("a day of pushes ignored", r"\n +and on \(job, store\)\n +max by.*", ""),
+        ("short window ignored", r"\n +and on \(.*job, lock\)\n.*ratio_rate.*", ""),
+        ("a day of pushes ignored", r"\n +and on \(.*job, store\)\n +max by.*", ""),
     ):
         mutant = re.sub(pattern, replacement, text)
         if mutant != text:

@@ -79,7 +79,7 @@ for file, text in [*rule_texts.items(), ("the panels", queries)]:
             values = set(value.split("|")) if operator == "=~" else {value}
             if label != "le" and label in known and not values <= known[label]:
                 problems.append(f"{file}: {name} never has {label} {sorted(values - known[label])}")
-            elif label not in known and label not in ("le", "job", "instance"):
+            elif label not in known and label not in ("le", "cluster", "namespace", "job", "instance"):
                 problems.append(f"{file}: {name} has no label {label}")
 same("RUNBOOK.md", set(re.findall(r"^## (TowerLock\w+)$", (here / "RUNBOOK.md").read_text(), re.M)), alerts)
 same("the table of reasons in RUNBOOK.md",
@@ -92,9 +92,13 @@ tested = {a for a in alerts if re.search(rf"alertname: {a}\n +exp_alerts", tests
 silent = {a for a in alerts if re.search(rf"alertname: {a}(\}}|\n(?! +exp_alerts))", tests)}
 same("the set of tests that fire", tested, alerts)
 same("the set of tests that stay silent", silent, alerts)
+same("the set of tests with two namespaces",
+     set(re.findall(r'alertname="(\w+)"', (here / "tower-lock.namespaces.test.yml").read_text())), alerts)
 
 # Conventions of the alerts.
 for file, text in rule_texts.items():
+    problems += [f"{file}: {clause} mixes clusters or namespaces"
+                 for clause in re.findall(r"\b(?:by|on) \((?!cluster, namespace, )[^)]+\)", text)]
     for group in re.split(r"\n  - name: ", text)[1:]:
         rules = re.split(r"\n      - (?=alert|record)", group)[1:]
         if len(rules) > 20:
