@@ -10,7 +10,9 @@ import sys
 HERE = pathlib.Path(__file__).parent
 
 PROMETHEUS = {"type": "prometheus", "uid": "${datasource}"}
-INSTANCE = 'job=~"$job",instance=~"$instance"'
+ENVIRONMENT = 'cluster=~"$cluster",namespace=~"$namespace"'
+JOB = ENVIRONMENT + ',job=~"$job"'
+INSTANCE = JOB + ',instance=~"$instance"'
 UP = f"up{{{INSTANCE}}}"
 LOCK = INSTANCE + ',lock=~"$lock"'
 WINDOW = "[$__rate_interval]"
@@ -20,7 +22,7 @@ COLORS = {
     # acquisitions
     "acquired": "green", "contended": "orange", "queue_full": "yellow", "error": "red", "cancelled": "purple",
     # responses
-    "409": "orange", "429": "yellow", "503": "red", "400": "blue", "408": "light-blue", "413": "dark-blue", "500": "purple",
+    "409": "orange", "429": "yellow", "503": "red", "400": "blue", "408": "light-blue", "413": "dark-blue", "500": "dark-red",
     # renewals, releases, clean-ups
     "renewed": "green", "not_owned": "orange", "late": "yellow", "skipped": "blue", "removed": "green",
     "dropped": "dark-red", "release error": "dark-red", "release not_owned": "dark-orange",
@@ -82,7 +84,8 @@ def outcome(value):
 
 
 def parts(function, name, label, **more):
-    """All of it as a line that is also there when nothing happens, and those values of the label that occur."""
+    """All of it as a line that is also there when nothing happens, and those values of the label that occur.
+    The line takes the first colour of the palette, so no fault is green."""
     return [(function(name, **more), "all"), (function(name, label, **more) + " > 0", f"{{{{{label}}}}}")]
 
 
@@ -115,11 +118,15 @@ def panel(kind, title, description, queries, defaults, options, overrides=(), **
     }
 
 
-def stat(title, description, expr, unit, thresholds, decimals=None, instant=False):
-    defaults = {"unit": unit, "color": {"mode": "thresholds"}, "thresholds": steps(*thresholds), "noValue": "–"}
+def stat(title, description, expr, unit, thresholds, decimals=None):
+    """A tile. Its query is instant, because a range would show the last value of instances that are gone."""
+    title += ", whole range" if RANGE in expr else ", now"
+    # Grafana shows "no value" in the first colour.
+    colors = steps(("text", None), *((color, value or 0) for color, value in thresholds))
+    defaults = {"unit": unit, "color": {"mode": "thresholds"}, "thresholds": colors, "noValue": "–"}
     if decimals is not None:
         defaults["decimals"] = decimals
-    return panel("stat", title, description, targets([(expr, "")], **(INSTANT if instant else {})), defaults, {
+    return panel("stat", title, description, targets([(expr, "")], **INSTANT), defaults, {
         "colorMode": "value", "graphMode": "none", "justifyMode": "auto",
         "orientation": "auto", "textMode": "auto", "wideLayout": True,
         "reduceOptions": {"calcs": ["lastNotNull"], "fields": "", "values": False},
@@ -127,9 +134,9 @@ def stat(title, description, expr, unit, thresholds, decimals=None, instant=Fals
 
 
 def lines(title, description, queries, unit, stack=False, bars=False, step=False, fill=0, top=None,
-          thresholds=(("green", None),), threshold_style="off", limit=None, links=(), legend="table", total=None):
+          thresholds=(("green", None),), threshold_style="off", limit=None, links=(), legend="table", total=None, red=None):
     """A time series. `limit` and `total` name the series that are drawn as a red dashed and a plain line. A table
-    as legend shows three rows at height 9, so panels with more series take a list."""
+    as legend shows three rows at height 9, so panels with more series take a list. `red` names a query whose series are red."""
     defaults = {
         "unit": unit, "min": 0, "color": {"mode": "palette-classic"}, "thresholds": steps(*thresholds),
         "links": list(links),
@@ -149,6 +156,9 @@ def lines(title, description, queries, unit, stack=False, bars=False, step=False
     if top is not None:
         defaults["max"] = top
     overrides = []
+    if red:
+        overrides.append({"matcher": {"id": "byFrameRefID", "options": red},
+                          "properties": [{"id": "color", "value": {"mode": "shades", "fixedColor": "red"}}]})
     # A value of a label has the same colour on every panel.
     for expr, legend_format in queries:
         prefix, label = legend_format.rpartition("{{")[::2]
@@ -264,7 +274,8 @@ def query_variable(name, query, multi=True):
         # Without this, Grafana replaces "All" by the list of values. For jobs, that is right: `up` also exists for services
         # without locks.
         if name != "job":
-            variable["allValue"] = ".+"
+            # Targets need not have a cluster or a namespace.
+            variable["allValue"] = ".*" if name in ("cluster", "namespace") else ".+"
     return variable
 
 
@@ -285,8 +296,9 @@ def dashboard(uid, title, description, grid, one_lock):
              "hide": True, "iconColor": "rgba(0, 211, 255, 1)", "name": "Annotations & Alerts",
              "type": "dashboard"},
             {"name": "Firing lock alerts", "datasource": PROMETHEUS, "enable": True, "iconColor": "red",
-             "expr": 'ALERTS{job=~"$job|",alertname=~"TowerLock.+",alertstate="firing"}', "step": "30s",
-             "titleFormat": "{{alertname}}", "textFormat": "{{lock}} {{reason}}", "tagKeys": "severity"},
+             "expr": 'ALERTS{cluster=~"$cluster|",namespace=~"$namespace|",job=~"$job|",'
+                     'alertname=~"TowerLock.+",alertstate="firing"}', "step": "30s",
+             "titleFormat": "{{alertname}}", "textFormat": "{{namespace}} {{lock}} {{reason}}", "tagKeys": "severity"},
             {"name": "Lock lost", "datasource": PROMETHEUS, "enable": True, "iconColor": "dark-red",
              "expr": increase("lost_total", "lock, reason", window="[2m]") + " > 0", "step": "60s",
              "titleFormat": "Lock lost", "textFormat": "{{lock}}: {{reason}}", "tagKeys": "lock,reason"},
@@ -298,8 +310,10 @@ def dashboard(uid, title, description, grid, one_lock):
             {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
              "refresh": 1, "regex": "", "hide": 0, "includeAll": False, "multi": False, "options": [],
              "skipUrlSync": False},
-            query_variable("job", "label_values(tower_lock_build_info, job)"),
-            query_variable("instance", 'label_values(tower_lock_build_info{job=~"$job"}, instance)'),
+            query_variable("cluster", "label_values(tower_lock_build_info, cluster)"),
+            query_variable("namespace", 'label_values(tower_lock_build_info{cluster=~"$cluster"}, namespace)'),
+            query_variable("job", f"label_values({metric('build_info', ENVIRONMENT)}, job)"),
+            query_variable("instance", f"label_values({metric('build_info', JOB)}, instance)"),
             query_variable("lock", f"label_values({metric('acquisitions_total', INSTANCE)}, lock)",
                            multi=not one_lock),
         ]},
@@ -311,8 +325,8 @@ def dashboard(uid, title, description, grid, one_lock):
 
 DETAIL_LINK = [{
     "title": "Open this lock", "targetBlank": False,
-    "url": "/d/tower-lock-detail?${__url_time_range}&${datasource:queryparam}&${job:queryparam}"
-           "&${instance:queryparam}&var-lock=${__field.labels.lock}",
+    "url": "/d/tower-lock-detail?${__url_time_range}&${datasource:queryparam}&${cluster:queryparam}"
+           "&${namespace:queryparam}&${job:queryparam}&${instance:queryparam}&var-lock=${__field.labels.lock}",
 }]
 DURATION = "store_operation_duration_seconds"
 
@@ -325,10 +339,17 @@ def gave_up(by=""):
     return rate("acquisitions_total", by, outcome("cancelled"))
 
 
-def failed_ratio(by=""):
+def share(part: str, by: str) -> str:
     """1 if requests are rejected before they acquire anything. The comparison removes the NaN of a lock without requests."""
-    responses = rate("rejections_total", by, 'status!~"400|408|413"')
-    return f"clamp_max(({responses} + {gave_up(by)}) / {rate('acquisitions_total', by)}, 1) >= 0"
+    return f"clamp_max(({part}) / {rate('acquisitions_total', by)}, 1) >= 0"
+
+
+def busy_ratio(by: str = "") -> str:
+    return share(rate("rejections_total", by, 'status=~"409|429"') + " + " + gave_up(by), by)
+
+
+def failed_ratio(by: str = "") -> str:
+    return share(rate("rejections_total", by, 'status=~"500|503"'), by)
 
 
 def overview():
@@ -342,16 +363,16 @@ def overview():
                  [("text", None)], 1)),
         (4, stat("Time to get a lock (p99)", "99 % of the acquired locks took at most this long, waiting included.",
                  quantile("0.99", "acquire_duration_seconds", more=outcome("acquired")), "s", [("green", None), ("yellow", 0.25)])),
-        (4, stat("Found their lock taken", "Contention: the share of requests that found the lock held. They wait, "
-                 "and most of them get it.", contention_ratio(), "percentunit", [("text", None)], 1)),
-        (4, stat("Failed requests", "Share of requests whose client gets an error instead of the handler's response, or gives up. "
-                 "'Failed requests by status' shows why.", failed_ratio(), "percentunit",
-                 [("green", None), ("yellow", 0.03), ("red", 0.1)], 1)),
+        (4, stat("Lock busy (409, 429)", "Contention: the share of requests that are refused because their lock stays held, or "
+                 "whose client gives up. Some of this is normal.", busy_ratio(), "percentunit", [("text", None)], 1)),
+        (4, stat("Failed (5xx)", "Share of requests that get 500 or 503 instead of the handler's response. "
+                 "'Refused and failed requests' shows which.", failed_ratio(), "percentunit",
+                 [("green", None), ("yellow", 0.001), ("red", 0.01)], 1)),
         (4, stat("Locks lost", "Locks lost while their handler ran, in the selected time. Two handlers may have run at once.",
-                 increase("lost_total"), "short", [("green", None), ("red", 0.5)], 0, instant=True)),
-        (4, stat("Releases that failed", "Releases that failed, came late or found another owner, in the selected time. The next "
+                 increase("lost_total"), "short", [("green", None), ("red", 0.5)], 0)),
+        (4, stat("Failed releases", "Releases that failed, came late or found another owner, in the selected time. The next "
                  "request may wait until the lock expires.", increase("releases_total", more='outcome=~"error|late|not_owned"'),
-                 "short", [("green", None), ("red", 0.5)], 0, instant=True)),
+                 "short", [("green", None), ("red", 0.5)], 0)),
     )
     grid.row("Since when?")
     grid.line(
@@ -360,8 +381,7 @@ def overview():
                   "stayed held. queue_full: too many requests wait for the key. error: the store failed. cancelled: the client "
                   "disconnected while it waited.",
                   [(rate("acquisitions_total", "outcome"), "{{outcome}}")], "reqps", stack=True, legend="list")),
-        (8, lines("Acquire latency", "Time to get a lock. Dashed: the smallest configured wait. Waits that end at "
-                  "this limit fall into the bucket above it and read higher than they were.",
+        (8, lines("Acquire latency", "Time to get a lock, estimated from buckets. Dashed: the smallest configured wait.",
                   [(quantile(q, "acquire_duration_seconds", more=outcome("acquired")), name)
                    for q, name in (("0.5", "p50"), ("0.99", "p99"))]
                   + [(limit_of("acquire_timeout_seconds", "acquire_duration_seconds"), "wait limit")], "s", limit="wait limit", legend="list")),
@@ -371,7 +391,7 @@ def overview():
     )
     grid.line(
         7,
-        (8, lines("Failed requests by status", "Responses made instead of the handler's, per second. 409: the lock stays held. 429: "
+        (8, lines("Refused and failed requests", "Responses made instead of the handler's, per second. 409: the lock stays held. 429: "
                   "too many requests of one kind run. 503: the store fails, or the service is overloaded or shuts down. 500: the lock "
                   "was lost, or the layer does not fit its route. 400: the request has no key. 408, 413: its body is too "
                   "slow or too large. gave up: the client disconnected "
@@ -393,7 +413,7 @@ def overview():
         3,
         (5, stat("Instances cut off from the store", "Instances that got no answer from the lock store for a second. They refuse "
                  "requests at once until it answers again.",
-                 f"sum (1 - min by (job, instance) ({metric('store_up', INSTANCE)}))", "short", [("green", None), ("red", 0.5)], 0)),
+                 f"sum (1 - min by (cluster, namespace, job, instance) ({metric('store_up', INSTANCE)}))", "short", [("green", None), ("red", 0.5)], 0)),
         (5, stat("Requests failed by the store", "Share of requests that fail because the lock store does. The client gets a 503, unless "
                  "the layer proceeds without a lock.",
                  ratio(rate("acquisitions_total", more=outcome("error")), rate("acquisitions_total")), "percentunit",
@@ -417,13 +437,16 @@ def overview():
                   "One: its network or its processor.",
                   [(quantile("0.99", DURATION, "instance, store", outcome("ok"), INSTANCE), "{{store}} {{instance}}")], "s",
                   legend="list")),
-        (5, lines("Failed requests by lock", "Share of requests whose client gets an error or gives up. A click opens the lock.",
-                  [(failed_ratio("lock"), "{{lock}}")], "percentunit", links=DETAIL_LINK, legend="list")),
+        (5, lines("Refused and failed by lock", "Share of requests. busy: 409, 429, or the client gave up. 5xx: 500 or 503. "
+                  "A click opens the lock.",
+                  [(busy_ratio("lock"), "{{lock}} busy"), (failed_ratio("lock"), "{{lock}} 5xx")], "percentunit",
+                  links=DETAIL_LINK, legend="list", red="B")),
         (4, lines("Lost locks by instance", "All instances at once: the store or another program. One: that instance.",
-                  [(increase("lost_total", "instance", window=WINDOW), "{{instance}}")], "short", stack=True, bars=True,
+                  parts(increase, "lost_total", "instance", window=WINDOW), "short", stack=True, bars=True, total="all",
                   legend="list")),
         (5, lines("Instances that do not answer", "Scrapes without an answer. Without a restart: a handler blocks the runtime.",
-                  [(f"1 - min by (instance) ({UP})", "{{instance}}")], "short", stack=True, bars=True, legend="list")),
+                  [(f"sum (1 - {UP})", "all"), (f"1 - min by (instance) ({UP}) > 0", "{{instance}}")], "short", stack=True,
+                  bars=True, total="all", legend="list", red="B")),
     )
     grid.row("Requests and waiting", collapsed=True)
     grid.line(
@@ -435,8 +458,8 @@ def overview():
                   "found nothing to lock. disabled: the method is not locked.",
                   [(rate("bypassed_total", "reason"), "{{reason}}")], "reqps", stack=True)),
         (8, lines("Keys without expiry", "Attempts refused by a key that never expires. Another program has set it.",
-                  [(increase("keys_without_expiry_total", "lock", window=WINDOW), "{{lock}}")], "short", stack=True,
-                  bars=True)),
+                  parts(increase, "keys_without_expiry_total", "lock", window=WINDOW), "short", stack=True, bars=True,
+                  total="all")),
     )
     grid.row("Held locks", collapsed=True)
     grid.line(
@@ -448,8 +471,8 @@ def overview():
                    (quantile("0.99", "hold_duration_seconds"), "p99"),
                    (limit_of("lease_ttl_seconds", "hold_duration_seconds"), "ttl")], "s", limit="ttl")),
         (8, lines("Handlers stopped", "Handlers that were stopped because their lock was lost.",
-                  [(increase("handlers_aborted_total", "lock", window=WINDOW), "{{lock}}")], "short", stack=True,
-                  bars=True)),
+                  parts(increase, "handlers_aborted_total", "lock", window=WINDOW), "short", stack=True, bars=True,
+                  total="all")),
     )
     grid.line(
         9,
@@ -492,7 +515,7 @@ def overview():
     )
     grid.row("Versions", collapsed=True)
     grid.line(5, (24, table("Running versions", "Versions of the lock layer by instance.",
-                            f"count by (version, instance, job) ({metric('build_info', INSTANCE)})", "short",
+                            f"count by (version, instance, job, namespace, cluster) ({metric('build_info', INSTANCE)})", "short",
                             ["Time", "Value"], {"version": "Version", "instance": "Instance", "job": "Job"})))
     return dashboard("tower-lock-overview", "Request locks / Overview",
                      "Whether requests are affected, since when, and which lock, instance or store is the cause.",
@@ -508,22 +531,22 @@ def detail():
         return f"({ratio(part, whole)}) / 0.001"
 
     decided = increase("acquisitions_total", more='outcome!="cancelled"')
-    grid.row("Service level")
+    grid.row("Lock $lock: service level")
     grid.line(
         6,
         (4, stat("Availability", "Share of acquisitions that the lock store could decide, over the selected time "
                  "range. A contended lock counts as decided.",
                  "1 - " + ratio(increase("acquisitions_total", more=outcome("error")), decided), "percentunit",
-                 [("red", None), ("yellow", 0.995), ("green", 0.999)], 3, instant=True)),
+                 [("red", None), ("yellow", 0.995), ("green", 0.999)], 3)),
         (4, stat("Within 250 ms", "Share of successful acquisitions that took at most 250 ms, over the selected "
                  "time range.",
                  ratio(increase("acquire_duration_seconds_bucket", more='outcome="acquired",le="0.25"'),
                        increase("acquire_duration_seconds_count", more=outcome("acquired"))), "percentunit",
-                 [("red", None), ("yellow", 0.98), ("green", 0.99)], 2, instant=True)),
+                 [("red", None), ("yellow", 0.98), ("green", 0.99)], 2)),
         (4, stat("Kept to the end", "Share of granted locks that were not lost before their release, over the "
                  "selected time range.",
                  "1 - " + ratio(increase("lost_total"), increase("acquisitions_total", more=outcome("acquired"))),
-                 "percentunit", [("red", None), ("green", 0.99999)], 3, instant=True)),
+                 "percentunit", [("red", None), ("green", 0.99999)], 3)),
         (12, lines("Error budget burn rate", "How fast the 99.9 % availability budget is used up; 1 uses exactly "
                    "the budget. Pages start at 14.4 (1 h and 5 m) and 6 (6 h and 30 m).",
                    [(burn(window), window) for window in ("5m", "30m", "1h", "6h")], "short",
@@ -533,8 +556,7 @@ def detail():
     grid.row("Latency")
     grid.line(
         9,
-        (8, lines("Acquire p99 by outcome", "99th percentile of the time to the outcome of an acquisition. Waits that "
-                  "end at their limit fall into the bucket above it and read higher than they were.",
+        (8, lines("Acquire p99 by outcome", "99th percentile of the time to the outcome of an acquisition, estimated from buckets.",
                   [(quantile("0.99", "acquire_duration_seconds", "outcome"), "{{outcome}}")], "s", legend="list")),
         (8, heatmap("Time to get the lock", "Acquisitions per latency bucket, successful ones.",
                     increase("acquire_duration_seconds_bucket", "le", outcome("acquired"), window=WINDOW), "s")),

@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Callable
 
-from service import Leaders, Recipe, Service, fake_clock, free_port
+from service import Idle, Leaders, Mixed, Recipe, Service, fake_clock, free_port
 
 CAUSES = {}
 
@@ -21,6 +21,7 @@ class Cause:
     alert: str | None
     minutes: int
     shows: tuple | None  # ("panel", title, labels), ("empty", title, None) or ("log", event, text)
+    must: set[str] = field(default_factory=set)  # further alerts that have to fire
     also: set = field(default_factory=set)  # alerts that may follow
     quick: bool = False
     ttl: str = "6s"
@@ -65,13 +66,37 @@ def forbidden(service):
 @cause("TowerLockLost", 3, lost("deleted"), also=STORE_FAILS, quick=True)
 def restarted(service):
     """Redis is killed and comes back without its data."""
-    for i in range(5):  # held when Redis is killed
-        threading.Thread(target=service.ship, args=(f"held-{i}", 5000), daemon=True).start()
-    time.sleep(0.5)
-    service.redis.kill()
-    service.redis.wait()
-    time.sleep(1)
-    service.redis = service.start_redis()
+    service.hold("held", 5, 5000)
+    service.restart_redis(after=1)
+
+
+def hang_and_crash(service: Service) -> None:
+    service.hold("paused", 6, 7800)  # longer than the ttl
+    service.pause_redis(8)
+    time.sleep(3)
+    service.hold("crashed", 6, 3000)
+    service.restart_redis(after=4)
+    time.sleep(3)
+
+
+@cause("TowerLockBypassed", 10, ("panel", "Store errors", {"kind": "timeout"}), service=Mixed, quick=True,
+       must={"TowerLockErrorBudgetBurn", "TowerLockRenewalsFailing", "TowerLockLost"},
+       also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockStoreSlow"})
+def outage(service: Mixed) -> None:
+    """Redis hangs and crashes by turns, and one instance proceeds without locks."""
+    service.repeat(lambda: hang_and_crash(service))
+
+
+def change_locks(service: Service) -> None:
+    for command in ("'SET', key, 'stranger', 'PX', 200", "'DEL', key"):
+        service.redis_command("EVAL", f"for _, key in ipairs(redis.call('KEYS', 'orders:*')) do redis.call({command}) end", 0)
+        time.sleep(1)
+
+
+@cause("TowerLockLost", 3, lost("taken_over"), must={"TowerLockReleasesFailing"}, also=LOSSES, service=Mixed, quick=True)
+def overwritten(service: Mixed) -> None:
+    """Another program overwrites and deletes held locks."""
+    service.repeat(lambda: change_locks(service))
 
 
 @cause("TowerLockStoreRefuses", 6, ("panel", "Store errors", {"kind": "oom"}), also=STORE_FAILS)
@@ -145,10 +170,17 @@ def foreign(service):
         service.repeat(lambda order=order: service.ship(order, 5000, port=port), 0.1)
 
 
-@cause("TowerLockRequestsRefused", 18, ("panel", "Failed requests by lock", {"lock": "orders"}))
+@cause("TowerLockRequestsRefused", 18, ("panel", "Refused and failed by lock", {"lock": "orders"}), service=Mixed, quick=True)
 def hot_order(service):
-    """Many requests are sent for the same order."""
+    """Many requests are sent for the same order, and some clients give up."""
     service.repeat(lambda: service.ship("hot", 300), 0.1, 12)
+    service.repeat(lambda: service.ship("hot", 300, timeout=0.3), 2)
+
+
+@cause("TowerLockHeldLeak", 8, lost("max_hold"), service=Mixed, quick=True)
+def too_long(service: Mixed) -> None:
+    """A handler runs for longer than max_hold."""
+    service.hold("long", 1, 10_000, instance=1)
 
 
 @cause("TowerLockHeldLeak", 15, ("panel", "Oldest hold by instance", {}), quick=True, also={"TowerLockRequestsRefused"})
@@ -165,6 +197,26 @@ def distant(service):
     threading.Thread(target=asyncio.run, args=(slow_proxy(port, service.redis_port, 0.06),), daemon=True).start()
     time.sleep(0.5)
     service.replace_instance(2, redis_port=port)
+
+
+@cause("TowerLockStoreSlow", 18, ("panel", "Store round trip by instance", {}), service=Mixed, quick=True,
+       also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockBypassed"})
+def slow(service: Mixed) -> None:
+    """Redis answers only five times a second."""
+    service.repeat(lambda: service.pause_redis(0.2), 0.02)
+
+
+@cause("TowerLockInstanceSilent", 40, ("panel", "Instances that do not answer", {}), service=Mixed,
+       also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockBypassed", "TowerLockStoreSlow"})
+def bad_day(service: Mixed) -> None:
+    """Several causes follow each other, and then an instance is killed for good. The pictures show this."""
+    hang_and_crash(service)
+    time.sleep(8)
+    change_locks(service)
+    time.sleep(8)
+    hot_order(service)
+    time.sleep(20)
+    service.instances[1].kill()
 
 
 async def slow_proxy(port, target, delay):
@@ -199,7 +251,7 @@ def untracked(service: Service) -> None:
     service.redis_command("CLIENT", "KILL", "TYPE", "normal")
 
 
-@cause("TowerLockAllRejected", 13, ("panel", "Failed requests by status", {"status": "500"}), service=Recipe, quick=True)
+@cause("TowerLockAllRejected", 13, ("panel", "Refused and failed requests", {"status": "500"}), service=Recipe, quick=True)
 def misrouted(service: Recipe) -> None:
     """Since a deployment, the key names a parameter that the route does not have."""
     service.replace_instance(0, LOCK_KEY="order:{number}")
@@ -274,6 +326,11 @@ def deployed(service):
         time.sleep(2)
     time.sleep(10)
     service.remove_instance(2)
+
+
+@cause(service=Idle, quick=True)
+def idle(service: Idle) -> None:
+    """A service gets no requests at all."""
 
 
 @cause()

@@ -12,6 +12,9 @@ For each cause: no alert fires before it, the expected alert fires in time, no o
 first step of the alert's section in RUNBOOK.md shows the cause: the panel that it names has the expected series, or the log
 line has the expected text. ORDERS=path/of/orders, with `leader` beside it, and RECIPES=path/of/metrics-recipes save the builds;
 KEEP=folder keeps logs and the data of Prometheus.
+
+With all or the quick causes, whole_run.py then checks the panels and metrics; VICTORIA=1 also runs the panels on victoria-metrics.
+`PICTURES=1 run.py bad_day` draws overview.png and detail.png (needs Chromium and 420 MB from npm).
 """
 import json
 import os
@@ -28,6 +31,7 @@ from collections.abc import Iterator
 HERE = pathlib.Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "verify"))
 
+import whole_run  # noqa: E402
 from causes import CAUSES  # noqa: E402
 from prometheus import Prometheus, panels  # noqa: E402
 from service import free_port, start, stop  # noqa: E402
@@ -82,6 +86,15 @@ def start_prometheus(folder, services):
     return process, Prometheus(f"http://127.0.0.1:{port}")
 
 
+def start_victoria(folder: pathlib.Path) -> tuple[subprocess.Popen[bytes], Prometheus]:
+    """It scrapes the targets of Prometheus, and ignores the rules."""
+    port = free_port()
+    process = start(folder, "victoria", ["victoria-metrics", f"-promscrape.config={folder}/prometheus.yml",
+                                         "-promscrape.config.strictParse=false", f"-storageDataPath={folder}/victoria",
+                                         f"-httpListenAddr=127.0.0.1:{port}", "-search.latencyOffset=1s"])
+    return process, Prometheus(f"http://127.0.0.1:{port}")
+
+
 def fired(prometheus, job, begin, end):
     """{alert: seconds after `begin` at which it fired first}"""
     answer = prometheus.get("/api/v1/query_range", query=f'ALERTS{{alertstate="firing",job="{job}"}}', start=begin, end=end, step=1)
@@ -98,6 +111,7 @@ def series_of(prometheus: Prometheus, job: str, title: str, begin: float, end: f
     for target in panel["targets"]:
         expr = target["expr"].replace("$__rate_interval", "5s").replace("$__range", "60s")
         expr = expr.replace("$job", job).replace("$instance", ".+").replace("$lock", ".+")
+        expr = expr.replace("$cluster", ".*").replace("$namespace", ".*")
         answer = prometheus.get("/api/v1/query_range", query=expr, start=begin, end=end, step=1)
         for series in answer["data"]["result"]:
             if values := [float(value) for _, value in series["values"] if value != "NaN"]:
@@ -130,7 +144,7 @@ def problems_of(cause, service, prometheus, injected, end):
     if before:
         yield f"fired before the cause: {sorted(before)}"
     alerts = fired(prometheus, service.name, injected, end)
-    if unexpected := set(alerts) - {cause.alert} - cause.also:
+    if unexpected := set(alerts) - {cause.alert} - cause.must - cause.also:
         yield f"not expected: { {name: round(alerts[name]) for name in sorted(unexpected)} }"
     def is_empty(title: str) -> bool:
         return not any(series_of(prometheus, service.name, title, end - 5, end))
@@ -138,9 +152,9 @@ def problems_of(cause, service, prometheus, injected, end):
         yield from (f"panel {p['title']!r} is empty" for p in OVERVIEW["panels"] if p["type"] != "row" and is_empty(p["title"]))
     if cause.alert is None:
         return
-    if cause.alert not in alerts:
-        yield f"{cause.alert} did not fire within {end - injected:.0f} s"
-    elif alerts[cause.alert] > cause.minutes * 60 / FACTOR + 5:
+    for missing in ({cause.alert} | cause.must) - set(alerts):
+        yield f"{missing} did not fire within {end - injected:.0f} s"
+    if alerts.get(cause.alert, 0) > cause.minutes * 60 / FACTOR + 5:
         yield f"{cause.alert} fired after {alerts[cause.alert] * FACTOR / 60:.0f} minutes, expected {cause.minutes}"
     section = section_of(cause.alert)
     if cause.shows is None:
@@ -160,6 +174,10 @@ def main():
     names = [name for name in sys.argv[1:] if not name.startswith("--")] or list(CAUSES)
     if "--quick" in sys.argv:
         names = [name for name in names if CAUSES[name].quick]
+    required = {name: {CAUSES[name].alert} - {None} | CAUSES[name].must for name in CAUSES}
+    shipped = re.findall(r"alert: (\w+)", (HERE.parent / "tower-lock.alerts.yml").read_text())
+    if untested := set(shipped).difference(*required.values()):
+        sys.exit(f"no cause raises {sorted(untested)}")
     kinds = {name: CAUSES[name].service for name in names}
     paths = {kind: path_of(kind.program) for kind in set(kinds.values())}
     folder = pathlib.Path(tempfile.mkdtemp(prefix="incidents-"))
@@ -169,6 +187,7 @@ def main():
     try:
         services = {name: kind(name, folder, paths[kind], CAUSES[name].ttl) for name, kind in kinds.items()}
         prometheus_process, prometheus = start_prometheus(folder, services.values())
+        victoria_process, victoria = start_victoria(folder) if os.environ.get("VICTORIA") else (None, None)
         for service in services.values():
             service.load()
         time.sleep(HEALTHY)
@@ -179,16 +198,23 @@ def main():
         waiting = {name for name in names if CAUSES[name].alert}
         while waiting and time.time() < injected + LIMIT:
             time.sleep(5)
-            waiting = {name for name in waiting if CAUSES[name].alert not in fired(prometheus, name, injected, time.time())}
+            waiting = {name for name in waiting if required[name] - set(fired(prometheus, name, injected, time.time()))}
         time.sleep(10)
         end = time.time()
-        stop(keep=prometheus_process)
+        stop(keep=(prometheus_process, victoria_process))
         for name, service in services.items():
             problems = list(problems_of(CAUSES[name], service, prometheus, injected, end))
             failed += bool(problems)
             alerts = {alert: f"{at:.0f} s = {at * FACTOR / 60:.0f} min" for alert, at in fired(prometheus, name, injected, end).items()}
             print(f"{'FAIL' if problems else 'ok  '}  {name:17} {CAUSES[name].inject.__doc__} {alerts or 'no alert'}")
             print("".join(f"          {problem}\n" for problem in problems), end="")
+        phases = whole_run.write_phases(folder, injected - 20, end)
+        if whole_run.NEEDED <= services.keys():
+            problems = [problem for problem in whole_run.problems(prometheus, victoria, phases) if problem]
+            failed += bool(problems)
+            print("FAIL" if problems else "ok  ", " panels and metrics", *problems, sep="\n" if problems else " ")
+        if os.environ.get("PICTURES") and "bad_day" in services:
+            whole_run.draw(prometheus, "bad_day", phases)
     finally:
         stop()
         if keep := os.environ.get("KEEP"):

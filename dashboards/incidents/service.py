@@ -1,4 +1,4 @@
-"""The services under test, each on a Redis: three `orders` instances with steady traffic, or another example."""
+"""The services under test, each on a Redis: `orders` instances with steady traffic, or another example."""
 import http.client
 import itertools
 import json
@@ -34,10 +34,10 @@ def start(folder, name, command, **environment):
     return process
 
 
-def stop(keep=None):
-    """Ends all processes that were started, except `keep`."""
+def stop(keep=()):
+    """Ends all processes that were started, except those in `keep`."""
     _over.set()
-    ending = [process for process in _running if process is not keep]
+    ending = [process for process in _running if process not in keep]
     for process in ending:
         if process.poll() is None:
             process.send_signal(signal.SIGCONT)
@@ -67,6 +67,7 @@ def until_open(port, what):
 class Service:
     program, count = "orders", 3
     more_options = ("--max-wait", "1s", "--inspect")
+    namespace = ""  # a label of the targets; Prometheus drops an empty one
 
     def __init__(self, name, folder, path, ttl):
         self.name, self.folder, self.path = name, folder, path
@@ -86,6 +87,18 @@ class Service:
         process = start(self.folder, f"{self.name}-redis", command)
         until_open(self.redis_port, "redis-server")
         return process
+
+    def restart_redis(self, after: float) -> None:
+        """Kills Redis, and starts it again without its data."""
+        self.redis.kill()
+        self.redis.wait()
+        if not _over.wait(after):
+            self.redis = self.start_redis()
+
+    def pause_redis(self, seconds: float) -> None:
+        self.redis.send_signal(signal.SIGSTOP)
+        time.sleep(seconds)
+        self.redis.send_signal(signal.SIGCONT)
 
     def start_instance(self, index, *options, redis_port=None, label=None, port=None, **environment):
         url = f"redis://127.0.0.1:{redis_port or self.redis_port}"
@@ -110,7 +123,7 @@ class Service:
     def publish_targets(self):
         targets = [f"127.0.0.1:{port}" for i, port in enumerate(self.ports) if i not in self.removed]
         new = self.targets.with_suffix(".new")
-        new.write_text(json.dumps([{"targets": targets}]))
+        new.write_text(json.dumps([{"targets": targets, "labels": {"namespace": self.namespace}}]))
         new.rename(self.targets)
 
     def log(self):
@@ -137,6 +150,12 @@ class Service:
         finally:
             connection.close()
 
+    def hold(self, name: str, count: int, work_ms: int, instance: int | None = None) -> None:
+        """Starts requests, and returns while they hold their locks."""
+        for i in range(count):
+            threading.Thread(target=self.ship, args=(f"{name}-{i}", work_ms, instance), daemon=True).start()
+        time.sleep(0.5)
+
     def repeat(self, action, pause=0.0, times=1):
         """Repeats `action` in `times` threads until the end of the run."""
         def loop():
@@ -156,6 +175,28 @@ class Service:
         # Long enough to be watched, renewed and lost.
         for i in range(6):
             self.repeat(lambda i=i: self.ship(order(f"long{i}"), 4000), 0.2)
+
+
+class Mixed(Service):
+    """Two instances in a namespace. The second lets handlers run without their lock, and has a short `max_hold`."""
+    count, namespace = 2, "prod"
+
+    def start_instance(self, index: int, *options: str, **more: object) -> subprocess.Popen[bytes]:
+        lenient = ("--on-lost", "notify", "--on-store-error", "proceed", "--max-hold", "8s")
+        return super().start_instance(index, *(lenient if index == 1 else ()), *options, **more)
+
+    def load(self) -> None:
+        """Also some requests without an order."""
+        super().load()
+        self.repeat(lambda: self.ship(""), 5)
+
+
+class Idle(Service):
+    """One instance."""
+    count = 1
+
+    def load(self) -> None:
+        """It gets no requests."""
 
 
 class Leaders(Service):

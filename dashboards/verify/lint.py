@@ -60,7 +60,7 @@ def check_variables(board, say):
     if [(v["name"], v["label"], v["query"]) for v in sources] != [("datasource", "Data source", "prometheus")]:
         say("template-datasource-rule")
     # The linter wants ".+" for jobs too. But then, panels with `up` would show services without locks.
-    for name, all_value in (("job", None), ("instance", ".+")):
+    for name, all_value in (("cluster", ".*"), ("namespace", ".*"), ("job", None), ("instance", ".+")):
         v = variables.get(name)
         if not v or v["type"] != "query" or v["label"] != name.title() or not v["multi"] or v.get("allValue") != all_value:
             say(f"template-{name}-rule")
@@ -112,6 +112,11 @@ def check_panel(panel, variables, say):
         say(f"panel-units-rule: {unit}")
     if len({t["refId"] for t in panel["targets"]}) != len(panel["targets"]):
         say("refId used twice")
+    if panel["type"] == "stat":
+        if not all(target.get("instant") for target in panel["targets"]):
+            say("a tile would keep the last value of instances that are gone")
+        if panel["fieldConfig"]["defaults"]["thresholds"]["steps"][0]["color"] != "text":
+            say("a tile without data would have a colour")
     for target in panel["targets"]:
         check_target(panel, target, variables, say)
 
@@ -126,7 +131,7 @@ def check_target(panel, target, variables, say):
     if not selectors:
         say(f"no selector in {expr}")
     for name, matchers in selectors:
-        for label in ("job", "instance"):
+        for label in ("cluster", "namespace", "job", "instance"):
             if f'{label}=~"${label}"' not in matchers:
                 say(f"target-{label}-rule: {name}")
         if name not in KNOWN and re.sub("_bucket$", "", name) not in ABSENT:

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Asserts that every series of the product has changed in the run, except those that exceptions.txt names.
 
-usage: moves.py PROMETHEUS_URL PHASES.json
+usage: moves.py PROMETHEUS_URL JOBS PHASES.json
 The same series of two instances or lock names counts as one; a histogram counts by its `_count`. An entry `later` fails as
 soon as its series move, one `absent` as soon as they exist, so that the list shrinks.
 """
@@ -12,14 +12,13 @@ import sys
 
 from prometheus import Prometheus, read_exceptions
 
-prometheus, phases = Prometheus(sys.argv[1]), json.load(open(sys.argv[2]))
+prometheus, jobs, phases = Prometheus(sys.argv[1]), sys.argv[2], json.load(open(sys.argv[3]))
 exceptions = read_exceptions(pathlib.Path(__file__).with_name("exceptions.txt"))
-selector = '{__name__=~"tower_lock_.+",__name__!~".+_(bucket|sum)",job="orders"}'
-answer = prometheus.get("/api/v1/query_range", query=selector, start=phases["warm-up"], end=phases["over"] + 10,
-                        step=1)
+selector = f'{{__name__=~"tower_lock_.+",__name__!~".+_(bucket|sum)",job=~"{jobs}"}}'
+answer = prometheus.get("/api/v1/query_range", query=selector, start=phases["warm-up"], end=phases["good again"], step=1)
 moved = {}
 for one in answer["data"]["result"]:
-    labels = {k: v for k, v in one["metric"].items() if k not in ("__name__", "job", "instance", "lock")}
+    labels = {k: v for k, v in one["metric"].items() if k not in ("__name__", "cluster", "namespace", "job", "instance", "lock")}
     name = one["metric"]["__name__"].removesuffix("_count")
     text = f"{name}{{{','.join(f'{k}={v!r}' for k, v in sorted(labels.items()))}}}"
     moves = any(float(value) != 0 for _, value in one["values"])

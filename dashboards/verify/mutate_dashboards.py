@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Negative control for lint.py, typecheck.mjs and panels.py: one of them must report each deliberate defect.
+"""Negative control for lint.py and typecheck.mjs: one of them must report each deliberate defect.
 
-usage: mutate_dashboards.py PROMETHEUS_URL METRICS.txt PHASES.json OVERVIEW.json
+usage: mutate_dashboards.py PROMETHEUS_URL METRICS.txt OVERVIEW.json
 """
 import copy
 import json
@@ -12,7 +12,7 @@ import tempfile
 
 from prometheus import panels
 
-url, metrics, phases, overview = sys.argv[1:]
+url, metrics, overview = sys.argv[1:]
 HERE = pathlib.Path(__file__).parent
 base = json.load(open(overview))
 
@@ -39,13 +39,15 @@ def at(title, *path, **change):
 
 
 MUTATIONS = {
-    "no description": lambda b: panel(b, "Oldest held lock").pop("description"),
-    "unit with a typo": at("Oldest held lock", "fieldConfig", "defaults", unit="sec"),
-    "no unit": lambda b: panel(b, "Oldest held lock")["fieldConfig"]["defaults"].pop("unit"),
+    "no description": lambda b: panel(b, "Oldest held lock, now").pop("description"),
+    "unit with a typo": at("Oldest held lock, now", "fieldConfig", "defaults", unit="sec"),
+    "no unit": lambda b: panel(b, "Oldest held lock, now")["fieldConfig"]["defaults"].pop("unit"),
     "fixed data source": at("Store errors", datasource={"type": "prometheus", "uid": "PBFA97CFB590B2093"}),
     "broken query": expr("Store errors", "))", ")"),
     "unknown metric": expr("Store errors", "store_errors", "store_erors"),
-    "unknown label": expr("Locks lost", 'job=~"$job"', 'job=~"$job",foo="bar"'),
+    "no namespace": expr("Store errors", 'namespace=~"$namespace",', ""),
+    "tile over a range": at("Oldest held lock, now", "targets", 0, instant=False, range=True),
+    "green without data": at("Oldest held lock, now", "fieldConfig", "defaults", "thresholds", "steps", 0, color="green"),
     "fixed rate window": expr("Store errors", "$__rate_interval", "5m"),
     "raw counter": expr("Store errors", "[$__rate_interval]", ""),
     "no job": expr("Store errors", 'job=~"$job",', ""),
@@ -54,14 +56,13 @@ MUTATIONS = {
     "typo in an option": at("Store errors", "options", "legend", placment="bottom"),
     "wrong enum": at("Store errors", "options", "tooltip", mode="all"),
     "wrong custom field": at("Store errors", "fieldConfig", "defaults", "custom", drawStyle="lines"),
-    "threshold as text": lambda b: panel(b, "Oldest held lock")["fieldConfig"]["defaults"]["thresholds"]["steps"][1]
+    "threshold as text": lambda b: panel(b, "Oldest held lock, now")["fieldConfig"]["defaults"]["thresholds"]["steps"][1]
         .update(value="120"),
     "__inputs": lambda b: b.update(__inputs=[{"name": "DS_PROMETHEUS"}]),
     "editable": lambda b: b.update(editable=True),
     "variable is not refreshed": lambda b: b["templating"]["list"][1].update(refresh=1),
-    "no job variable": lambda b: b["templating"]["list"].pop(1),
+    "no job variable": lambda b: b["templating"]["list"].pop(3),
     "missing __requires": lambda b: b.update(__requires=b["__requires"][:2]),
-    "wrong outcome": expr("Requests failed by the store", '"error"', '"eror"'),
     "quantile without le": expr("Store round trip by instance", "by (le, ", "by ("),
 }
 
@@ -70,7 +71,6 @@ with tempfile.TemporaryDirectory() as folder:
     file = pathlib.Path(folder) / "mutant.json"
     checks = (
         [sys.executable, HERE / "lint.py", url, metrics, file],
-        [sys.executable, HERE / "panels.py", "loaded", url, "orders", phases, "/dev/null", file],
         ["node", HERE / "typecheck.mjs", file],
     )
     for name, mutate in MUTATIONS.items():

@@ -18,12 +18,12 @@ mode, url, job, phases, out, *files = sys.argv[1:]
 phases = json.load(open(phases))
 prometheus = Prometheus(url)
 still = read_exceptions(pathlib.Path(__file__).with_name("exceptions.txt"))
-start, end = phases["warm-up"], phases["good again"]  # so the pictures end during the incident
+start, end = phases["warm-up"], phases["good again"]
 seconds = round(end - start)
 step = max(1, seconds // 240)
 values = {
     "__rate_interval": f"{max(step + 1, 4)}s", "__interval": f"{step}s", "__range": f"{seconds}s",
-    "job": job, "instance": ".+", "lock": ".+",
+    "cluster": ".*", "namespace": ".*", "job": job, "instance": ".+", "lock": ".+",
 }
 
 
@@ -47,7 +47,7 @@ for file in files:
         selector, label = re.fullmatch(r"label_values\((.+), *(\w+)\)", variable["query"]["query"]).groups()
         answer = prometheus.get(f"/api/v1/label/{label}/values",
                                 **{"match[]": fill_in(selector, values), "start": start, "end": end})
-        if not answer.get("data"):
+        if answer["status"] != "success" or not answer.get("data") and variable.get("allValue") != ".*":
             problems.append(f"{board['uid']}: variable {variable['name']} has no values")
         elif not variable["multi"]:
             values[variable["name"]] = "orders"  # the lock that has the load

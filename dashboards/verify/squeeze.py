@@ -2,16 +2,15 @@
 """Makes rules run faster: every window, wait and offset is divided by FACTOR. Thresholds stay as they are, except for the age
 of the oldest hold, which is a time too.
 
-usage: squeeze.py RULES.yml OUT.yml [FACTOR]
-With the default of 60, a minute becomes a second: a run of two minutes corresponds to two hours.
+usage: squeeze.py RULES.yml OUT.yml FACTOR
 """
 import re
 import sys
 
 SECONDS = {"m": 60, "h": 60 * 60, "d": 24 * 60 * 60}
 
-source, out, *factor = sys.argv[1:]
-FACTOR = int(factor[0]) if factor else 60
+source, out, factor = sys.argv[1:]
+FACTOR = int(factor)
 
 
 def squeeze(match):

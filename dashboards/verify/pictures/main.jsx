@@ -136,7 +136,7 @@ function Dashboard() {
         const { x, y, w, h } = panel.gridPos;
         const box = { position: 'absolute', left: x * COLUMN + 4, top: HEADER + y * ROW, width: w * COLUMN - 8, height: h * ROW - 8 };
         return panel.type === 'row'
-          ? <div key={panel.id} style={{ ...box, color: theme.colors.text.primary, fontWeight: 500, padding: 4 }}>{panel.title}</div>
+          ? <div key={panel.id} style={{ ...box, color: theme.colors.text.primary, fontWeight: 500, padding: 4 }}>{panel.title.replace('$lock', 'orders')}</div>
           : <div key={panel.id} style={box}>
             <PanelChrome width={box.width} height={box.height} title={panel.title}>
               {(width, height) => <Guard><Body panel={panel} data={data} width={width} height={height} range={range} /></Guard>}
