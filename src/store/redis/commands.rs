@@ -77,7 +77,7 @@ pub(crate) fn look(owned: Owned<'_>) -> Request<'_> {
 }
 
 pub(crate) fn release(owned: Owned<'_>) -> Request<'_> {
-    Request::new(Command::Delete { script: &RELEASE, key: owned.key, token: owned.token })
+    script(&RELEASE, Keys::One(owned.key), [token(owned.token), None, None])
 }
 
 pub(crate) fn hand_over<'a>(owned: Owned<'a>, next: &'a OwnerToken, ttl: Duration) -> Request<'a> {

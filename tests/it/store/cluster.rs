@@ -585,8 +585,6 @@ async fn refusal_of_one_master_concerns_only_its_own_keys_and_that_of_all_master
     let cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes {
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
-        // Valkey 9 could release locks with it, without a script and `DEL`. Other servers do not know it.
-        let _unknown = node.try_command::<()>(&["ACL", "SETUSER", "app", "-delifeq"]).await;
     }
     for (command, refuses_new_locks) in [("set", true), ("@scripting", false), ("del", false)] {
         let rules = ["-", "+"].map(|sign| format!("{sign}{command}"));

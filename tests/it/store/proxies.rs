@@ -58,19 +58,6 @@ async fn locks_work_if_hello_is_never_answered() {
 }
 
 #[tokio::test]
-async fn locks_work_if_a_proxy_before_valkey_does_not_know_delifeq() {
-    for refusal in [Verdict::Refuse("ERR not available".to_owned()), Verdict::Close] {
-        let redis = RedisServer::start().await;
-        check_works(&front(&redis, move |words, _| match words {
-            ["HELLO"] => Verdict::Replace(&["EVAL", "return {'server', 'valkey', 'version', '9.0.0'}", "0"]),
-            ["DELIFEQ", ..] => refusal.clone(),
-            _ => Verdict::Pass,
-        }))
-        .await;
-    }
-}
-
-#[tokio::test]
 async fn locks_work_behind_twemproxy() {
     let (proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     check_works(&proxy.url).await;
@@ -191,8 +178,6 @@ async fn check_with_the_documented_permissions_is_refused_nothing() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let user = "ACL SETUSER locks on >pw resetkeys ~p:* ~fence:* -@all +set +get +del +pexpire +pttl +time +eval +evalsha +client|tracking";
     let () = redis.command(&user.split(' ').collect::<Vec<_>>()).await;
-    // The guide adds it on Valkey 9. Other servers do not know it.
-    let _unknown = redis.try_command::<()>(&["ACL", "SETUSER", "locks", "+delifeq"]).await;
     check_works(&format!("redis://locks:pw@{}", redis.addr())).await;
     assert_eq!(redis.command::<Vec<redis::Value>>(&["ACL", "LOG"]).await, []);
     assert_eq!(logged.lines_with("WARN"), [""; 0]);

@@ -60,7 +60,6 @@ pub(crate) struct Shared {
     links: Mutex<Vec<(String, Weak<Link>)>>,
     fastest_handshake: Mutex<Option<Duration>>,
     hello: Arc<Optional>,
-    delifeq: Arc<Optional>,
     /// The server in the URL has said so in the last handshake.
     is_replica: Arc<AtomicBool>,
 }
@@ -290,7 +289,6 @@ impl Connector {
         greeted.hello.is_replica().map_or(Ok(()), |is_replica| self.accept_role(is_replica))?;
         let mut link = Link::new(transport, greeted.round_trip);
         link.role_question = greeted.role_question;
-        link.delifeq = greeted.hello.has_delifeq().then(|| Arc::clone(&self.shared.delifeq));
         link.tracking = self.changes.as_ref().map(|_| {
             let message = "the server does not accept HELLO 3 or CLIENT TRACKING";
             let tracking = tracking.ok_or_else(|| StoreError::new(StoreErrorKind::NoPermission, message))?;

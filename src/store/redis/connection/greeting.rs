@@ -122,12 +122,6 @@ impl Hello {
         from_redis_value(self.0.get(field)?.clone()).ok()
     }
 
-    /// Whether the server is Valkey 9 or later.
-    pub(super) fn has_delifeq(&self) -> bool {
-        let version = self.text("version").and_then(|version| version.split('.').next()?.parse().ok());
-        self.text("server").as_deref() == Some("valkey") && version >= Some(9)
-    }
-
     /// `None` if the role is unknown, or does not matter: a replica in a cluster redirects all writes.
     pub(super) fn is_replica(&self) -> Option<bool> {
         let role = self.text("role").filter(|_| self.text("mode").as_deref() != Some("cluster"))?;

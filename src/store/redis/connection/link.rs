@@ -55,8 +55,6 @@ pub(crate) struct Link {
     round_trip: AtomicU64,
     opened_at: Moment,
     evalsha: Optional,
-    /// Set if the server has `DELIFEQ`, which needs a quarter of the time of a script.
-    pub(super) delifeq: Option<Arc<Optional>>,
     /// Set if the server was a master when the connection was opened: the command that asks again.
     pub(super) role_question: Option<&'static [&'static str]>,
     /// For a connection of a watch: whether the server reports changes, or why it does not.
@@ -88,7 +86,6 @@ impl Link {
             round_trip,
             opened_at: Clock::system().now(),
             evalsha: Optional::default(),
-            delifeq: None,
             role_question: None,
             tracking: None,
         }
@@ -171,8 +168,7 @@ impl Link {
     }
 
     async fn exchange(&self, request: &Request<'_>, in_full: bool) -> Result<Value, StoreError> {
-        let has_delifeq = || self.delifeq.as_ref().is_some_and(|delifeq| delifeq.is_on());
-        let is_native = !in_full && (!request.is_delete() || has_delifeq());
+        let is_native = !in_full;
         let mut call =
             Call { number: fastrand::u32(..), in_full: in_full || !self.evalsha.is_on(), is_native };
         let mut was_refused = false;
@@ -188,11 +184,6 @@ impl Link {
                 {
                     (call.in_full, was_refused) = (true, true);
                 }
-                // The script also tells whether there is another holder.
-                reply if request.is_delete() && call.is_native && !self.has_deleted(&reply) => {
-                    reply?;
-                    call.is_native = false;
-                }
                 reply => {
                     let reply = read(request, call, reply?);
                     if was_refused && reply.is_ok() {
@@ -202,19 +193,6 @@ impl Link {
                 }
             }
         }
-    }
-
-    /// Reads the reply to `DELIFEQ`. A proxy that lacks it sends an error, or closes the connection.
-    fn has_deleted(&self, reply: &Result<Value, StoreError>) -> bool {
-        use StoreErrorKind::{NoPermission, Server};
-        let Some(delifeq) = &self.delifeq else { return false };
-        match reply.as_ref().map(refusal) {
-            Ok(None) => delifeq.worked(),
-            Ok(Some(error)) if matches!(error.kind(), NoPermission | Server) => drop(delifeq.turn_off()),
-            Err(error) if error.is_unresolved() && !delifeq.has_worked() => drop(delifeq.turn_off()),
-            _ => {}
-        }
-        matches!(reply, Ok(Value::Int(1)))
     }
 
     /// Notes what the error means for this connection.

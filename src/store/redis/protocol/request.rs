@@ -38,12 +38,6 @@ pub(crate) enum Command<'a> {
         keys: &'a [&'a [u8]],
         args: &'a [Option<Arg<'a>>],
     },
-    /// `DELIFEQ key token`, or the script that does the same.
-    Delete {
-        script: &'static Script,
-        key: &'a LockKey,
-        token: &'a OwnerToken,
-    },
     /// One or two commands, each as a list of words.
     Questions(&'a [&'a [&'a str]]),
 }
@@ -73,7 +67,7 @@ pub(crate) struct Call {
     /// and not the answer to another one.
     pub(crate) number: u32,
     pub(crate) in_full: bool,
-    /// `SET` or `DELIFEQ` instead of the script.
+    /// `SET` and `GET` instead of the script.
     pub(crate) is_native: bool,
 }
 
@@ -124,14 +118,10 @@ impl<'a> Request<'a> {
         self.unanswered.is_some() || matches!(self.command, Command::Queued { .. })
     }
 
-    pub(crate) fn is_delete(&self) -> bool {
-        matches!(self.command, Command::Delete { .. })
-    }
-
     /// Whether the reply has to repeat the number of the call.
     pub(crate) fn is_script(&self, call: Call) -> bool {
         match self.command {
-            Command::Set { .. } | Command::Delete { .. } => !call.is_native,
+            Command::Set { .. } => !call.is_native,
             Command::Script { .. } | Command::Queued { .. } => true,
             Command::Questions(_) => false,
         }
@@ -154,15 +144,6 @@ impl<'a> Request<'a> {
                 self.start(b"GET", 1, out);
                 out.text(key.as_bytes());
                 self.count(2)
-            }
-            Command::Delete { key, token, .. } if call.is_native => {
-                self.start(b"DELIFEQ", 2, out);
-                out.text(key.as_bytes());
-                out.text(token.as_str().as_bytes());
-                self.count(1)
-            }
-            Command::Delete { script, key, token } => {
-                self.write_script(script, call, Keys::One(key), &[Some(Arg::Token(token))], out)
             }
             Command::Script { script, keys, args } => self.write_script(script, call, keys, &args, out),
             Command::Queued { script, keys, args } => {
@@ -309,7 +290,7 @@ mod tests {
             Command::Set { script: &SCRIPT, key, token, ttl: 30_000 },
             Command::Script { script: &SCRIPT, keys: Keys::One(key), args },
             Command::Script { script: &SCRIPT, keys: Keys::All(&[b"a", b""]), args: [None; 3] },
-            Command::Delete { script: &SCRIPT, key, token },
+            Command::Queued { script: &SCRIPT, keys: &[b"a", b"b"], args: &args },
             Command::Questions(&[&["CLUSTER", "SLOTS"], &["CLUSTER", "INFO"]]),
         ];
         for request in commands.map(Request::new).into_iter().flat_map(|request| [request, request.asking()])
