@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass, field
 from typing import Callable
 
-from service import Idle, Leaders, Mixed, Recipe, Service, fake_clock, free_port
+from service import Idle, Leaders, Recipe, Service, Single, fake_clock, free_port
 
 CAUSES = {}
 
@@ -79,11 +79,12 @@ def hang_and_crash(service: Service) -> None:
     time.sleep(3)
 
 
-@cause("TowerLockBypassed", 10, ("panel", "Store errors", {"kind": "timeout"}), service=Mixed, quick=True,
+@cause("TowerLockBypassed", 12, ("panel", "Store errors", {"kind": "timeout"}), quick=True,
        must={"TowerLockErrorBudgetBurn", "TowerLockRenewalsFailing", "TowerLockLost"},
        also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockStoreSlow"})
-def outage(service: Mixed) -> None:
+def outage(service: Service) -> None:
     """Redis hangs and crashes by turns, and one instance proceeds without locks."""
+    service.replace_instance(1, "--on-store-error", "proceed")
     service.repeat(lambda: hang_and_crash(service))
 
 
@@ -93,8 +94,8 @@ def change_locks(service: Service) -> None:
         time.sleep(1)
 
 
-@cause("TowerLockLost", 3, lost("taken_over"), must={"TowerLockReleasesFailing"}, also=LOSSES, service=Mixed, quick=True)
-def overwritten(service: Mixed) -> None:
+@cause("TowerLockLost", 3, lost("taken_over"), must={"TowerLockReleasesFailing"}, also=LOSSES, service=Single, quick=True)
+def overwritten(service: Single) -> None:
     """Another program overwrites and deletes held locks."""
     service.repeat(lambda: change_locks(service))
 
@@ -129,14 +130,14 @@ def frozen(service):
 
 @cause("TowerLockStoreDown", 6, ("panel", "Store errors", {"kind": "connect"}), also={"TowerLockErrorBudgetBurn"}, quick=True)
 def cut_off(service):
-    """One instance cannot reach Redis, the others can."""
-    service.replace_instance(2, redis_port=free_port())
+    """One instance cannot reach Redis, the other can."""
+    service.replace_instance(1, redis_port=free_port())
 
 
 @cause("TowerLockNotLocking", 12, ("panel", "Requests without a lock", {"reason": "disabled"}), quick=True)
 def unlocked(service):
     """A deployment runs every request without its lock."""
-    for i in range(3):  # killed, because they would finish their requests first, and the alert would come late
+    for i in range(service.count):  # killed, because they would finish their requests first, and the alert would come late
         service.replace_instance(i, "--disabled", how=signal.SIGKILL)
 
 
@@ -152,7 +153,7 @@ def impatient(service):
     service.repeat(lambda: service.ship("popular-order", 300, timeout=0.15), 0, 8)
 
 
-@cause("TowerLockKeyWithoutExpiry", 10, ("log", "lock key has no expiry", 'holder="importing'), quick=True,
+@cause("TowerLockKeyWithoutExpiry", 10, ("log", "lock key has no expiry", 'holder="importing'), service=Single, quick=True,
        also={"TowerLockRequestsRefused"})
 def without_expiry(service):
     """Another program sets lock keys without an expiry."""
@@ -170,20 +171,23 @@ def foreign(service):
         service.repeat(lambda order=order: service.ship(order, 5000, port=port), 0.1)
 
 
-@cause("TowerLockRequestsRefused", 18, ("panel", "Refused and failed by lock", {"lock": "orders"}), service=Mixed, quick=True)
+@cause("TowerLockRequestsRefused", 18, ("panel", "Refused and failed by lock", {"lock": "orders"}), service=Single, quick=True)
 def hot_order(service):
-    """Many requests are sent for the same order, and some clients give up."""
+    """Many requests are sent for the same order. Some clients give up, and some name no order."""
     service.repeat(lambda: service.ship("hot", 300), 0.1, 12)
     service.repeat(lambda: service.ship("hot", 300, timeout=0.3), 2)
+    service.repeat(lambda: service.ship(""), 5)
 
 
-@cause("TowerLockHeldLeak", 8, lost("max_hold"), service=Mixed, quick=True)
-def too_long(service: Mixed) -> None:
+@cause("TowerLockHeldLeak", 10, lost("max_hold"), service=Single, quick=True)
+def too_long(service: Single) -> None:
     """A handler runs for longer than max_hold."""
-    service.hold("long", 1, 10_000, instance=1)
+    service.replace_instance(0, "--max-hold", "8s")
+    service.hold("endless", 1, 10_000)
 
 
-@cause("TowerLockHeldLeak", 15, ("panel", "Oldest hold by instance", {}), quick=True, also={"TowerLockRequestsRefused"})
+@cause("TowerLockHeldLeak", 15, ("panel", "Oldest hold by instance", {}), service=Single, quick=True,
+       also={"TowerLockRequestsRefused"})
 def hanging(service):
     """Handlers never end."""
     for i in range(5):
@@ -196,19 +200,19 @@ def distant(service):
     port = free_port()
     threading.Thread(target=asyncio.run, args=(slow_proxy(port, service.redis_port, 0.06),), daemon=True).start()
     time.sleep(0.5)
-    service.replace_instance(2, redis_port=port)
+    service.replace_instance(1, redis_port=port)
 
 
-@cause("TowerLockStoreSlow", 18, ("panel", "Store round trip by instance", {}), service=Mixed, quick=True,
-       also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockBypassed"})
-def slow(service: Mixed) -> None:
+@cause("TowerLockStoreSlow", 18, ("panel", "Store round trip by instance", {}), service=Single, quick=True,
+       also=STORE_FAILS | {"TowerLockRequestsRefused"})
+def slow(service: Single) -> None:
     """Redis answers only five times a second."""
     service.repeat(lambda: service.pause_redis(0.2), 0.02)
 
 
-@cause("TowerLockInstanceSilent", 40, ("panel", "Instances that do not answer", {}), service=Mixed,
-       also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockBypassed", "TowerLockStoreSlow"})
-def bad_day(service: Mixed) -> None:
+@cause("TowerLockInstanceSilent", 40, ("panel", "Instances that do not answer", {}),
+       also=STORE_FAILS | {"TowerLockRequestsRefused", "TowerLockStoreSlow"})
+def bad_day(service: Service) -> None:
     """Several causes follow each other, and then an instance is killed for good. The pictures show this."""
     hang_and_crash(service)
     time.sleep(8)
@@ -313,7 +317,7 @@ def clock_of_instance(service):
 @cause(ttl="2s")
 def killed(service):
     """Instances are killed and started again, one after the other."""
-    for i in range(3):
+    for i in range(service.count):
         service.replace_instance(i, how=signal.SIGKILL)
         time.sleep(15)
 
@@ -321,11 +325,11 @@ def killed(service):
 @cause(quick=True)
 def deployed(service):
     """A rolling deployment, then a scale-down."""
-    for i in range(3):
+    for i in range(service.count):
         service.replace_instance(i)
         time.sleep(2)
     time.sleep(10)
-    service.remove_instance(2)
+    service.remove_instance(1)
 
 
 @cause(service=Idle, quick=True)

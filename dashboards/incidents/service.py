@@ -65,7 +65,8 @@ def until_open(port, what):
 
 
 class Service:
-    program, count = "orders", 3
+    """Each instance costs processor time for its scrapes, so there are as few as the causes need."""
+    program, count = "orders", 2
     more_options = ("--max-wait", "1s", "--inspect")
     namespace = ""  # a label of the targets; Prometheus drops an empty one
 
@@ -150,10 +151,10 @@ class Service:
         finally:
             connection.close()
 
-    def hold(self, name: str, count: int, work_ms: int, instance: int | None = None) -> None:
+    def hold(self, name: str, count: int, work_ms: int) -> None:
         """Starts requests, and returns while they hold their locks."""
         for i in range(count):
-            threading.Thread(target=self.ship, args=(f"{name}-{i}", work_ms, instance), daemon=True).start()
+            threading.Thread(target=self.ship, args=(f"{name}-{i}", work_ms), daemon=True).start()
         time.sleep(0.5)
 
     def repeat(self, action, pause=0.0, times=1):
@@ -177,24 +178,12 @@ class Service:
             self.repeat(lambda i=i: self.ship(order(f"long{i}"), 4000), 0.2)
 
 
-class Mixed(Service):
-    """Two instances in a namespace. The second lets handlers run without their lock, and has a short `max_hold`."""
-    count, namespace = 2, "prod"
-
-    def start_instance(self, index: int, *options: str, **more: object) -> subprocess.Popen[bytes]:
-        lenient = ("--on-lost", "notify", "--on-store-error", "proceed", "--max-hold", "8s")
-        return super().start_instance(index, *(lenient if index == 1 else ()), *options, **more)
-
-    def load(self) -> None:
-        """Also some requests without an order."""
-        super().load()
-        self.repeat(lambda: self.ship(""), 5)
+class Single(Service):
+    """One instance, in a namespace."""
+    count, namespace = 1, "prod"
 
 
-class Idle(Service):
-    """One instance."""
-    count = 1
-
+class Idle(Single):
     def load(self) -> None:
         """It gets no requests."""
 
