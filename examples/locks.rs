@@ -200,6 +200,7 @@ async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Lock
         ages.extend(ages_at(url).await?);
     }
     let mut rows = Vec::new();
+    let queues = format!("{prefix}queue:");
     for stored in store.scan(prefix).await? {
         let holder = match store.holder(&stored, TIMEOUT).await {
             Err(error) if error.kind() == StoreErrorKind::WrongType => None,
@@ -209,6 +210,9 @@ async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Lock
         let (Some(holder), Ok(key)) = (holder, LockKey::new(&stored.as_bytes()[prefix.len()..])) else {
             continue;
         };
+        if holder.token().is_none() && stored.as_bytes().starts_with(queues.as_bytes()) {
+            continue;
+        }
         let inspected = holder.token().and_then(|token| ages.get(token.as_str().get(..TOKEN_SHOWN)?));
         let (digest, age) = match inspected {
             Some((digest, age)) => (digest.clone(), Some(*age)),

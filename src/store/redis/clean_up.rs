@@ -48,7 +48,8 @@ pub(super) async fn clean_up(
     limit: Duration,
     unanswered: &Unanswered,
 ) -> Result<Release, StoreError> {
-    let mut outcome = Ok(Release::Missing);
+    // Replies may not arrive, so it cannot wait to hear that the script is unknown.
+    let (release, mut outcome) = (&release.in_full(), Ok(Release::Missing));
     for link in links(unanswered) {
         let release = async { Arc::clone(&link).request(release, limit).await?.released() };
         let result = timeout(limit, release).await.unwrap_or_else(|_| {

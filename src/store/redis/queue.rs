@@ -33,6 +33,8 @@ const BUCKETS: usize = 1024;
 /// What a store has learnt about the queues.
 pub(super) struct Queue {
     scripts: Optional,
+    /// Until it has worked, the release is sent in full, which saves a round trip.
+    release: Optional,
     avoided_until: AtomicU64,
     /// Of the connection that has answered last, in nanoseconds.
     round_trip: AtomicU64,
@@ -43,7 +45,8 @@ pub(super) struct Queue {
 impl Default for Queue {
     fn default() -> Self {
         let contended = [const { AtomicU32::new(0) }; BUCKETS + 1];
-        Self { scripts: Optional::default(), avoided_until: 0.into(), round_trip: 0.into(), contended }
+        let (scripts, release) = Default::default();
+        Self { scripts, release, avoided_until: 0.into(), round_trip: 0.into(), contended }
     }
 }
 
@@ -106,8 +109,10 @@ impl Queue {
     ) -> Option<Result<Reply, StoreError>> {
         let queue = owned.key.queue();
         let (keys, args) = ([owned.key.as_bytes(), &queue], release_args(owned, turn, next));
-        let result = router.run(owned.key, owned.timeout, &commands::release_queued(&keys, &args)).await;
-        self.unless_refused(result)
+        let mut request = commands::release_queued(&keys, &args);
+        request.in_full = !self.release.has_worked();
+        let result = router.run(owned.key, owned.timeout, &request).await;
+        self.unless_refused(result.inspect(|_| self.release.worked()))
     }
 
     fn unless_refused(&self, result: Result<Reply, StoreError>) -> Option<Result<Reply, StoreError>> {

@@ -219,11 +219,18 @@ impl LockStore for RedisStore {
     async fn acquire(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
         let clock = Clock::system();
         let started = clock.now();
-        let expects_queue = attempt.waiter.is_some() && self.queue.is_expected(attempt.key, started);
-        if attempt.number > 1 || !self.get.is_on() || expects_queue {
+        if attempt.number > 1 || !self.get.is_on() {
             return Box::pin(self.acquire_by_script(attempt, attempt.timeout)).await;
         }
-        let reply = self.router.run(attempt.key, attempt.timeout, &commands::set(&attempt)).await;
+        let mut limit = attempt.timeout;
+        if attempt.waiter.is_some() && self.queue.is_expected(attempt.key, started) {
+            let places = slice::from_ref(attempt.key);
+            if let Some(reply) = Box::pin(self.attempt_in_order(&attempt, places, limit)).await {
+                return reply.and_then(|reply| resolved(&attempt, &reply, reply.acquired()));
+            }
+            limit = (started + limit).since(clock.now());
+        }
+        let reply = self.router.run(attempt.key, limit, &commands::set(&attempt)).await;
         let reply = reply.inspect_err(|error| {
             if error.kind() == StoreErrorKind::Connect && error.is_unresolved() && !self.get.has_worked() {
                 self.avoid_get("the connection was closed after SET and GET");

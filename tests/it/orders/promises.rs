@@ -179,8 +179,8 @@ async fn uncontended_request_costs_two_commands() {
     assert_eq!(grown("set"), REQUESTS);
     assert_eq!(grown("evalsha") + grown("eval"), REQUESTS);
     assert_eq!(grown("ping"), 0);
-    // Sent with the SET, and called by the script of the release.
-    assert!(grown("get") <= 2 * REQUESTS, "{after:?}");
+    // Sent with the SET, and called by the script of the release for the lock and its queue.
+    assert!(grown("get") <= 3 * REQUESTS, "{after:?}");
     check_settled(&orders, Some(REQUESTS + 1)).await;
     check_no_orphans(&redis, secs(30)).await;
 }

@@ -33,7 +33,9 @@ async fn replica_that_the_sentinel_names_is_not_used_until_it_is_a_master_again(
     let report = RedisStore::new(&url).unwrap().diagnose("p:").await;
     assert_eq!(report.error().map(|error| error.kind()), Some(StoreErrorKind::ReadOnly), "{report}");
     eventually("open connections to be left", secs(15), async || {
-        lock_once(&connected, &key("k")).await.is_err_and(|error| error.kind() == StoreErrorKind::ReadOnly)
+        // A release that is refused leaves its key.
+        let key = key(&fastrand::u64(..).to_string());
+        lock_once(&connected, &key).await.is_err_and(|error| error.kind() == StoreErrorKind::ReadOnly)
     })
     .await;
 

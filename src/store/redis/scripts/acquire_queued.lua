@@ -33,7 +33,7 @@ elseif free[1] then
     if not index then break end
     if entries[index] ~= own then
       soonest, value = entries[index][3], entries[index][6]
-      offer(KEYS[number], index)
+      offer(KEYS[number], index, 'NX')
     -- NX, as in acquire.lua.
     elseif redis.call('SET', KEYS[number], token, 'NX', 'PX', ARGV[3]) then
       taken = number

@@ -12,10 +12,10 @@ local text = redis.pcall('GET', QUEUE)
 local now, busy, pause, entries = LIFE, 0, 0, {}
 -- When the token has begun to wait, if it had an entry.
 local earlier
-if type(text) == 'string' and #text <= MOST * 256 then
-  local clock, since, ends = string.match(text, '^2 (%d+) (%d+) (%d+)')
+local clock, since, ends = string.match(type(text) == 'string' and text or '', '^2 (%d+) (%d+) (%d+)')
+if clock and #text <= MOST * 256 then
   local left = redis.call('PTTL', QUEUE)
-  if clock and #clock < 14 and left >= 0 and left <= LIFE and tonumber(clock) > LIFE then
+  if #clock < 14 and left >= 0 and left <= LIFE and tonumber(clock) > LIFE then
     now, busy, pause = clock - left, tonumber(since), tonumber(ends)
     if busy > now then busy = 0 end
     if pause > now + LIFE then pause = 0 end
@@ -31,10 +31,10 @@ if type(text) == 'string' and #text <= MOST * 256 then
     end
   end
 end
--- Returns the reply to its write, or nil if the key contains data of another program.
+-- Returns the reply to its write, or nil if the key contains something else, which can be a lock.
 -- With pcall, a full server loses the order, but no lock.
 local function save()
-  if type(text) == 'table' then return nil end
+  if text and not clock then return nil end
   if #entries == 0 and busy == 0 then return redis.pcall('DEL', QUEUE) end
   local lines = {string.format('2 %.0f %.0f %.0f', now + LIFE, busy, pause)}
   for index = 1, math.min(#entries, MOST) do
@@ -48,8 +48,8 @@ local function oldest(place)
     if entry[4] <= place and place <= entry[5] then return index end
   end
 end
--- Gives a free key to an entry, for just as long as its process needs to claim it.
-local function offer(key, index)
+-- Gives a key to an entry, for just as long as its process needs to claim it.
+local function offer(key, index, condition)
   local entry = table.remove(entries, index)
-  redis.call('SET', key, entry[6], 'NX', 'PX', entry[3])
+  redis.call('SET', key, entry[6], condition, 'PX', entry[3])
 end
