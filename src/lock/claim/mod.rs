@@ -128,7 +128,7 @@ impl Claim {
     }
 
     /// See [`Table::release`].
-    pub(crate) fn release(&self, may_hand_over: bool, now: Moment) -> (Turn, Option<Successor>) {
+    pub(crate) fn release(&self, may_hand_over: bool, now: Moment) -> (Turn, Option<Box<Successor>>) {
         self.table().release(&self.ticket, may_hand_over, now)
     }
 

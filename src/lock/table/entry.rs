@@ -148,7 +148,7 @@ impl Entry {
         index: usize,
         may_hand_over: bool,
         change: &mut Change<'_>,
-    ) -> (Turn, Option<Successor>) {
+    ) -> (Turn, Option<Box<Successor>>) {
         let Record { id, line, phase: Phase::Holding | Phase::Releasing { .. }, .. } = self.records[index]
         else {
             return (Turn::CLEAN_UP, None);
@@ -156,21 +156,21 @@ impl Entry {
         let pauses = self.fairness.releasing(change.now, change.turn_limit, self.uses_all_places(line));
         self.records[index].phase = Phase::Releasing { pauses };
         let next = (may_hand_over && !pauses && !line.has_limit() && self.records.len() > 1)
-            .then(|| self.choose_successor(id, line))
+            .then(|| self.choose_successor(id, line, change.now))
             .flatten();
         let pause_after = if pauses { Duration::ZERO } else { change.turn_limit.1 };
         (self.fairness.turn(change.now, pause_after, next.as_ref().map(|next| next.request.since)), next)
     }
 
-    fn choose_successor(&mut self, giver: u64, line: Line) -> Option<Successor> {
-        let is_admitted = |record: &Record| record.seeker.as_ref().is_some_and(|seeker| seeker.is_admitted);
+    fn choose_successor(&mut self, giver: u64, line: Line, now: Moment) -> Option<Box<Successor>> {
+        let is_ready = |seeker: &Seeker| seeker.is_admitted && now < seeker.overdue_at;
         let mut waiters =
             self.records.iter_mut().filter(|record| record.line == line && record.phase == Phase::Waiting);
-        let next = waiters.find(|record| is_admitted(record))?;
+        let next = waiters.find(|record| record.seeker.as_deref().is_some_and(is_ready))?;
         next.phase = Phase::Receiving;
         let seeker = next.seeker.as_mut()?;
         seeker.giver = giver;
-        Some(Successor { id: next.id, token: next.token.clone(), request: seeker.request })
+        Some(Box::new(Successor { id: next.id, token: next.token.clone(), request: seeker.request }))
     }
 
     /// Whether other processes may be waiting because of this one.
@@ -273,8 +273,9 @@ impl Entry {
             let Record { phase, seeker: Some(seeker), .. } = &self.records[other] else { continue };
             let (is_asking, mut freed) = (*phase == Phase::Asking, Freed::Nothing);
             if has_freed && self.records[other].competes_with(place.map_or(owned, Line::Place)) {
-                let explains =
-                    is_asking && self.explains(&self.records[index], other, named(seeker.refusal.as_ref()));
+                let explains = is_asking
+                    && self.explains(&self.records[index], other, named(seeker.refusal.as_ref()))
+                    && self.has_place_for(other);
                 freed = if explains { Freed::ByPredecessor } else { Freed::ByRival };
             }
             let Some(seeker) = &mut self.records[other].seeker else { continue };
@@ -286,7 +287,7 @@ impl Entry {
     }
 
     /// Whether the token of `leaving` may be why the claim at `index` is refused, by rule 3.
-    /// `holder` is the token that the refusal names.
+    /// `holder` is the token that the refusal names. See also [`Self::has_place_for`].
     pub(super) fn explains(&self, leaving: &Record, index: usize, holder: Option<&OwnerToken>) -> bool {
         let Record { id, line, seeker: Some(seeker), .. } = &self.records[index] else { return false };
         let is_releasing = matches!(leaving.phase, Phase::Releasing { .. });
@@ -305,17 +306,18 @@ impl Entry {
             (if is_releasing { seeker.request.unless_held } else { is_named })
                 || line.has_limit() && leaving.place.is_some()
         };
-        (leaving.gone_on < *id || is_rival_that_counts && seeker.retries < MAX_RETRIES)
-            && (!line.has_limit() || self.has_place_for(index))
+        leaving.gone_on < *id || is_rival_that_counts && seeker.retries < MAX_RETRIES
     }
 
-    /// Whether the holders and the older claims of this process leave a place for a claim.
-    fn has_place_for(&self, index: usize) -> bool {
+    /// Whether the holders and the older claims of this process leave a place of a limit for a claim.
+    /// Otherwise no token that leaves explains its refusal.
+    pub(super) fn has_place_for(&self, index: usize) -> bool {
         let line = self.records[index].line;
         let is_ahead = |(other, record): &(usize, &Record)| {
             record.competes_with(line) && (record.is_in_use() || *other < index && record.seeker.is_some())
         };
-        self.records.iter().enumerate().filter(is_ahead).count() < line.places().len()
+        !line.has_limit()
+            || self.records.iter().enumerate().filter(is_ahead).nth(line.places().len() - 1).is_none()
     }
 }
 

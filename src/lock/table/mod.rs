@@ -225,7 +225,7 @@ impl Table {
         ticket: &Ticket,
         may_hand_over: bool,
         now: Moment,
-    ) -> (Turn, Option<Successor>) {
+    ) -> (Turn, Option<Box<Successor>>) {
         self.change(ticket, now, |entry, index, change| entry.release(index, may_hand_over, change))
             .unwrap_or((Turn::CLEAN_UP, None))
     }

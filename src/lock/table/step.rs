@@ -149,6 +149,7 @@ impl Entry {
     }
 
     fn waiting(&mut self, index: usize, is_contended: &mut bool, change: &mut Change<'_>) -> Option<Step> {
+        self.records[index].seeker.as_mut()?.continues_at(change.now);
         let (now, Record { line, seeker, .. }) = (change.now, &self.records[index]);
         let (line, request, was_admitted) = (*line, seeker.as_ref()?.request, seeker.as_ref()?.is_admitted);
         let blocker = self.records.iter().find(|other| other.blocks(line, now))?;
@@ -206,6 +207,7 @@ impl Entry {
 
     fn is_explained(&self, index: usize, holder: Option<&OwnerToken>) -> bool {
         self.records.iter().any(|leaving| leaving.seeker.is_none() && self.explains(leaving, index, holder))
+            && self.has_place_for(index)
     }
 
     fn wait(&mut self, index: usize, until: Moment, wait: Wait) -> Option<Step> {

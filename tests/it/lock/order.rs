@@ -274,3 +274,34 @@ async fn waiter_behind_a_long_holder_sends_at_most_five_commands_a_second() {
         );
     }
 }
+
+#[tokio::test]
+async fn lock_whose_key_is_the_name_of_a_queue_is_left_alone() {
+    let redis = RedisServer::start().await;
+    let named_so = locker(&redis.url()).acquire(&key("queue:{p:k}")).await.unwrap();
+    check_exclusion(&redis.url(), key("k"), async {}).await;
+    named_so.release().await.expect("still held");
+}
+
+#[tokio::test]
+async fn release_with_a_waiter_succeeds_while_the_slot_moves() {
+    let cluster = Cluster::without_replicas().await;
+    let guard = locker(&cluster.url()).acquire(&key("{b}")).await.unwrap();
+    let waiter = start_waiter(&locker(&cluster.url()), &[key("{b}")], async {}).await;
+    cluster.start_moving_keys().await;
+    guard.release().await.unwrap();
+    waiter.end().await;
+}
+
+#[tokio::test]
+async fn lock_is_not_handed_over_to_a_waiter_that_has_not_been_polled_for_long() {
+    let redis = RedisServer::start().await;
+    let (own, k) = (locker(&redis.url()), key("k"));
+    let guard = own.acquire(&k).await.unwrap();
+    let mut parked = Box::pin(own.acquire(&k));
+    assert!(parked.as_mut().now_or_never().is_none());
+    sleep(ms(3100)).await;
+    guard.release().await.unwrap();
+    assert_eq!(redis.get("p:k").await, None);
+    parked.await.expect("the lock, when it is polled again").release().await.unwrap();
+}
