@@ -124,7 +124,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
             _ = interrupt.recv() => {}
         }
         // Asks the work to return, and waits until the lock is released.
-        locker.shutdown(Duration::from_secs(5)).await
+        locker.drain(Duration::from_secs(5)).await
     };
     tokio::join!(locker.run_as_leader(&key, |leader| work(leader, options.verbose)), shutdown);
     Ok(())

@@ -9,6 +9,7 @@ use std::error::Error;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep};
 use tower_redis_lock::{
     AcquireError, HeldLock, LockError, LockKey, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore,
@@ -17,6 +18,9 @@ use tower_redis_lock::{
 /// How far the clocks of the instances may differ. An instance whose clock is behind asks for a
 /// period later than the others, and must still find it finished.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
+
+/// How long a run may continue after SIGTERM.
+const DRAIN_LIMIT: Duration = Duration::from_secs(20);
 
 /// Sends the bills of each period once.
 #[derive(Parser)]
@@ -63,35 +67,54 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let locker = locker.name("bills").owner(instance).settings(settings).build()?;
 
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let drain = async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        locker.drain(DRAIN_LIMIT).await
+    };
+    tokio::select! {
+        result = schedule(&locker, every, work) => result,
+        _report = drain => Ok(()),
+    }
+}
+
+async fn schedule(locker: &Locker, every: Duration, work: Duration) -> Result<(), Box<dyn Error>> {
+    let running = LockKey::from_parts(["bills", "running"])?;
     // With several attempts in each period, this instance can repeat the job of one that was killed, if the lock expires before the
     // period ends.
-    let mut ticks = interval(ttl / 2);
+    let mut ticks = interval(locker.settings().ttl() / 2);
     // The first period that was not run, as far as this instance knows.
     let mut next = None;
     loop {
         ticks.tick().await;
         // The scheduled period is a part of the key, so it does not matter when an instance tries.
         let period = SystemTime::now().duration_since(UNIX_EPOCH)?.as_nanos() / every.as_nanos();
-        // The work took too long or failed, or Redis could not be used. If this must not happen, let each run also bill the earlier
+        // A run took too long or failed, or Redis could not be used. If this must not happen, let each run also bill the earlier
         // periods that are still open in the database.
         for skipped in next.unwrap_or(period)..period {
             println!("period {skipped}: skipped, unless another instance has run it");
         }
         let key = LockKey::from_parts(["bills", &period.to_string()])?;
         next = next.max(Some(period));
-        match locker.run_once(&key, every * 2 + CLOCK_DIFFERENCE, |held| send_bills(held, period, work)).await
-        {
-            // `None`: another instance runs it, or has run it.
-            Ok(None | Some(Ok(()))) => next = Some(period + 1),
-            Ok(Some(Err(error))) => {
-                next = Some(period);
-                println!("period {period}: failed: {error}");
-            }
-            Err(AcquireError::Lost(reason)) => {
-                next = Some(period);
+        let run =
+            |_| locker.run_once(&key, every * 2 + CLOCK_DIFFERENCE, |held| send_bills(held, period, work));
+        // The runs of all periods share this lock, so a slow run does not overlap with the next one.
+        match locker.try_with_lock(&running, run).await {
+            // Another instance works, on this period or on an earlier one.
+            Ok(None) => {}
+            // `None`: another instance has run it.
+            Ok(Some(Ok(None | Some(Ok(()))))) => next = Some(period + 1),
+            Ok(Some(Ok(Some(Err(error))))) => println!("period {period}: failed: {error}"),
+            Ok(Some(Err(AcquireError::Lost(reason)))) | Err(LockError::Lost(reason)) => {
                 println!("period {period}: stopped: {reason}");
             }
-            Err(error) => println!("period {period}: not now: {error}"),
+            Ok(Some(Err(error))) | Err(LockError::Acquire(error)) => {
+                println!("period {period}: not now: {error}")
+            }
+            Err(error) => return Err(error.into()),
         }
     }
 }

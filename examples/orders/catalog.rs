@@ -11,10 +11,13 @@ use axum::routing::get;
 use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::json;
+use tower_redis_lock::redis::RedisResult;
 use tower_redis_lock::{ConfigError, LockKey, Locker, Rejection};
 
 use crate::cache::Cache;
 use crate::options::Options;
+
+const LONGEST_FILL: Duration = Duration::from_secs(300);
 
 pub(crate) fn router(locker: &Locker, options: &Options) -> Result<Router, ConfigError> {
     // If the filling process is killed, requests wait until its lock has expired, and one takes over.
@@ -38,18 +41,21 @@ async fn entry(
     Query(work): Query<Work>,
 ) -> Result<Response, Rejection> {
     let key = LockKey::from_parts(["catalog", &id])?;
-    let fill = |_held| async {
-        tokio::time::sleep(Duration::from_millis(work.work_ms)).await;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let filled_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
-        cache.set(key.as_bytes(), filled_at_us).await?;
-        Ok(filled_at_us)
-    };
-    Ok(match locker.single_flight(&key, || cache.get(key.as_bytes()), fill).await? {
+    // The fill continues if this client gives up, so it owns what it uses.
+    let fill = |_held| compute(Arc::clone(&cache), key.clone(), Duration::from_millis(work.work_ms));
+    Ok(match locker.single_flight_to_end(&key, LONGEST_FILL, || cache.get(key.as_bytes()), fill).await? {
         Ok(filled_at_us) => Json(json!({ "filled_at_us": filled_at_us })).into_response(),
         Err(error) => {
             tracing::error!(error = error.to_string(), "cache failed");
             (StatusCode::SERVICE_UNAVAILABLE, "the cache cannot be used\n").into_response()
         }
     })
+}
+
+async fn compute(cache: Arc<Cache>, key: LockKey, work: Duration) -> RedisResult<u64> {
+    tokio::time::sleep(work).await;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let filled_at_us = u64::try_from(now.as_micros()).unwrap_or(u64::MAX);
+    cache.set(key.as_bytes(), filled_at_us).await?;
+    Ok(filled_at_us)
 }

@@ -75,7 +75,7 @@ impl<'a> AcquisitionMetrics<'a> {
     }
 
     #[cold]
-    pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError) {
+    pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
         self.outcome = match error {
             AcquireError::Contended(_) | AcquireError::LimitReached(_) => AcquisitionOutcome::Contended,
             AcquireError::QueueFull => AcquisitionOutcome::QueueFull,
@@ -85,7 +85,7 @@ impl<'a> AcquisitionMetrics<'a> {
         if let AcquireError::Contended(holder) = error {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
-            self.metrics.log().contended(key, holder, self.attempts, wait);
+            self.metrics.log().contended(key, holder, is_own, self.attempts, wait);
         }
     }
 

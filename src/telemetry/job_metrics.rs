@@ -36,9 +36,16 @@ impl LockMetrics {
         });
     }
 
+    pub(crate) fn still_used_after_drain(&self, key: &LockKey) {
+        self.warn_of_job(
+            key,
+            "lock not released by drain, because its work still runs: run it with HeldLock::run",
+        );
+    }
+
     pub(crate) fn no_fill_within(&self, key: &LockKey, max_wait: Duration) {
         self.job_log().log(|suppressed| {
-            tracing::info!(
+            tracing::warn!(
                 lock = self.name(),
                 key = self.log().key(key),
                 ?max_wait,
@@ -46,6 +53,19 @@ impl LockMetrics {
                 "value not filled within max_wait"
             );
         });
+    }
+
+    /// Only the filler gets the error, and it may be gone.
+    pub(crate) fn fill_failed(&self, key: &LockKey) {
+        self.warn_of_job(key, "fill failed: the next caller fills the cache");
+    }
+
+    pub(crate) fn fill_dropped(&self, key: &LockKey) {
+        self.warn_of_job(key, "fill dropped with its caller: use single_flight_to_end");
+    }
+
+    pub(crate) fn fill_is_slow(&self, key: &LockKey) {
+        self.warn_of_job(key, "fill runs for longer than max_wait");
     }
 
     /// A caller of `single_flight` counts as waiting until the result is dropped.
@@ -60,13 +80,12 @@ impl LockMetrics {
     }
 
     pub(crate) fn fill_not_found(&self, key: &LockKey) {
+        self.warn_of_job(key, "value missing after its fill: let fill store it where look_up reads");
+    }
+
+    fn warn_of_job(&self, key: &LockKey, event: &'static str) {
         self.job_log().log(|suppressed| {
-            tracing::warn!(
-                lock = self.name(),
-                key = self.log().key(key),
-                suppressed,
-                "value missing after its fill: let fill store it where look_up reads"
-            );
+            tracing::warn!(lock = self.name(), key = self.log().key(key), suppressed, "{event}");
         });
     }
 }

@@ -4,12 +4,8 @@
 //! a field or a line.
 
 use std::fmt::Debug;
-use std::future::Future;
-use std::iter::successors;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::futures::TaskLocalFuture;
 use tracing::field::{DebugValue, debug};
 
 use super::throttle::Throttle;
@@ -36,42 +32,6 @@ pub(crate) struct LockLog {
     no_key: Throttle,
     incomplete_request: Throttle,
     job_failed: Throttle,
-}
-
-tokio::task_local! {
-    /// The locks that protect the work which is polled.
-    static WORK_OF: Option<WorkOf>;
-}
-
-#[derive(Clone)]
-pub(crate) struct WorkOf {
-    token: OwnerToken,
-    /// Of the locks that were acquired together with this one.
-    more: Vec<OwnerToken>,
-    /// Acquired before.
-    others: Option<Arc<Self>>,
-}
-
-/// Runs work that is protected by the locks with these tokens. If it requests one of them again, the log says so.
-pub(crate) fn run_work_of<F: Future>(
-    tokens: impl IntoIterator<Item = OwnerToken>,
-    work: F,
-) -> TaskLocalFuture<Option<WorkOf>, F> {
-    let around = WORK_OF.try_with(Clone::clone).unwrap_or_default();
-    let mut tokens = tokens.into_iter();
-    let locks = match tokens.next() {
-        Some(token) => Some(WorkOf { token, more: tokens.collect(), others: around.map(Arc::new) }),
-        None => around,
-    };
-    WORK_OF.scope(locks, work)
-}
-
-fn is_held_by_work(token: &OwnerToken) -> bool {
-    let is_it = |work: &Option<WorkOf>| {
-        let mut locks = successors(work.as_ref(), |locks| locks.others.as_deref());
-        locks.any(|locks| locks.token == *token || locks.more.contains(token))
-    };
-    WORK_OF.try_with(is_it).unwrap_or(false)
 }
 
 const BURST: u32 = 5;
@@ -194,8 +154,15 @@ impl LockLog {
     }
 
     /// An acquisition gave up because the lock stayed held. This is logged at info once a minute, for locks of this process and
-    /// for others, and otherwise at debug.
-    pub(super) fn contended(&self, key: &LockKey, holder: &Holder, attempts: u32, wait: Duration) {
+    /// for others, and otherwise at debug. The holder `is_own` if the caller runs under its lock.
+    pub(super) fn contended(
+        &self,
+        key: &LockKey,
+        holder: &Holder,
+        is_own: bool,
+        attempts: u32,
+        wait: Duration,
+    ) {
         macro_rules! log {
             ($level:ident, $suppressed:expr, $event:literal) => {
                 tracing::$level!(
@@ -217,7 +184,6 @@ impl LockLog {
                 }
             };
         }
-        let is_own = holder.token().is_some_and(is_held_by_work);
         // Work may use several places of a limit.
         if is_own && !key.has_limit() {
             self.mistake.log(|suppressed| {

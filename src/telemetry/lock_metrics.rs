@@ -205,7 +205,7 @@ impl LockMetrics {
         reason: LostReason,
         times: (Duration, Duration),
     ) -> LogLine {
-        counter(LOST, &[("lock", self.name()), ("reason", reason.as_str())]).increment(1);
+        counter(LOST, &[("lock", self.name()), ("reason", CountedLoss::of(reason).as_str())]).increment(1);
         let (metrics, key, token) = (self.clone(), key.clone(), token.clone());
         Box::new(move || metrics.log().lost(&key, &token, reason, times))
     }

@@ -4,7 +4,6 @@
 //! locker's name, `store` the store's. The [guide](crate::guide::metrics) lists the values of the other labels.
 
 use super::labels::*;
-use crate::error::LostReason;
 use crate::store::{Operation, StoreErrorKind};
 
 #[derive(Clone, Copy, Debug)]
@@ -75,7 +74,7 @@ catalogue! {
         "Finished renewal attempts.";
     RENEWAL_MARGIN = "tower_lock_renewal_margin_ratio", Histogram(lock),
         "Share of the ttl, 0 to 1, that was left when a renewal succeeded.";
-    LOST = "tower_lock_lost_total", Counter(lock, reason: LostReason),
+    LOST = "tower_lock_lost_total", Counter(lock, reason: CountedLoss),
         "Locks lost while they were held.";
     HANDLERS_ABORTED = "tower_lock_handlers_aborted_total", Counter(lock),
         "Handlers stopped because their lock was lost.";

@@ -15,7 +15,7 @@ use tower::BoxError;
 use super::locks::RequestLocks;
 use crate::http::BoxBody;
 use crate::http::options::policy::ReleaseMode;
-use crate::lock::LossSignal;
+use crate::lock::{Parked, call_work_of};
 
 /// The response body of a locked service: that of the inner service, or the one of a [`Rejection`](crate::Rejection).
 ///
@@ -44,8 +44,13 @@ enum Content<B> {
 
 type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 
-/// Reads the inner body and detects when the response is complete.
 struct Stream<B> {
+    frames: Frames<B>,
+    lock: Option<Lock>,
+}
+
+/// Reads the inner body and detects when the response is complete.
+struct Frames<B> {
     /// Boxed, because it is polled before the response is returned and must not move afterwards. Dropped when the response is
     /// complete and before the lock is released, because it may still use the locked resource.
     inner: Option<Pin<Box<B>>>,
@@ -58,11 +63,10 @@ struct Stream<B> {
     ends_with_last_byte: bool,
     /// Frames that were read and not returned yet.
     ahead: [Option<Result<Frame<Bytes>, BoxError>>; 2],
-    lock: Option<Lock>,
 }
 
 enum Lock {
-    Held { locks: RequestLocks, loss: LossSignal, mode: ReleaseMode },
+    Held { loss: Parked, locks: RequestLocks, mode: ReleaseMode },
     Releasing(Pin<Box<dyn Future<Output = ()> + Send>>),
 }
 
@@ -113,16 +117,22 @@ where
             return (Self::read(Bytes::new(), size), Some(locks));
         }
         let (inner, ends_with_last_byte) = (Some(Box::pin(body)), version < Version::HTTP_2);
-        let mut stream = Stream { inner, size, unsent, ends_with_last_byte, ahead: [None, None], lock: None };
+        let frames = Frames { inner, size, unsent, ends_with_last_byte, ahead: [None, None] };
+        let mut stream = Stream { frames, lock: None };
         // After a loss, only a body in memory is sent: another one may contain work.
-        let stops = size.exact().is_none() && locks.stopped_by().is_some();
-        let locks = if !stops && stream.read_ahead(2, cx) {
-            if let Some(data) = stream.only_frame(length) {
+        let is_complete = match size.exact() {
+            Some(_) => stream.frames.read_ahead(2, cx),
+            None => {
+                locks.stopped_by().is_none() && call_work_of(&locks.locks, || stream.frames.read_ahead(2, cx))
+            }
+        };
+        let locks = if is_complete {
+            if let Some(data) = stream.frames.only_frame(length) {
                 return (Self::read(data, size), Some(locks));
             }
             Some(locks)
         } else {
-            let loss = locks.loss_signal();
+            let loss = Parked::new(locks.loss_signal());
             stream.lock = Some(Lock::Held { locks, loss, mode });
             None
         };
@@ -130,7 +140,7 @@ where
     }
 }
 
-impl<B> Stream<B>
+impl<B> Frames<B>
 where
     B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,
@@ -172,40 +182,47 @@ where
         let data = frame.data_ref()?;
         length.is_none_or(|length| length == data.len() as u64).then(|| data.clone())
     }
+}
 
+impl<B> Stream<B>
+where
+    B: Body<Data = Bytes>,
+    B::Error: Into<BoxError>,
+{
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<NextFrame> {
-        loop {
-            match &mut self.lock {
-                Some(Lock::Held { loss, .. }) => {
-                    if let Poll::Ready(reason) = loss.poll(cx) {
-                        (self.inner, self.ahead) = (None, [None, None]);
-                        self.lock = None;
-                        return Poll::Ready(Some(Err(reason.into())));
+        let Self { frames, lock } = self;
+        if let Some(Lock::Held { loss, locks, .. }) = lock {
+            match loss.resume(cx, |cx| call_work_of(&locks.locks, || frames.read_ahead(1, cx))) {
+                Err(reason) => {
+                    (frames.inner, frames.ahead) = (None, [None, None]);
+                    *lock = None;
+                    return Poll::Ready(Some(Err(reason.into())));
+                }
+                Ok(false) => {}
+                Ok(true) => {
+                    if let Some(Lock::Held { loss, locks, mode }) = lock.take() {
+                        drop(loss);
+                        *lock = Some(Lock::Releasing(Box::pin(locks.release(mode))));
                     }
                 }
-                Some(Lock::Releasing(release)) => {
-                    ready!(release.as_mut().poll(cx));
-                    self.lock = None;
-                }
-                _ => {}
             }
-            let is_complete = self.read_ahead(1, cx);
-            if is_complete && let Some(Lock::Held { locks, mode, .. }) = self.lock.take() {
-                self.lock = Some(Lock::Releasing(Box::pin(locks.release(mode))));
-                continue;
-            }
-            let [first, second] = &mut self.ahead;
-            let frame = std::mem::replace(first, second.take());
-            return if frame.is_some() || is_complete { Poll::Ready(frame) } else { Poll::Pending };
         }
+        if let Some(Lock::Releasing(release)) = lock {
+            ready!(release.as_mut().poll(cx));
+            *lock = None;
+        }
+        let [first, second] = &mut frames.ahead;
+        let frame = std::mem::replace(first, second.take());
+        if frame.is_some() || frames.inner.is_none() { Poll::Ready(frame) } else { Poll::Pending }
     }
 
     fn is_end_stream(&self) -> bool {
+        let Frames { unsent, ahead, inner, .. } = &self.frames;
         // A server would take a body that ends too early for an empty one.
         self.lock.is_none()
-            && self.unsent.is_none_or(|unsent| unsent == 0)
-            && self.ahead[0].is_none()
-            && self.inner.is_none()
+            && unsent.is_none_or(|unsent| unsent == 0)
+            && ahead[0].is_none()
+            && inner.is_none()
     }
 }
 
@@ -232,7 +249,7 @@ where
             ContentProjection::Stream(stream) => {
                 let frame = ready!(stream.poll_frame(cx));
                 if let Some(Ok(frame)) = &frame {
-                    stream.size = without(stream.size, frame);
+                    stream.frames.size = without(stream.frames.size, frame);
                 }
                 Poll::Ready(frame)
             }
@@ -254,7 +271,7 @@ where
             Content::Free(body) => body.size_hint(),
             Content::Boxed(body) => body.size_hint(),
             Content::Omitted(size) | Content::Complete(_, size) => *size,
-            Content::Stream(stream) => stream.size,
+            Content::Stream(stream) => stream.frames.size,
         }
     }
 }

@@ -105,7 +105,7 @@ impl Waiting {
         };
         tokio::select! {
             biased;
-            () = engine.shutdown.cancelled() => None,
+            () = engine.caller_refused() => None,
             () = woken.notified() => Some(WakeCause::Local),
             cause = changed => Some(cause),
             () = sleep(pause) => Some(if expires == Some(pause) { WakeCause::Ttl } else { WakeCause::Poll }),
@@ -147,7 +147,7 @@ async fn until_turn(wake_ups: &WakeUps, position: u8, unwatched: Duration) -> Wa
 pub(super) async fn until_woken(engine: &Engine, woken: &Notify, until: Moment) -> bool {
     tokio::select! {
         biased;
-        () = engine.shutdown.cancelled() => false,
+        () = engine.caller_refused() => false,
         () = woken.notified() => true,
         () = sleep(until.since(engine.clock.now())) => {
             // The claim ahead may wait for a background task whose runtime has ended.

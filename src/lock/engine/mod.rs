@@ -8,8 +8,9 @@ mod probe;
 pub(super) mod release_tasks;
 mod typical_hold;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -22,7 +23,7 @@ use crate::lock::keeper::Keeper;
 use crate::lock::settings::LockSettings;
 use crate::lock::store_health::availability::Availability;
 use crate::lock::store_health::metered_store::MeteredStore;
-use crate::lock::table::Table;
+use crate::lock::table::{LocalHolder, Table};
 use crate::telemetry::{HotKeys, LockMetrics, LockNames, StoreMetrics};
 
 /// Shared by all lockers that were made from one builder.
@@ -40,8 +41,12 @@ pub(crate) struct Engine {
     /// Claims, and handlers that outlive their locks and clients. Closed when the locker shuts down.
     pub(crate) tasks: TaskTracker,
     pub(super) release_tasks: ReleaseTasks,
-    /// Ends waiting when the locker shuts down.
+    /// The process is about to end: leaders return, and new work is refused.
     pub(crate) shutdown: CancellationToken,
+    /// Work that holds a lock is refused too.
+    pub(crate) closed: CancellationToken,
+    /// The locks under which the work of a leader runs.
+    pub(super) leaders: watch::Sender<Vec<Weak<dyn LocalHolder>>>,
 }
 
 impl Engine {

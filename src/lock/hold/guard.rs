@@ -5,7 +5,7 @@ use std::fmt;
 use super::Hold;
 use super::held_lock::{HeldLock, KeptLock};
 use crate::clock::Moment;
-use crate::error::LockError;
+use crate::error::{LockError, LostReason};
 use crate::lock::claim::Claim;
 use crate::lock::keeper::WakeUps;
 
@@ -18,7 +18,7 @@ use crate::lock::keeper::WakeUps;
 /// [`Locker::with_lock`](crate::Locker::with_lock).
 ///
 /// If the process ends before that, the lock stays held until it expires: call
-/// [`Locker::shutdown`](crate::Locker::shutdown) first.
+/// [`Locker::drain`](crate::Locker::drain) first.
 #[must_use = "the lock is released when the guard is dropped: assign it to `_guard`, not to `_`"]
 pub struct LockGuard(KeptLock);
 
@@ -34,6 +34,16 @@ impl LockGuard {
     /// The lock, for the work that it protects.
     pub fn held(&self) -> &HeldLock {
         self.0.held()
+    }
+
+    /// Runs `work` as the settings say. A release that fails is counted, logged and repeated.
+    pub(crate) async fn run_and_release<F: Future>(
+        self,
+        work: impl FnOnce(HeldLock) -> F,
+    ) -> Result<F::Output, LostReason> {
+        let output = self.held().run_as_set(work(self.held().clone())).await?;
+        let _ = self.release().await;
+        Ok(output)
     }
 
     pub(crate) fn into_kept(self) -> KeptLock {

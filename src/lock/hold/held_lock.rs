@@ -2,23 +2,20 @@
 
 use std::fmt;
 use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::Poll;
 use std::time::Duration;
-
-use futures_util::future::BoxFuture;
-use pin_project::pin_project;
-use smallvec::SmallVec;
 
 use super::Hold;
 use super::lease::LeaseState;
+use super::loss::{LossSignal, poll_loss};
+use super::work::run_work_of;
 use crate::error::{LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::keeper::Observer;
 use crate::lock::settings::{LockSettings, OnLost};
 use crate::store::Fence;
-use crate::telemetry::run_work_of;
 
 /// A held lock, as the handler or job sees it.
 ///
@@ -158,7 +155,7 @@ impl HeldLock {
     ///
     /// As `work`.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
-        let mut work = pin!(run_work_of([self.hold.token().clone()], work));
+        let mut work = pin!(run_work_of([self], work));
         let mut announced = pin!(None);
         let mut was_released = false;
         poll_fn(|cx| {
@@ -184,102 +181,8 @@ impl HeldLock {
     pub(crate) async fn run_as_set<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
         match self.settings().on_lost() {
             OnLost::Abort => self.run(work).await,
-            OnLost::Notify => Ok(run_work_of([self.hold.token().clone()], work).await),
+            OnLost::Notify => Ok(run_work_of([self], work).await),
         }
-    }
-}
-
-/// Reports a loss. Each poll reads the clock, so work that is polled after it does not continue beyond the deadline, even
-/// if the whole process was paused.
-pub(crate) struct LossSignal(SmallVec<[Observed; 1]>);
-
-struct Observed {
-    hold: Arc<Hold>,
-    announced: Option<BoxFuture<'static, ()>>,
-}
-
-fn announcement(hold: &Arc<Hold>) -> BoxFuture<'static, ()> {
-    let hold = Arc::clone(hold);
-    Box::pin(async move { hold.loss.notified().await })
-}
-
-impl LossSignal {
-    /// Reports the loss of any of these locks.
-    pub(crate) fn of<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Self {
-        Self(
-            locks
-                .into_iter()
-                .map(|held| Observed { hold: Arc::clone(&held.hold), announced: None })
-                .collect(),
-        )
-    }
-
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LostReason> {
-        self.0
-            .iter_mut()
-            .map(|Observed { hold, announced }| {
-                poll_loss(hold, Pin::new(announced), || announcement(hold), cx)
-            })
-            .find(Poll::is_ready)
-            .unwrap_or(Poll::Pending)
-    }
-
-    /// Runs `work` as the work of all `locks`, until it ends or this signal reports a loss.
-    pub(crate) fn run<F: Future>(
-        self,
-        locks: &[KeptLock],
-        work: F,
-    ) -> impl Future<Output = Result<F::Output, LostReason>> {
-        Guarded {
-            work: run_work_of(locks.iter().map(|lock| lock.held.hold.token().clone()), work),
-            loss: self,
-        }
-    }
-}
-
-#[pin_project]
-struct Guarded<F> {
-    #[pin]
-    work: F,
-    loss: LossSignal,
-}
-
-impl<F: Future> Future for Guarded<F> {
-    type Output = Result<F::Output, LostReason>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.project();
-        for Observed { hold, .. } in &this.loss.0 {
-            if let LeaseState::Lost(reason) = hold.check_state() {
-                return Poll::Ready(Err(reason));
-            }
-        }
-        match this.work.poll(cx) {
-            Poll::Ready(output) => Poll::Ready(Ok(output)),
-            Poll::Pending => this.loss.poll(cx).map(Err),
-        }
-    }
-}
-
-/// `announced` is created here, because most work ends at its first poll and does not need it.
-fn poll_loss<A: Future<Output = ()>>(
-    hold: &Hold,
-    mut announced: Pin<&mut Option<A>>,
-    announcement: impl Fn() -> A,
-    cx: &mut Context<'_>,
-) -> Poll<LostReason> {
-    loop {
-        if announced.is_none() {
-            announced.set(Some(announcement()));
-        }
-        // Before the state is read, so that no loss is missed.
-        let polled = announced.as_mut().as_pin_mut().map_or(Poll::Ready(()), |announced| announced.poll(cx));
-        match hold.check_state() {
-            LeaseState::Lost(reason) => return Poll::Ready(reason),
-            LeaseState::Released => return Poll::Pending,
-            LeaseState::Held => ready!(polled),
-        }
-        announced.set(None);
     }
 }
 

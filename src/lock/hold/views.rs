@@ -1,16 +1,33 @@
 //! A held lock as the watch and the table see it.
 
+use std::any::Any;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
 use super::Hold;
 use super::lease::LeaseState;
 use crate::error::LostReason;
+use crate::lock::engine::Engine;
 use crate::lock::keeper::Observer;
 use crate::lock::table::{HeldSnapshot, LocalHolder};
 use crate::store::{Holder, Owned, Ownership};
 
 /// Reports of changes after which the store is asked, between two renewals. Each renewal causes one report.
 const MAX_REPORTS: u8 = 3;
+
+impl Hold {
+    /// The table and the engine are below this module, and know a hold only by its trait.
+    pub(crate) fn behind(holder: &Weak<dyn LocalHolder>) -> Option<Arc<Self>> {
+        (holder.upgrade()? as Arc<dyn Any + Send + Sync>).downcast().ok()
+    }
+}
+
+impl Engine {
+    /// The locks that are held or being released.
+    pub(crate) fn holds(&self) -> impl Iterator<Item = Arc<Hold>> {
+        self.table.holders().into_iter().filter_map(|holder| Hold::behind(&holder))
+    }
+}
 
 impl Observer for Hold {
     fn owned(&self) -> Owned<'_> {

@@ -2,19 +2,19 @@
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
-use std::sync::Arc;
+use std::ptr;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::acquisition::until_vacant;
 use crate::lock::engine::LockContext;
-use crate::lock::hold::HeldLock;
-use crate::lock::hold::LockGuard;
+use crate::lock::hold::{HeldLock, Hold, LockGuard};
 use crate::lock::locker::Locker;
+use crate::lock::table::LocalHolder;
 
 /// Pause between two questions to a store that does not report changes.
 const ASK_EVERY: Duration = Duration::from_millis(250);
@@ -46,7 +46,7 @@ impl Locker {
     /// tokio::spawn(async move { outbox.run_as_leader(&key, relay).await });
     /// # tokio::task::yield_now().await;
     /// // When the process ends:
-    /// let report = locker.shutdown(Duration::from_secs(5)).await;
+    /// let report = locker.drain(Duration::from_secs(5)).await;
     /// assert_eq!(report.unfinished(), 0);
     /// # Ok(())
     /// # }
@@ -57,8 +57,9 @@ impl Locker {
     /// | the lock is lost | `work` is dropped, and called again when this instance leads again |
     /// | `work` returns, also an error | the lock is released; the result is `Some(output)` |
     /// | `work` panics | the lock is released; the panic continues in the caller |
-    /// | [`shutdown`](Self::shutdown) on the leader | [`Leadership`] reports it; `work` must return |
-    /// | `shutdown` on another instance | the result is `None` |
+    /// | [`drain`](Self::drain) or `shutdown` on the leader | [`Leadership`] reports it; `work` must return |
+    /// | `work` has not returned at the limit of `drain` | it is dropped; the result is `None` |
+    /// | `drain` or `shutdown` on another instance | the result is `None` |
     ///
     /// After a return or a panic, this instance does not stand by until you call this again. A
     /// return after the lock was lost counts as a loss, and its output is dropped.
@@ -83,6 +84,7 @@ impl Locker {
             yield_now().await;
             let guard = shutdown.run_until_cancelled(candidate.stand_by(key)).await?;
             let held = guard.held();
+            let _term = Term::begin(held);
             candidate.metrics().leading(held.key());
             let ended = tokio::select! {
                 ended = held.run(work(Leadership { held: held.clone() })) => ended,
@@ -101,6 +103,43 @@ impl Locker {
                 return Some(output);
             }
         }
+    }
+
+    /// Whether this instance leads: a call of [`run_as_leader`](Self::run_as_leader) on this locker or a clone runs
+    /// its work for `key`, and the lock is held. This sends no command.
+    ///
+    /// Use it to show the state, as in a health route. It can change at any moment, so only the work of
+    /// `run_as_leader` is protected.
+    pub fn is_leader(&self, key: &LockKey) -> bool {
+        // Copied, because a look at a lock can report its loss, which runs code of the application.
+        let leaders = self.context.engine.leaders.borrow().clone();
+        leaders.iter().filter_map(Hold::behind).any(|hold| self.holds(&HeldLock::new(hold), key))
+    }
+
+    /// Waits until [`is_leader`](Self::is_leader) differs from `was_leader`, and returns the new state. So no
+    /// lasting change between two calls is missed.
+    ///
+    /// ```
+    /// # use tower_redis_lock::{LockKey, Locker};
+    /// async fn report(locker: &Locker, key: &LockKey) {
+    ///     let mut is_leader = false;
+    ///     loop {
+    ///         is_leader = locker.leadership_changed(key, is_leader).await;
+    ///         println!("leader: {is_leader}");
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped and called again at any time.
+    pub async fn leadership_changed(&self, key: &LockKey, was_leader: bool) -> bool {
+        let mut leaders = self.context.engine.leaders.subscribe();
+        while self.is_leader(key) == was_leader {
+            // The sender lives as long as the engine.
+            let _ = leaders.changed().await;
+        }
+        !was_leader
     }
 
     /// This locker without `max_hold`, and with the metrics of a leader.
@@ -125,13 +164,29 @@ impl Locker {
         loop {
             match self.acquire_if_free(key, Duration::ZERO).await {
                 Ok(guard) => return guard,
-                Err(AcquireError::Contended(_) | AcquireError::LimitReached(_)) => {
-                    until_vacant(&self.context, key, ASK_EVERY).await;
-                }
+                Err(error) if error.is_busy() => until_vacant(&self.context, key, ASK_EVERY).await,
                 // The metrics and the log of the store report its errors.
                 Err(_) => sleep(RETRY_AFTER).await,
             }
         }
+    }
+}
+
+/// Lists a lock as that of a leader until it is dropped.
+struct Term(Arc<Hold>);
+
+impl Term {
+    fn begin(held: &HeldLock) -> Self {
+        let hold = Arc::clone(held.hold());
+        hold.context().engine.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(&hold) as _));
+        Self(hold)
+    }
+}
+
+impl Drop for Term {
+    fn drop(&mut self) {
+        let is_other = |other: &Weak<dyn LocalHolder>| !ptr::addr_eq(other.as_ptr(), Arc::as_ptr(&self.0));
+        self.0.context().engine.leaders.send_modify(|leaders| leaders.retain(is_other));
     }
 }
 
@@ -147,12 +202,12 @@ impl Leadership {
         &self.held
     }
 
-    /// Whether [`Locker::shutdown`] was called. The lock stays held until the work returns.
+    /// Whether [`Locker::drain`] or [`Locker::shutdown`] was called. The lock stays held until the work returns.
     pub fn is_shutting_down(&self) -> bool {
         self.held.hold().context().engine.shutdown.is_cancelled()
     }
 
-    /// Resolves when [`Locker::shutdown`] is called, or at once if it was called before.
+    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or at once if it was called before.
     ///
     /// # Cancel safety
     ///

@@ -12,6 +12,7 @@
 //! So all instances continue at the same time, and `max_waiters` does not apply. A leader has no
 //! metrics for waiting and holding, because it does both for days.
 
+mod fill;
 mod leader;
 mod run_once;
 mod single_flight;

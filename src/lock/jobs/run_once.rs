@@ -49,6 +49,7 @@ impl Locker {
     ///   the next run was skipped.
     /// - If they start it at different times, or if a failed or killed run has to be repeated: more than the period. Make the
     ///   scheduled time a part of the key, such as `["invoices", "2026-12"]`, and call this often, as `examples/worker.rs` does.
+    ///   Runs with different keys can overlap: the [guide](crate::guide::jobs#runs-that-must-not-overlap) shows how to prevent that.
     ///
     /// In both cases, the clocks of the instances must differ by less than `at_least`; in the second
     /// one, by less than `at_least` minus the period.
@@ -74,7 +75,7 @@ impl Locker {
         F: Future<Output = Result<T, E>>,
     {
         let guard = match self.acquire_unless_held(key).await {
-            Err(AcquireError::Contended(_) | AcquireError::LimitReached(_)) => return Ok(None),
+            Err(error) if error.is_busy() => return Ok(None),
             guard => guard?,
         };
         let work = work(guard.held().clone());

@@ -7,11 +7,12 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use crate::clock::Moment;
-use crate::error::{AcquireError, LockError};
+use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::acquisition::until_vacant;
-use crate::lock::engine::flights::Filled;
+use crate::lock::engine::flights::{Filled, Woken, during};
 use crate::lock::hold::HeldLock;
+use crate::lock::jobs::fill::{reported, to_end};
 use crate::lock::locker::Locker;
 use crate::telemetry::AcquisitionOutcome;
 
@@ -45,10 +46,13 @@ impl Locker {
     /// # }
     /// ```
     ///
+    /// **`fill` is dropped with its caller,** for example when a client disconnects. That suits a quick fill that borrows
+    /// its data and can be repeated. Otherwise use [`single_flight_to_end`](Self::single_flight_to_end).
+    ///
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
-    /// If `fill` fails, panics or is dropped, a waiting caller takes over at once. If its process
-    /// is killed, that happens when the lock expires. Callers wait for up to `max_wait`, 1 s by
+    /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over at once. If its
+    /// process is killed, that happens when the lock expires. Callers wait for up to `max_wait`, 1 s by
     /// default. **So choose a `max_wait` above the ttl plus the time of a fill.**
     ///
     /// # Errors
@@ -60,10 +64,79 @@ impl Locker {
     ///   for all keys; `max_waiters` does not apply,
     /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
     ///
+    /// A caller that has waited looks the value up once more before it returns an outer error.
+    ///
     /// # Cancel safety
     ///
     /// Can be dropped at any time: `fill` is dropped and the lock is released.
     pub async fn single_flight<T, E, L, F>(
+        &self,
+        key: &LockKey,
+        look_up: impl FnMut() -> L,
+        fill: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Result<T, E>, LockError>
+    where
+        L: Future<Output = Result<Option<T>, E>>,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.fly(key, look_up, |held| async move { Ok(reported(&held, fill(held.clone())).await) }).await
+    }
+
+    /// [`single_flight`](Self::single_flight) with a fill that continues when its caller is dropped, for up to `limit`.
+    ///
+    /// Use it in handlers, where a client that gives up would stop the fill for all others, and for work that must not
+    /// be cut off, such as the refresh of a token that is valid only once. The fill runs as a task, so it owns its data.
+    /// [`drain`](Self::drain) and [`shutdown`](Self::shutdown) wait for it.
+    ///
+    /// ```
+    /// use std::sync::{Arc, OnceLock};
+    /// use std::time::Duration;
+    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    ///
+    /// # async fn request_token() -> std::io::Result<String> { Ok("t-1".to_owned()) }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
+    /// let cache = Arc::new(OnceLock::<String>::new()); // in production: one that all instances share
+    /// let look_up = || async { std::io::Result::Ok(cache.get().cloned()) };
+    /// let fill = |_held| {
+    ///     let cache = Arc::clone(&cache);
+    ///     async move {
+    ///         let token = request_token().await?;
+    ///         Ok(cache.get_or_init(|| token).clone())
+    ///     }
+    /// };
+    /// let (key, limit) = (LockKey::new("refresh-token")?, Duration::from_secs(10));
+    /// assert_eq!(locker.single_flight_to_end(&key, limit, look_up, fill).await??, "t-1");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// As [`single_flight`](Self::single_flight). After `limit`, or `max_hold` if that is shorter, the fill is dropped,
+    /// and its caller gets [`LostReason::MaxHold`]. A panic of the fill continues in its caller.
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time. A fill that has started continues, and keeps the lock.
+    pub async fn single_flight_to_end<T, E, L, F>(
+        &self,
+        key: &LockKey,
+        limit: Duration,
+        look_up: impl FnMut() -> L,
+        fill: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Result<T, E>, LockError>
+    where
+        L: Future<Output = Result<Option<T>, E>>,
+        F: Future<Output = Result<T, E>> + Send + 'static,
+        T: Send + 'static,
+        E: Send + 'static,
+    {
+        self.fly(key, look_up, |held| to_end(held, limit, fill)).await
+    }
+
+    async fn fly<T, E, L, F>(
         &self,
         key: &LockKey,
         mut look_up: impl FnMut() -> L,
@@ -71,12 +144,16 @@ impl Locker {
     ) -> Result<Result<T, E>, LockError>
     where
         L: Future<Output = Result<Option<T>, E>>,
-        F: Future<Output = Result<T, E>>,
+        F: Future<Output = Result<Result<T, E>, LostReason>>,
     {
         let result = match look_up().await.transpose() {
             Some(found) => Ok(found),
             // Boxed, because most calls are hits.
-            None => Box::pin(self.after_miss(key, look_up, fill)).await,
+            None => match Box::pin(self.after_miss(key, &mut look_up, fill)).await {
+                // If the lock is busy, the last look-up was a moment ago.
+                Err(error) if !error.is_busy() => look_up().await.ok().flatten().map(Ok).ok_or(error),
+                result => result,
+            },
         };
         if !matches!(result, Ok(Ok(_))) {
             yield_now().await;
@@ -92,7 +169,7 @@ impl Locker {
     ) -> Result<Result<T, E>, LockError>
     where
         L: Future<Output = Result<Option<T>, E>>,
-        F: Future<Output = Result<T, E>>,
+        F: Future<Output = Result<Result<T, E>, LostReason>>,
     {
         let (engine, key) = (&self.context.engine, &self.context.prefixed(key));
         let started = engine.clock.now();
@@ -103,28 +180,40 @@ impl Locker {
         };
         // An attempt counts as an acquisition. A caller without one is counted when it has the value.
         let (mut has_waited, mut is_counted) = (false, false);
-        let (guard, _turn) = loop {
+        let (guard, turn) = loop {
             if engine.clock.now() >= give_up {
-                // This reports the holder, and passes a caller whose future is no longer polled.
-                let last = self.try_acquire(key).await;
-                break (
-                    last.inspect_err(|_| self.metrics().no_fill_within(key, self.settings().max_wait()))?,
-                    None,
-                );
+                // This reports the holder.
+                match self.run_acquisition(key, Duration::ZERO, false).await {
+                    Err(error) if error.is_busy() => {
+                        self.metrics().no_fill_within(key, self.settings().max_wait());
+                        return Err(error.into());
+                    }
+                    guard => break (guard?, None),
+                }
             }
             let mut filled = Filled::Perhaps;
-            match self.wait_until(give_up, caller.turn(has_waited)).await? {
-                Some(Ok(turn)) => {
-                    match self.acquire_if_free(key, give_up.since(engine.clock.now())).await {
-                        Err(AcquireError::Contended(_) | AcquireError::LimitReached(_)) => is_counted = true,
-                        guard => break (guard?, Some(turn)),
-                    }
-                    if self.wait_until(give_up, until_vacant(&self.context, key, ASK_EVERY)).await?.is_some()
-                    {
-                        caller.announce(Filled::Perhaps);
+            match self.wait_until(give_up, caller.turn(engine, has_waited)).await? {
+                Some(Woken::Filled(announced)) => filled = announced,
+                Some(woken) => {
+                    let turn = if let Woken::Turn(turn) = woken { Some(turn) } else { None };
+                    let ask = async {
+                        match self.acquire_if_free(key, give_up.since(engine.clock.now())).await {
+                            Err(error) if error.is_busy() => is_counted = true,
+                            guard => return guard.map(Some),
+                        }
+                        if self
+                            .wait_until(give_up, until_vacant(&self.context, key, ASK_EVERY))
+                            .await?
+                            .is_some()
+                        {
+                            caller.announce(Filled::Perhaps);
+                        }
+                        Ok(None)
+                    };
+                    if let Some(guard) = during(turn.as_ref(), engine, || true, ask).await? {
+                        break (guard, turn);
                     }
                 }
-                Some(Err(announced)) => filled = announced,
                 None => {}
             }
             match look_up().await {
@@ -141,15 +230,16 @@ impl Locker {
             }
             has_waited = true;
         };
+        let held = guard.held();
         let work = async {
             // Another caller may have filled the cache since the last miss.
-            if let Some(value) = look_up().await? {
-                caller.announce(Filled::Found);
-                return Ok(value);
+            if let Some(found) = look_up().await.transpose() {
+                return Ok(found.inspect(|_| caller.announce(Filled::Found)));
             }
-            fill(guard.held().clone()).await.inspect(|_| caller.announce(Filled::Here))
+            held.lost_reason().map_or(Ok(()), Err)?;
+            Ok::<_, LostReason>(fill(held.clone()).await?.inspect(|_| caller.announce(Filled::Here)))
         };
-        let result = guard.held().run_as_set(work).await?;
+        let result = during(turn.as_ref(), engine, || held.is_held(), held.run_as_set(work)).await??;
         // If the store does not answer, this is repeated in the background.
         let _ = guard.release().await;
         Ok(result)
@@ -165,7 +255,7 @@ impl Locker {
         let _waiting = self.metrics().waiting_for_fill();
         tokio::select! {
             biased;
-            () = engine.shutdown.cancelled() => Err(AcquireError::ShuttingDown),
+            () = engine.caller_refused() => Err(AcquireError::ShuttingDown),
             () = sleep(give_up.since(engine.clock.now())) => Ok(None),
             output = event => Ok(Some(output)),
         }

@@ -7,27 +7,23 @@ use futures_util::future::join_all;
 use smallvec::SmallVec;
 
 use super::Locker;
-use crate::clock::Moment;
+use super::several::Several;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::acquisition::Patience;
 use crate::lock::hold::{HeldLock, KeptLock, LossSignal};
-use crate::store::{StoreError, StoreErrorKind};
 
 /// Locks that were acquired together. The first one needs no allocation.
 pub(crate) type Locks = SmallVec<[KeptLock; 1]>;
-
-/// Keys are tried one by one for at least this long, also with a shorter `max_wait`. Of two calls
-/// for the same keys, one then succeeds, while two batches can each get a part of the keys.
-const MIN_ONE_BY_ONE: Duration = Duration::from_millis(100);
-/// How many keys are tried at once after `max_wait`.
-const BATCH: usize = 128;
 
 impl Locker {
     /// Acquires the locks of all keys, one after the other, within one `max_wait`.
     ///
     /// Two calls cannot wait for each other, because each call sorts its keys. A key that is given twice is locked once. If one lock
     /// is not acquired, the others are released.
+    ///
+    /// A lock stays held while a later one is awaited, and meanwhile refuses others. Keys [with a limit](LockKey::at_most)
+    /// come last, and a call that waits occupies no place of a limit.
     ///
     /// When `max_wait` has passed, the remaining keys get one attempt, up to 128 of them in one round
     /// trip. So free keys are acquired also with a `max_wait` of zero, or over a slow link.
@@ -64,83 +60,28 @@ impl Locker {
     /// Can be dropped at any time. The locks that were acquired by then are released in the background.
     pub async fn acquire_all(&self, keys: &[LockKey]) -> Result<LockGuards, AcquireError> {
         let guards = self.acquire_all_within(keys, self.context.settings.max_wait()).await?;
+        guards.iter().for_each(|guard| guard.held().belongs_to_current_task());
         let held = keys.iter().filter_map(|key| self.lock_of(key, &guards)).cloned().collect();
         Ok(LockGuards { guards, held })
     }
 
-    /// The locks of `keys`, each of them once, sorted by [`order`].
+    /// The locks of `keys`, each of them once, sorted by their keys.
     pub(crate) async fn acquire_all_within(
         &self,
         keys: &[LockKey],
         max_wait: Duration,
     ) -> Result<Locks, AcquireError> {
-        let mut sorted: SmallVec<[_; 1]> = keys.iter().map(|key| (self.context.prefixed(key), key)).collect();
-        if sorted.len() > 1 {
-            sorted.sort_unstable_by(|(one, _), (other, _)| order(one).cmp(&order(other)));
-            // A key that is given with and without a limit is locked without it.
-            sorted.dedup_by(|(one, _), (other, _)| one == other);
-        }
-        let clock = &self.context.engine.clock;
-        let (began, mut guards, mut left) = (clock.now(), Locks::new(), &sorted[..]);
+        let began = self.context.engine.clock.now();
         let patience = Patience { began, give_up: began + max_wait, unless_held: false };
-        let (batches_from, mut now) = (began + max_wait.max(MIN_ONE_BY_ONE), began);
-        let error = loop {
-            let Some((key, given)) = left.split_off_first() else { return Ok(guards) };
-            match self.acquire_stored(key.clone(), patience, now).await {
-                Ok(guard) => guards.push(guard.into_kept()),
-                Err(error) => break error.of_key(given),
-            }
-            if sorted.len() > 1 {
-                now = clock.now();
-                if left.is_empty() || now >= batches_from {
-                    // Boxed, because one key never needs it.
-                    match Box::pin(self.acquire_rest(left, patience, batches_from, &mut guards)).await {
-                        Ok(()) => return Ok(guards),
-                        Err(error) => break error,
-                    }
-                }
-            }
-        };
-        // So that the next call finds these keys free. A store that fails is not waited for.
-        if !guards.is_empty() && !matches!(error, AcquireError::Store(_)) {
-            Box::pin(join_all(guards.into_iter().map(KeptLock::release))).await;
+        match keys {
+            [] => Ok(Locks::new()),
+            [key] => match self.acquire_stored(self.context.prefixed(key), patience, began).await {
+                Ok(guard) => Ok(Locks::from_buf([guard.into_kept()])),
+                Err(error) => Err(error.of_key(key)),
+            },
+            // Boxed, because one key never needs it.
+            _ => Box::pin(Several::new(self, keys, patience).acquire()).await,
         }
-        Err(error)
-    }
-
-    /// Tries the keys that are left after `max_wait`, and checks that no lock was lost meanwhile.
-    /// `keys` has each key with the prefix, and as it was given.
-    async fn acquire_rest(
-        &self,
-        keys: &[(LockKey, &LockKey)],
-        patience: Patience,
-        batches_from: Moment,
-        guards: &mut Locks,
-    ) -> Result<(), AcquireError> {
-        // These attempts do not wait, so they cannot deadlock in any order.
-        for (index, batch) in keys.chunks(BATCH).enumerate() {
-            let now = self.context.engine.clock.now();
-            if index > 0 && now >= batches_from + self.context.settings.command_timeout() {
-                let message = "max_wait passed before all keys were tried: raise it, or lock fewer keys";
-                return Err(AcquireError::Store(StoreError::new(StoreErrorKind::Timeout, message)));
-            }
-            let attempts: Vec<_> =
-                batch.iter().map(|(key, _)| self.acquire_stored(key.clone(), patience, now)).collect();
-            let mut errors = Vec::new();
-            for (result, (_, given)) in join_all(attempts).await.into_iter().zip(batch) {
-                match result {
-                    Ok(guard) => guards.push(guard.into_kept()),
-                    Err(error) => errors.push(error.of_key(given)),
-                }
-            }
-            // A holder is certain, whatever has happened to the other keys.
-            errors
-                .into_iter()
-                .min_by_key(|error| matches!(error, AcquireError::Store(_)))
-                .map_or(Ok(()), Err)?;
-        }
-        let lost = guards.iter().find_map(|guard| guard.held().lost_reason());
-        lost.map_or(Ok(()), |reason| Err(AcquireError::Lost(reason)))
     }
 
     /// The one of `locks` that [`acquire_all_within`](Self::acquire_all_within) has acquired for `key`.
@@ -152,11 +93,6 @@ impl Locker {
         // A key with a limit has the place that no other key has asked for by its name.
         places.clone().find(|held| *held.key() == key).or_else(|| places.next())
     }
-}
-
-/// The places of a key follow each other, because a key with a limit can acquire any of them.
-fn order(key: &LockKey) -> (&[u8], &[u8], bool) {
-    (key.whole().as_bytes(), key.as_bytes(), key.has_limit())
 }
 
 /// Holds several locks until they are released or dropped. Made by [`Locker::acquire_all`].

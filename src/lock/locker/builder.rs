@@ -148,6 +148,8 @@ impl LockerBuilder {
             tasks: TaskTracker::new(),
             release_tasks: ReleaseTasks::default(),
             shutdown: CancellationToken::new(),
+            closed: CancellationToken::new(),
+            leaders: Default::default(),
         });
         let metrics = LockMetrics::new(name, keys, clock);
         Ok(Locker::from_context(

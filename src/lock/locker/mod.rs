@@ -2,6 +2,8 @@
 
 mod acquire_all;
 mod builder;
+mod several;
+mod shutdown;
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::yield_now;
-use tokio::time::timeout;
 
 pub use self::acquire_all::LockGuards;
 pub(crate) use self::acquire_all::Locks;
 pub use self::builder::LockerBuilder;
+pub use self::shutdown::ShutdownReport;
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
@@ -185,13 +187,13 @@ impl Locker {
     /// - [`AcquireError::QueueFull`] if too many requests of this process wait for it already,
     /// - [`AcquireError::LimitReached`] instead of these two, if the key has a limit,
     /// - [`AcquireError::Store`] if the store cannot be used,
-    /// - [`AcquireError::ShuttingDown`] after [`shutdown`](Self::shutdown) was called.
+    /// - [`AcquireError::ShuttingDown`] after [`drain`](Self::drain) or [`shutdown`](Self::shutdown).
     ///
     /// # Cancel safety
     ///
     /// Can be dropped at any time. A lock that was acquired at that moment is released in the background.
     pub async fn acquire(&self, key: &LockKey) -> Result<LockGuard, AcquireError> {
-        self.run_acquisition(key, self.context.settings.max_wait(), false).await
+        self.acquire_within(key, self.context.settings.max_wait()).await
     }
 
     /// [`acquire`](Self::acquire) with another limit than `max_wait`. Zero: one attempt.
@@ -204,7 +206,9 @@ impl Locker {
     ///
     /// As [`acquire`](Self::acquire).
     pub async fn acquire_within(&self, key: &LockKey, max_wait: Duration) -> Result<LockGuard, AcquireError> {
-        self.run_acquisition(key, max_wait, false).await
+        self.run_acquisition(key, max_wait, false)
+            .await
+            .inspect(|guard| guard.held().belongs_to_current_task())
     }
 
     /// Acquires the lock if it is free, with one attempt.
@@ -238,33 +242,44 @@ impl Locker {
         key: &LockKey,
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
-        let guard = self.acquire(key).await?;
-        let output = guard.held().run_as_set(work(guard.held().clone())).await?;
-        let _ = guard.release().await;
-        Ok(output)
+        let guard = self.run_acquisition(key, self.context.settings.max_wait(), false).await?;
+        Ok(guard.run_and_release(work).await?)
     }
 
-    /// Refuses new acquisitions, ends those that wait, and waits for up to `limit` until all locks are released. Call it
-    /// when the server has finished its requests. A [leader](Self::run_as_leader) is asked to return.
+    /// [`with_lock`](Self::with_lock) if the lock is free. If it is busy, `work` is skipped, and the result is `None`.
     ///
-    /// This concerns all clones of this locker, also those with other settings or names. Locks that are still held
-    /// afterwards are renewed as long as the process runs.
+    /// ```
+    /// # use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    /// # async fn sync_stock() -> u32 { 7 }
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
+    /// match locker.try_with_lock(&LockKey::new("stock")?, |_held| sync_stock()).await? {
+    ///     Some(items) => println!("{items} items updated"),
+    ///     None => println!("an update is running already"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// A skip counts in the metrics as `skipped`, not as contention.
+    ///
+    /// # Errors
+    ///
+    /// As [`with_lock`](Self::with_lock), but never one that [`is_busy`](LockError::is_busy).
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time; acquisitions stay refused. Call it again to continue waiting.
-    pub async fn shutdown(&self, limit: Duration) -> ShutdownReport {
-        let engine = &self.context.engine;
-        // A release may be waiting because its runtime has ended.
-        engine.keeper.ensure_running();
-        engine.tasks.close();
-        engine.shutdown.cancel();
-        let unfinished = match timeout(limit, engine.tasks.wait()).await {
-            // There may be acquisitions that are being refused.
-            Ok(()) => 0,
-            Err(_) => engine.tasks.len(),
-        };
-        ShutdownReport { unfinished }
+    /// As [`with_lock`](Self::with_lock).
+    pub async fn try_with_lock<F: Future>(
+        &self,
+        key: &LockKey,
+        work: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Option<F::Output>, LockError> {
+        match self.acquire_if_free(key, Duration::ZERO).await {
+            Err(error) if error.is_busy() => Ok(None),
+            guard => Ok(Some(guard?.run_and_release(work).await?)),
+        }
     }
 
     /// Acquires the lock unless it is held. If the store does not answer, this retries for up to `max_wait`.
@@ -282,7 +297,7 @@ impl Locker {
         self.run_acquisition(key, if is_down { Duration::ZERO } else { limit }, !is_down).await
     }
 
-    async fn run_acquisition(
+    pub(super) async fn run_acquisition(
         &self,
         key: &LockKey,
         max_wait: Duration,
@@ -320,21 +335,5 @@ impl fmt::Debug for Locker {
             .field("store", &self.context.engine.store)
             .field("settings", &self.context.settings)
             .finish_non_exhaustive()
-    }
-}
-
-/// The result of [`Locker::shutdown`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShutdownReport {
-    unfinished: usize,
-}
-
-impl ShutdownReport {
-    /// How many locks are still held or not confirmed as released. They expire after their ttl.
-    ///
-    /// A handler that continues without its client ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)) also counts if it
-    /// runs without a lock or would continue without it ([`OnLost::Notify`](crate::OnLost::Notify)).
-    pub fn unfinished(&self) -> usize {
-        self.unfinished
     }
 }

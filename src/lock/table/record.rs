@@ -1,5 +1,6 @@
 //! What the table knows about one claim.
 
+use std::any::Any;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -121,7 +122,7 @@ pub(crate) enum Handed {
 }
 
 /// A lock that this process holds.
-pub(crate) trait LocalHolder: Observer {
+pub(crate) trait LocalHolder: Observer + Any {
     /// The holder, for requests that are refused.
     fn holder(&self) -> Holder;
     /// `None` if the lock is not held any more.

@@ -31,6 +31,17 @@ impl Table {
         entries.flat_map(|entry| &entry.records).find(|record| record.token == *token)?.holder.clone()
     }
 
+    /// All locks that are held or being released, to be looked at outside the mutex.
+    pub(crate) fn holders(&self) -> Vec<Weak<dyn LocalHolder>> {
+        let state = self.state.lock();
+        state
+            .entries
+            .values()
+            .flat_map(|entry| &entry.records)
+            .filter_map(|record| record.holder.clone())
+            .collect()
+    }
+
     /// All requests that wait, and all locks that are held or being released. The locks are to be
     /// looked at outside the mutex.
     pub(crate) fn snapshot(&self) -> (Vec<WaitingSnapshot>, Vec<Weak<dyn LocalHolder>>) {

@@ -1,5 +1,7 @@
 use std::collections::BTreeMap;
 
+use rustix::process::Signal;
+
 use super::command;
 use crate::support::environment::load_factor;
 use crate::support::eventually::{eventually, ms, secs};
@@ -104,4 +106,29 @@ async fn job_completes_once_in_each_period_although_instances_are_killed() {
     for period in first..=last {
         assert_eq!(runs.get(&period), Some(&1), "complete runs of period {period}");
     }
+}
+
+#[tokio::test]
+async fn runs_that_take_longer_than_their_period_do_not_overlap_and_end_after_sigterm() {
+    let redis = RedisServer::start().await;
+    let mut workers = [(); INSTANCES].map(|()| {
+        let mut worker = command("worker");
+        worker.env("REDIS_URL", redis.url()).args(["--every", "2s", "--work", "5s"]);
+        Process::start(&mut worker, "build it with: cargo build --examples")
+    });
+    let count = |workers: &[Process], event| -> usize {
+        workers.iter().map(|worker| periods(&worker.stdout.all(), event).len()).sum()
+    };
+    eventually("a second run", secs(30), async || count(&workers, "started") >= 2).await;
+    // The line of another process can arrive a moment later.
+    eventually("the end of the first run", ms(500), async || count(&workers, "finished") == 1).await;
+    assert_eq!(count(&workers, "started"), 2);
+    assert!(count(&workers, "skipped") > 0);
+
+    workers.iter_mut().for_each(|worker| worker.signal(Signal::TERM));
+    for worker in &mut workers {
+        assert!(worker.wait_exit(secs(25)).await.success());
+    }
+    eventually("the end of the second run", secs(5), async || count(&workers, "finished") == 2).await;
+    assert_eq!(redis.get("billing:bills:running").await, None);
 }

@@ -1,11 +1,13 @@
 //! `GET /catalog/{id}`: one fill of a cache for all instances.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 
 use crate::support::cluster::Cluster;
+use crate::support::eventually::eventually;
 use crate::support::http::{HttpClient, Version};
 use crate::support::orders_process::Orders;
 use crate::support::redis_server::{RedisServer, free_port};
@@ -97,4 +99,15 @@ async fn cache_answers_503_without_redis_and_recovers() {
     orders.log().until("cache failed").await;
     redis.restart().await;
     assert!(filled_at(&orders.http, 1, 0).await > first);
+}
+
+#[tokio::test]
+async fn fill_that_takes_longer_than_any_client_waits_serves_later_clients() {
+    let redis = RedisServer::start().await;
+    let orders = Orders::on(&redis).start().await;
+    eventually("an answer", Duration::from_secs(20), async || {
+        let http = HttpClient::new(orders.addr, Version::H1);
+        tokio::time::timeout(Duration::from_secs(1), filled_at(&http, 1, 1500)).await.is_ok()
+    })
+    .await;
 }

@@ -4,6 +4,7 @@ mod acquire;
 mod catalog;
 mod chaos;
 mod connections;
+mod deployment;
 mod failover;
 mod limit;
 mod logs;

@@ -1,0 +1,110 @@
+//! Stops work when one of its locks is lost.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_util::future::BoxFuture;
+use pin_project::pin_project;
+use smallvec::SmallVec;
+
+use super::lease::LeaseState;
+use super::work::run_work_of;
+use super::{HeldLock, Hold, KeptLock};
+use crate::error::LostReason;
+
+/// Reports a loss. Each poll reads the clock, so work that is polled after it does not continue beyond the deadline, even
+/// if the whole process was paused.
+pub(crate) struct LossSignal(SmallVec<[Observed; 1]>);
+
+struct Observed {
+    hold: Arc<Hold>,
+    announced: Option<BoxFuture<'static, ()>>,
+}
+
+fn announcement(hold: &Arc<Hold>) -> BoxFuture<'static, ()> {
+    let hold = Arc::clone(hold);
+    Box::pin(async move { hold.loss.notified().await })
+}
+
+impl LossSignal {
+    /// Reports the loss of any of these locks.
+    pub(crate) fn of<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Self {
+        Self(
+            locks
+                .into_iter()
+                .map(|held| Observed { hold: Arc::clone(held.hold()), announced: None })
+                .collect(),
+        )
+    }
+
+    pub(super) fn holds(&self) -> impl Iterator<Item = &Hold> {
+        self.0.iter().map(|observed| &*observed.hold)
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LostReason> {
+        self.0
+            .iter_mut()
+            .map(|Observed { hold, announced }| {
+                poll_loss(hold, Pin::new(announced), || announcement(hold), cx)
+            })
+            .find(Poll::is_ready)
+            .unwrap_or(Poll::Pending)
+    }
+
+    /// Runs `work` as the work of all `locks`, until it ends or this signal reports a loss.
+    pub(crate) fn run<F: Future>(
+        self,
+        locks: &[KeptLock],
+        work: F,
+    ) -> impl Future<Output = Result<F::Output, LostReason>> {
+        Guarded { work: run_work_of(locks.iter().map(KeptLock::held), work), loss: self }
+    }
+}
+
+#[pin_project]
+struct Guarded<F> {
+    #[pin]
+    work: F,
+    loss: LossSignal,
+}
+
+impl<F: Future> Future for Guarded<F> {
+    type Output = Result<F::Output, LostReason>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        for hold in this.loss.holds() {
+            if let LeaseState::Lost(reason) = hold.check_state() {
+                return Poll::Ready(Err(reason));
+            }
+        }
+        match this.work.poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => this.loss.poll(cx).map(Err),
+        }
+    }
+}
+
+/// `announced` is created here, because most work ends at its first poll and does not need it.
+pub(super) fn poll_loss<A: Future<Output = ()>>(
+    hold: &Hold,
+    mut announced: Pin<&mut Option<A>>,
+    announcement: impl Fn() -> A,
+    cx: &mut Context<'_>,
+) -> Poll<LostReason> {
+    loop {
+        if announced.is_none() {
+            announced.set(Some(announcement()));
+        }
+        // Before the state is read, so that no loss is missed.
+        let polled = announced.as_mut().as_pin_mut().map_or(Poll::Ready(()), |announced| announced.poll(cx));
+        match hold.check_state() {
+            LeaseState::Lost(reason) => return Poll::Ready(reason),
+            LeaseState::Released => return Poll::Pending,
+            LeaseState::Held => ready!(polled),
+        }
+        announced.set(None);
+    }
+}

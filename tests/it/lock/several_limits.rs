@@ -1,0 +1,70 @@
+//! Several keys, of which some have a limit.
+
+use std::num::NonZeroU8;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+use tower_redis_lock::{LockKey, LockSettings, Locker, RedisStore};
+
+use crate::doubles::key;
+use crate::support::eventually::{eventually, ms, secs};
+use crate::support::redis_server::RedisServer;
+use crate::support::running::{Running, ends};
+
+fn locker(redis: &RedisServer) -> Locker {
+    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(30)).build().unwrap();
+    Locker::builder(RedisStore::new(&redis.url()).unwrap(), "p:").settings(settings).build().unwrap()
+}
+
+fn limited(name: &str, places: u8) -> LockKey {
+    key(name).at_most(NonZeroU8::new(places).unwrap())
+}
+
+#[tokio::test]
+async fn calls_that_wait_for_another_key_occupy_no_place() {
+    let redis = RedisServer::start().await;
+    let locker = locker(&redis);
+    // The limit sorts before and after the busy key, which is exclusive or has a limit too.
+    for (tenant, order) in [("a", key("m")), ("z", key("m")), ("a", limited("m", 1)), ("z", limited("m", 1))]
+    {
+        let keys = [limited(tenant, 3), order];
+        let running = locker.acquire_all(&keys).await.unwrap();
+        let repeat = || {
+            let (locker, keys) = (locker.clone(), keys.clone());
+            Running::start(async move { locker.acquire_all(&keys).await.unwrap().release().await.unwrap() })
+        };
+        let repeats = vec![repeat(), repeat()];
+        eventually("both to wait without a place", secs(20), async || {
+            let seen = locker.inspect();
+            seen.waiting().len() == 2 && seen.held().len() == 2
+        })
+        .await;
+        let others = [locker.acquire(&keys[0]).await.unwrap(), locker.acquire(&keys[0]).await.unwrap()];
+        assert_eq!(locker.inspect().waiting().len(), 2);
+        drop((others, running));
+        ends(repeats).await;
+    }
+}
+
+#[tokio::test]
+async fn calls_that_use_the_same_keys_with_and_without_limits_all_succeed() {
+    let redis = RedisServer::start().await;
+    let lists =
+        [[limited("a", 1), key("b")], [key("a"), limited("b", 1)], [limited("a", 1), limited("b", 1)]];
+    join_all(lists.iter().map(async |keys| {
+        let locker = locker(&redis);
+        for _ in 0..3 {
+            let guards = locker.acquire_all(keys).await.unwrap();
+            assert!(
+                guards
+                    .held()
+                    .iter()
+                    .zip(["p:a", "p:b"])
+                    .all(|(held, name)| held.key().as_bytes() == name.as_bytes())
+            );
+            sleep(ms(20)).await;
+            guards.release().await.unwrap();
+        }
+    }))
+    .await;
+}
