@@ -23,18 +23,21 @@
 #[macro_export]
 macro_rules! lock_key {
     ($($part:expr),+ $(,)?) => {
-        $crate::LockKey::from_parts([$({
-            const _: () = if let [b'"', literal @ .., b'"'] = ::std::stringify!($part).as_bytes() {
-                let mut unread = literal;
-                while let [byte, rest @ ..] = unread {
-                    ::std::assert!(
-                        !::std::matches!(byte, b':' | b'{'),
-                        "lock_key! takes parts without colons and braces: write lock_key!(\"order\", id)"
-                    );
-                    unread = rest;
-                }
-            };
-            ::std::string::ToString::to_string(&$part)
-        }),+])
+        match $crate::LockKey::__check_allowance() {
+            ::std::result::Result::Err(error) => ::std::result::Result::Err(error),
+            ::std::result::Result::Ok(()) => $crate::LockKey::from_parts([$({
+                const _: () = if let [b'"', literal @ .., b'"'] = ::std::stringify!($part).as_bytes() {
+                    let mut unread = literal;
+                    while let [byte, rest @ ..] = unread {
+                        ::std::assert!(
+                            !::std::matches!(byte, b':' | b'{'),
+                            "lock_key! takes parts without colons and braces: write lock_key!(\"order\", id)"
+                        );
+                        unread = rest;
+                    }
+                };
+                ::std::string::ToString::to_string(&$part)
+            }),+]),
+        }
     };
 }

@@ -1,9 +1,11 @@
 //! [`LockKey`], the name of a lock.
 //!
 //! Different lists of parts never give the same key: the separator is escaped and empty parts are refused. A key that
-//! is too long ends with a SHA-256 digest of all its bytes. Its length is above that of every other key.
+//! is too long ends with a SHA-256 digest of all its bytes. So it is longer than every key that was not shortened,
+//! except those of [`LockKey::exact`].
 
 mod error;
+mod long;
 mod macros;
 mod places;
 mod slot;
@@ -17,16 +19,16 @@ use std::hash::{Hash, Hasher};
 use std::num::NonZeroU8;
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
-
 pub use self::error::KeyError;
+pub(crate) use self::long::{Joining, MAX_HASHED, with_allowance};
+use self::long::{MAX_LEN, WholeText, check_allowance, digest, shortened};
 pub(crate) use self::slot::{beside, slot};
 
-/// Longest key that is kept as it is, in bytes.
-const MAX_LEN: usize = 256;
-/// Length of a shortened key. It is above [`MAX_LEN`], so a shortened key never equals another one.
-const DIGESTED_LEN: usize = MAX_LEN + 1 + DIGEST_LEN;
-const DIGEST_LEN: usize = 64;
+/// Longest key of [`LockKey::exact`], in bytes.
+const MAX_EXACT: usize = 4096;
+
+const NOT_JOINABLE: &str =
+    "a key of over 1 KiB was built before JoinedKey needed it: build it in the closure that returns it";
 
 /// The name of one lock.
 ///
@@ -56,6 +58,7 @@ const DIGEST_LEN: usize = 64;
 /// # Long keys
 ///
 /// At most 256 bytes are kept as they are. A longer key becomes its first 256 bytes, `#` and a SHA-256 digest.
+/// Only [`exact`](Self::exact) keeps a longer one.
 #[derive(Clone)]
 pub struct LockKey(Arc<Name>);
 
@@ -78,31 +81,65 @@ enum Text {
     /// Escaped parts.
     Parts,
     /// Escaped parts, and the key itself was shortened.
-    LongParts(Arc<Vec<u8>>),
+    LongParts(Option<Arc<WholeText>>),
     /// One place of a key with a limit, with its number.
     Place(LockKey, u8),
 }
 
 impl LockKey {
-    /// Uses the bytes unchanged, for a key that another program defines. Otherwise, use
+    /// Uses up to 256 bytes unchanged, without escaping. A longer key is [shortened](Self#long-keys),
+    /// and a warning is logged.
+    ///
+    /// For a key that another program defines, use [`exact`](Self::exact), and for your own keys
     /// [`from_parts`](Self::from_parts).
     ///
     /// # Errors
     ///
     /// [`KeyError::Missing`] for an empty key.
     pub fn new(bytes: impl AsRef<[u8]>) -> Result<Self, KeyError> {
+        match bytes.as_ref() {
+            [] => Err(KeyError::Missing),
+            bytes if bytes.len() > MAX_LEN => Self::of_long(bytes),
+            bytes => Ok(Self::of(bytes.into(), Text::Raw)),
+        }
+    }
+
+    /// Uses the bytes unchanged, for a key that another program locks too. The key is neither
+    /// escaped nor shortened. The locker adds its prefix.
+    ///
+    /// ```
+    /// use tower_redis_lock::LockKey;
+    ///
+    /// let old = format!("lock/{}", "x".repeat(300));
+    /// assert_eq!(LockKey::exact(&old)?.as_bytes(), old.as_bytes());
+    /// # Ok::<_, tower_redis_lock::KeyError>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`KeyError::Missing`] for an empty key, and [`KeyError::Invalid`] for one of over 4,096 bytes.
+    pub fn exact(bytes: impl AsRef<[u8]>) -> Result<Self, KeyError> {
         let bytes = bytes.as_ref();
-        if bytes.is_empty() {
-            return Err(KeyError::Missing);
-        }
-        match bounded(bytes) {
-            Some(key) => {
-                let mut escaped = Vec::with_capacity(bytes.len());
-                escape_into(&mut escaped, bytes);
-                Ok(Self::of(key, Text::LongParts(escaped.into())))
+        match bytes.len() {
+            0 => return Err(KeyError::Missing),
+            1..=MAX_LEN => {}
+            length @ ..=MAX_EXACT => long::spend(length)?,
+            length => {
+                let rule =
+                    format!("the key has {length} bytes, and LockKey::exact takes at most {MAX_EXACT}");
+                return Err(KeyError::Invalid(rule.into()));
             }
-            None => Ok(Self::of(bytes.into(), Text::Raw)),
         }
+        Ok(Self::of(bytes.into(), Text::Raw))
+    }
+
+    #[cold]
+    fn of_long(bytes: &[u8]) -> Result<Self, KeyError> {
+        let key = shortened(bytes)?;
+        long::warn_of_shortening(bytes.len());
+        let mut escaped = Vec::with_capacity(bytes.len());
+        escape_into(&mut escaped, bytes);
+        Ok(Self::of(key, Text::LongParts(WholeText::keep(escaped))))
     }
 
     fn of(bytes: Box<[u8]>, text: Text) -> Self {
@@ -117,11 +154,14 @@ impl LockKey {
     ///
     /// [`KeyError::Missing`] without parts or with an empty one.
     pub fn from_parts<P: AsRef<[u8]>>(parts: impl IntoIterator<Item = P>) -> Result<Self, KeyError> {
-        let mut escaped = Vec::new();
+        let mut escaped = Vec::with_capacity(64);
         for (index, part) in parts.into_iter().enumerate() {
             let part = part.as_ref();
             if part.is_empty() {
                 return Err(KeyError::Missing);
+            }
+            if part.len() > MAX_LEN {
+                check_allowance()?;
             }
             if index > 0 {
                 escaped.push(b':');
@@ -136,17 +176,27 @@ impl LockKey {
         if parts.is_empty() {
             return Err(KeyError::Missing);
         }
-        Ok(match bounded(&parts) {
-            Some(key) => Self::of(key, Text::LongParts(parts.into())),
-            // A copy costs less than shrinking the allocation.
-            None => Self::of(parts[..].into(), Text::Parts),
-        })
+        if parts.len() > MAX_LEN {
+            return Ok(Self::of(shortened(&parts)?, Text::LongParts(WholeText::keep(parts))));
+        }
+        // A copy costs less than shrinking the allocation.
+        Ok(Self::of(parts[..].into(), Text::Parts))
+    }
+
+    /// For [`lock_key!`](crate::lock_key), which calls it before it formats its parts.
+    #[doc(hidden)]
+    pub fn __check_allowance() -> Result<(), KeyError> {
+        check_allowance()
+    }
+
+    pub(crate) fn is_shortened(&self) -> bool {
+        matches!(self.0.text, Text::LongParts(_))
     }
 
     /// The key that [`from_parts`](Self::from_parts) makes of the parts of all these keys, with the highest of their
     /// limits.
     pub(crate) fn join(keys: &[Self]) -> Result<Self, KeyError> {
-        let mut escaped = Vec::new();
+        let mut escaped = Vec::with_capacity(64);
         for (index, key) in keys.iter().enumerate() {
             if index > 0 {
                 escaped.push(b':');
@@ -154,7 +204,8 @@ impl LockKey {
             match &key.0.text {
                 Text::Raw | Text::Place(..) => escape_into(&mut escaped, key.as_bytes()),
                 Text::Parts => escaped.extend_from_slice(key.as_bytes()),
-                Text::LongParts(parts) => escaped.extend_from_slice(parts),
+                Text::LongParts(Some(parts)) => escaped.extend_from_slice(&parts.0),
+                Text::LongParts(None) => return Err(KeyError::Application(NOT_JOINABLE.into())),
             }
         }
         let mut joined = Self::from_escaped(escaped)?;
@@ -172,6 +223,9 @@ impl LockKey {
         let secret = secret.as_ref();
         if secret.is_empty() {
             return Err(KeyError::Missing);
+        }
+        if secret.len() > MAX_LEN {
+            long::spend(secret.len())?;
         }
         Ok(Self::of(digest(secret).into_bytes().into(), Text::Raw))
     }
@@ -293,26 +347,6 @@ impl Hash for LockKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.as_bytes().hash(state);
     }
-}
-
-/// The shortened key, if the bytes are too long for one.
-fn bounded(bytes: &[u8]) -> Option<Box<[u8]>> {
-    if bytes.len() <= MAX_LEN {
-        return None;
-    }
-    let mut key = Vec::with_capacity(DIGESTED_LEN);
-    key.extend_from_slice(&bytes[..MAX_LEN]);
-    key.push(b'#');
-    key.extend_from_slice(digest(bytes).as_bytes());
-    Some(key.into())
-}
-
-fn digest(bytes: &[u8]) -> String {
-    let mut hex = String::with_capacity(DIGEST_LEN);
-    for byte in Sha256::digest(bytes) {
-        let _ = write!(hex, "{byte:02x}");
-    }
-    hex
 }
 
 /// Appends a part, or a piece of one, escaped.

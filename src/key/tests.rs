@@ -34,7 +34,7 @@ fn long_keys_are_bounded_and_stay_distinct() {
     let mut other = long.clone();
     *other.last_mut().expect("not empty") = b'y';
     let [first, second] = [&long, &other].map(|bytes| LockKey::new(bytes).expect("valid"));
-    assert_eq!(first.as_bytes().len(), DIGESTED_LEN);
+    assert_eq!(first.as_bytes().len(), 321);
     assert_ne!(first, second);
     let copied_by_a_client = LockKey::new(first.as_bytes()).expect("valid");
     assert_ne!(first, copied_by_a_client);
@@ -86,4 +86,15 @@ fn prefix_of_another_locker_is_not_taken_for_the_own_one() {
     let key = LockKey::new("42").expect("valid");
     let of_other = key.prefixed(b"orders-");
     assert_eq!(of_other.prefixed(b"orders").as_bytes(), b"orders:orders-42");
+}
+
+#[test]
+fn exact_key_is_unchanged_up_to_4096_bytes_and_refused_beyond() {
+    for length in [1, 256, 257, 321, 4096] {
+        let bytes: Vec<u8> = b"a:{%}\xff".iter().copied().cycle().take(length).collect();
+        assert_eq!(LockKey::exact(&bytes).expect("valid").prefixed(b"").as_bytes(), bytes);
+    }
+    let rule = "the key has 4097 bytes, and LockKey::exact takes at most 4096";
+    assert_eq!(LockKey::exact([b'x'; 4097]), Err(KeyError::Invalid(rule.into())));
+    assert_eq!(LockKey::exact(""), Err(KeyError::Missing));
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::request::Parts;
 
 use super::KeyExtractor;
-use crate::key::{KeyError, LockKey};
+use crate::key::{Joining, KeyError, LockKey};
 
 /// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
@@ -43,6 +43,7 @@ impl JoinedKey {
 
 impl KeyExtractor for JoinedKey {
     fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        let _joining = Joining::start();
         let mut keys = Vec::with_capacity(self.0.len());
         for extractor in &self.0 {
             keys.push(extractor.extract(head)?);

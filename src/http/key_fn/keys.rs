@@ -119,10 +119,13 @@ impl Keys {
 impl<T: IntoKeys> FromIterator<T> for Keys {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         let (mut keys, mut may_be_empty, mut values) = (Vec::new(), false, Extensions::new());
-        for item in items.into_iter().map(T::into_keys) {
+        let mut items = items.into_iter().map(T::into_keys);
+        while let Some(item) = items.next() {
             let Ok(more) = item.keys else { return item };
+            // Long keys take time to build, so the entries that follow one count already.
+            let expected = if more.iter().any(LockKey::is_shortened) { items.size_hint().0 } else { 0 };
             keys.extend(more);
-            if keys.len() > MAX_LISTED {
+            if keys.len().saturating_add(expected) > MAX_LISTED {
                 return Self::of(Err(Rejection::TooManyKeys.into()));
             }
             may_be_empty |= item.may_be_empty;
