@@ -52,8 +52,8 @@ pub struct PathKey {
     routes: Vec<String>,
 }
 
-/// Maximum number of characters of a path in an error message.
-const SHOWN_PATH: usize = 200;
+/// Maximum number of segments of a path in an error message.
+const SHOWN_SEGMENTS: usize = 20;
 
 impl PathKey {
     /// Locks the paths of `route`; `template` is the key, with `{name}` for the value of a path parameter.
@@ -112,9 +112,14 @@ impl PathKey {
         })
     }
 
+    /// The error is logged, and a path can identify a person. So it shows only the segments that a
+    /// route has too.
     fn without_route(&self, path: &str) -> KeyError {
-        let shown: String = path.chars().take(SHOWN_PATH).collect();
-        let rest = if shown.len() < path.len() { "…" } else { "" };
+        let is_known =
+            |segment| self.routes.iter().any(|route| route.split('/').any(|known| known == segment));
+        let mut segments = path.split('/').map(|segment| if is_known(segment) { segment } else { "*" });
+        let shown = segments.by_ref().take(SHOWN_SEGMENTS).collect::<Vec<_>>().join("/");
+        let rest = if segments.next().is_some() { "…" } else { "" };
         KeyError::Application(
             format!(
                 "the path {shown:?}{rest} does not match {}: add its route with PathKey::or_route, or return None for it \
@@ -159,14 +164,16 @@ mod tests {
     }
 
     #[test]
-    fn error_for_an_unmatched_path_contains_the_escaped_path_and_all_routes() {
+    fn error_for_an_unmatched_path_names_all_routes_and_no_value_of_the_path() {
         let key = PathKey::new("/orders/{id}", "order:{id}").and_then(|key| key.or_route("/v2/{id}"));
         let message = |path: &str| key.as_ref().expect("valid").key(path).expect_err(path).to_string();
-        let expected =
-            r#"the path "/health\n\u{1b}[2J" does not match /orders/{id} or /v2/{id}: add its route"#;
-        assert!(message("/health\n\u{1b}[2J").starts_with(expected), "{}", message("/health\n\u{1b}[2J"));
-        let long = message(&format!("/{}", "é".repeat(10_000)));
-        assert!(long.contains("é\"… does not match") && long.len() < 1000, "{long}");
+        for (path, shown) in [("/orders/alice@example.com/", "/orders/*/"), ("/alice\n\u{1b}[2J", "/*")] {
+            let expected =
+                format!("the path {shown:?} does not match /orders/{{id}} or /v2/{{id}}: add its route");
+            assert!(message(path).starts_with(&expected), "{}", message(path));
+        }
+        let long = message(&"/é".repeat(10_000));
+        assert!(long.contains("*\"… does not match") && long.len() < 1000, "{long}");
     }
 
     #[test]
