@@ -124,3 +124,22 @@ async fn call_without_an_account_is_an_invalid_argument() {
     let status = service.client().await.debit(DebitRequest { amount: 1 }).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
 }
+
+/// A `DebitRequest` with a field that the service skips.
+#[derive(Clone, PartialEq, prost::Message)]
+struct Padded {
+    #[prost(bytes = "vec", tag = "15")]
+    padding: Vec<u8>,
+}
+
+#[tokio::test]
+async fn message_of_4_mib_is_accepted_as_without_the_layer() {
+    let service = Service::start();
+    let mut client = Grpc::new(Channel::from_shared(service.1.clone()).unwrap().connect().await.unwrap());
+    client.ready().await.unwrap();
+    let message = Padded { padding: vec![0; 4 * 1024 * 1024 - 5] };
+    assert_eq!(prost::Message::encoded_len(&message), 4 * 1024 * 1024);
+    let path = PathAndQuery::from_static("/accounts.Accounts/Debit");
+    let codec = ProstCodec::<Padded, DebitReply>::default();
+    client.unary(for_account("7", message), path, codec).await.unwrap();
+}
