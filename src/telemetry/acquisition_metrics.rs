@@ -10,7 +10,7 @@ use super::lock_metrics::RaisedGauge;
 use super::names::*;
 use super::series_key::{counter, histogram};
 use super::throttle::contain_panic;
-use super::{AcquisitionOutcome, LockMetrics, WakeCause};
+use super::{AcquisitionOutcome, LockMetrics, Refused, WakeCause};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
@@ -86,6 +86,11 @@ impl<'a> AcquisitionMetrics<'a> {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
             self.metrics.log().contended(key, holder, self.attempts, wait);
+        } else if let AcquireError::QueueFull = error {
+            let key = self.metrics.key_display().show(key);
+            let reason =
+                format_args!("max_waiters requests wait for the key {key}, or too many for all keys");
+            self.metrics.log().refused(Refused::QueueFull, &reason);
         }
     }
 

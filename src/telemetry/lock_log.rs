@@ -3,7 +3,7 @@
 //! Text that a client or another program can choose is logged as a string, which the formatter quotes. So a client cannot add
 //! a field or a line.
 
-use std::fmt::Debug;
+use std::fmt::{Debug, Display};
 use std::future::Future;
 use std::iter::successors;
 use std::sync::Arc;
@@ -12,12 +12,30 @@ use std::time::Duration;
 use tokio::task::futures::TaskLocalFuture;
 use tracing::field::{DebugValue, debug};
 
-use super::throttle::Throttle;
+use super::throttle::{Throttle, contain_panic};
 use super::{KeyDisplay, ShownKey};
 use crate::clock::Clock;
 use crate::error::LostReason;
 use crate::key::{KeyError, LockKey};
-use crate::store::{Holder, OwnerToken, StoreError};
+use crate::store::{Holder, OwnerToken, StoreError, labelled};
+
+labelled! {
+    /// The event of a refusal that is about neither a holder nor a missing key. Each has its own
+    /// throttle, so that a frequent one hides no other.
+    pub(crate) enum Refused {
+        QueueFull = "lock queue full",
+        Store = "request refused: lock store cannot be used",
+        ShuttingDown = "request refused: locker is shutting down",
+        Detached = "request refused: too many handlers run without a client",
+        Disconnected = "request refused: client has disconnected",
+        KeyFunction = "request refused by the key function",
+        TooManyKeys = "request refused: too many keys",
+        BodyTooLarge = "request refused: body too large",
+        BodyTimeout = "request refused: body too slow",
+        BodyUnreadable = "request refused: body cannot be read",
+        MaxBuffered = "request refused: max_buffered is full",
+    }
+}
 
 /// Logs the events of one lock name.
 #[derive(Debug)]
@@ -36,6 +54,8 @@ pub(crate) struct LockLog {
     no_key: Throttle,
     incomplete_request: Throttle,
     job_failed: Throttle,
+    /// One for each of [`Refused::ALL`].
+    refusals: Vec<Throttle>,
 }
 
 tokio::task_local! {
@@ -96,6 +116,7 @@ impl LockLog {
             no_key: throttle(),
             incomplete_request: Throttle::new(1, LONG_PERIOD, clock),
             job_failed: throttle(),
+            refusals: Refused::ALL.iter().map(|_| Throttle::new(1, LONG_PERIOD, clock)).collect(),
         }
     }
 
@@ -250,6 +271,30 @@ impl LockLog {
             tracing::info!(lock = self.lock, reason, suppressed, "lock key missing in request");
         }) {
             tracing::debug!(lock = self.lock, reason, "lock key missing in request");
+        }
+    }
+
+    /// Logs a refusal once a minute, and otherwise at debug. It is a warning if a limit of the
+    /// service may be too low.
+    #[cold]
+    pub(crate) fn refused(&self, event: Refused, reason: &dyn Display) {
+        macro_rules! log {
+            ($level:ident, $suppressed:expr) => {
+                tracing::$level!(
+                    lock = self.lock,
+                    reason = reason.to_string(),
+                    suppressed = $suppressed,
+                    "{}",
+                    event.as_str()
+                )
+            };
+        }
+        let is_logged = self.refusals[event as usize].log(|suppressed| match event {
+            Refused::Detached | Refused::BodyTooLarge | Refused::MaxBuffered => log!(warn, suppressed),
+            _ => log!(info, suppressed),
+        });
+        if !is_logged {
+            contain_panic(|| log!(debug, None::<u64>));
         }
     }
 

@@ -1,26 +1,40 @@
 //! Runs the key function of a layer, and reads the body, before the request is locked.
 //!
 //! Nothing here contacts the store. So a request that is not authenticated, has too many keys or
-//! uploads slowly holds no lock.
+//! uploads slowly holds no lock. Only a body that does not fit into memory, and that the key
+//! function does not take, is streamed to the handler.
+//!
+//! ```text
+//! keys           what a key function returns
+//! upload         reads a body into memory
+//! request_body   the body that the handler gets
+//! limited_body   the limits of size and time
+//! memory         max_buffered, and which upload ends when it is full
+//! ```
 
 pub(super) mod keys;
+pub(super) mod upload;
 pub(super) mod request_body;
+pub(super) mod limited_body;
+mod memory;
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use http::request::Parts;
 
 use self::keys::{DistinctKeys, Keys, MAX_LISTED};
-use self::request_body::{RequestBody, Reservation, Upload};
+use self::limited_body::{Failure, SizeLimit};
+use self::memory::Memory;
+use self::request_body::RequestBody;
+use self::upload::{Upload, UploadLimits};
 use crate::http::options::Config;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::Refusal;
-use crate::key::KeyError;
-use crate::telemetry::BypassReason;
+use crate::key::{MAX_HASHED, with_allowance};
+use crate::telemetry::{BypassReason, LockMetrics, Refused};
 
 /// Default of `max_buffered`.
 const MAX_BUFFERED: usize = 64 * 1024 * 1024;
@@ -42,7 +56,7 @@ pub struct FromFn<B> {
 }
 
 /// The limit for the body of a request, given that of the layer. `None`: it has no limit.
-type LimitOf = fn(&mut Parts, Option<usize>) -> Option<usize>;
+type LimitOf = fn(&mut Parts, Option<usize>) -> Option<SizeLimit>;
 
 #[derive(Clone)]
 pub(crate) struct Limits {
@@ -51,8 +65,7 @@ pub(crate) struct Limits {
     pub(crate) body_timeout: Duration,
     pub(crate) read_body_if: Option<Arc<Condition>>,
     pub(crate) max_buffered: Option<usize>,
-    /// The bytes that count against `max_buffered` now.
-    pub(crate) buffered: Arc<AtomicUsize>,
+    pub(crate) memory: Memory,
 }
 
 /// What a layer locks for a request.
@@ -73,84 +86,89 @@ impl<B> FromFn<B> {
             body_timeout: Duration::from_secs(30),
             read_body_if: None,
             max_buffered: None,
-            buffered: Arc::default(),
+            memory: Memory::default(),
         };
         Self { function: Arc::new(function), into_body, limit_of, limits }
     }
 
-    /// The keys of the request, and the body for its handler. This sends nothing to the store.
+    /// The keys of the request, the body for its handler, and where that notes its failure if it is
+    /// streamed. This sends nothing to the store.
     pub(crate) async fn derive(
         &self,
         config: &Config,
         head: &mut Parts,
         body: RequestBody,
-    ) -> Result<(Derived, B), Refusal> {
+    ) -> Result<(Derived, B, Option<Failure>), Refusal> {
         config.locker.register_metrics();
         if !config.applies_to(&head.method) {
-            return Ok((Derived::Unlocked(BypassReason::Disabled), (self.into_body)(body)));
+            return Ok((Derived::Unlocked(BypassReason::Disabled), (self.into_body)(body), None));
         }
-        let clock = &config.locker.context.engine.clock;
+        let (clock, metrics) = (&config.locker.context.engine.clock, config.locker.metrics());
         let started = clock.now();
-        let mut upload = self.upload(head, body);
-        let derived = match self.call(head, &mut upload).await {
-            Ok(Some(mut keys)) => {
+        let mut upload = self.upload(head, body, metrics);
+        let keys = self.call(head, &mut upload).await;
+        let derived = match keys.inspect_err(|refusal| self.log(refusal, metrics))? {
+            Some(mut keys) => {
                 keys.listed.iter_mut().for_each(|listed| listed.spent = clock.now().since(started));
                 Derived::Keys(keys)
             }
-            Ok(None) => Derived::Unlocked(BypassReason::NoKey),
-            Err(refusal) => {
-                if let Some(cause) = self.cause(&refusal, &upload) {
-                    config.locker.metrics().without_key(&cause);
-                }
-                return Err(refusal);
-            }
+            None => Derived::Unlocked(BypassReason::NoKey),
         };
-        Ok((derived, (self.into_body)(upload.into_body())))
+        let (body, streamed) = upload.into_body();
+        Ok((derived, (self.into_body)(body), streamed))
     }
 
     async fn call(&self, head: &mut Parts, upload: &mut Upload) -> Result<Option<DistinctKeys>, Refusal> {
-        let keys = (self.function)(head, upload).await?;
-        let Some(keys) = keys.apply(&mut head.extensions, self.limits.max_keys)? else { return Ok(None) };
-        upload.read().await?;
+        let max_keys = self.limits.max_keys;
+        let keys = with_allowance(max_keys, (self.function)(head, upload)).await;
+        let keys = keys.ok_or(Rejection::TooManyKeys)??;
+        let Some(keys) = keys.apply(&mut head.extensions, max_keys)? else { return Ok(None) };
+        upload.read_ahead().await?;
         // A list of repeated keys can be longer than the body that it was made from.
-        if let Some(listed) = keys.listed.as_ref().filter(|listed| listed.order.len() > self.limits.max_keys)
-        {
-            upload.reservation.grow(size_of_val(&*listed.order))?;
+        if let Some(listed) = keys.listed.as_ref().filter(|listed| listed.order.len() > max_keys) {
+            upload.reserve(size_of_val(&*listed.order))?;
         }
         Ok(Some(keys))
     }
 
-    /// Why the layer has refused a request, for the log.
-    fn cause(&self, refusal: &Refusal, upload: &Upload) -> Option<KeyError> {
-        let Refusal::Layer(rejection) = refusal else { return None };
-        let (Upload { limit, timeout, .. }, max_keys) = (upload, self.limits.max_keys);
-        let cause = match rejection {
-            Rejection::NoKey(error) => return Some(error.clone()),
-            Rejection::TooManyKeys => {
-                format!("more keys than max_keys ({max_keys}), or over {MAX_LISTED} with repeats")
+    fn log(&self, refusal: &Refusal, metrics: &LockMetrics) {
+        let (log, max_keys) = (metrics.log(), self.limits.max_keys);
+        match refusal {
+            // The upload has logged the limit.
+            Refusal::Layer(
+                Rejection::BodyTooLarge
+                | Rejection::BodyTimeout
+                | Rejection::BodyUnreadable
+                | Rejection::Overloaded,
+            ) => {}
+            Refusal::Layer(Rejection::NoKey(error)) => metrics.without_key(error),
+            Refusal::Layer(Rejection::TooManyKeys) => {
+                let reason = format_args!(
+                    "more keys than max_keys ({max_keys}), or with repeats over {MAX_LISTED} keys or \
+                     {MAX_HASHED} bytes"
+                );
+                log.refused(Refused::TooManyKeys, &reason);
             }
-            Rejection::BodyTooLarge => {
-                format!("the body is over body_limit ({limit} bytes), or the limit of an outer layer")
-            }
-            Rejection::BodyTimeout => format!("the upload took longer than body_timeout ({timeout:?})"),
-            Rejection::Overloaded => "the bodies of other requests fill max_buffered".to_owned(),
-            _ => return None,
-        };
-        Some(KeyError::Invalid(cause.into()))
+            Refusal::Layer(rejection) => log.refused(Refused::KeyFunction, rejection),
+            // The body and the headers can contain what the client has sent.
+            Refusal::Application(response) => match response.headers().get("grpc-status") {
+                Some(status) => log.refused(Refused::KeyFunction, &format_args!("grpc-status {status:?}")),
+                None => log.refused(Refused::KeyFunction, &response.status()),
+            },
+        }
     }
 
-    fn upload(&self, head: &mut Parts, body: RequestBody) -> Upload {
-        let Self { limits, .. } = self;
-        let limit = (self.limit_of)(head, limits.body_limit);
-        let max_buffered =
-            limits.max_buffered.unwrap_or(MAX_BUFFERED.max(limit.unwrap_or(0).saturating_mul(2)));
-        Upload {
-            body,
-            is_wanted: limits.read_body_if.as_ref().is_none_or(|condition| condition(head)),
-            limit: limit.unwrap_or(usize::MAX).min(max_buffered),
-            timeout: limits.body_timeout,
-            reservation: Reservation::new(&limits.buffered, max_buffered),
-        }
+    fn upload(&self, head: &mut Parts, body: RequestBody, metrics: &LockMetrics) -> Upload {
+        let Limits { body_limit, body_timeout, read_body_if, max_buffered, memory, .. } = &self.limits;
+        let size = (self.limit_of)(head, *body_limit);
+        let twice = size.map_or(0, |size| size.bytes.saturating_mul(2));
+        let limits = UploadLimits {
+            size: size.unwrap_or(SizeLimit { bytes: usize::MAX, setting: "this machine" }),
+            timeout: *body_timeout,
+            max_buffered: max_buffered.unwrap_or(MAX_BUFFERED.max(twice)),
+        };
+        let is_wanted = read_body_if.as_ref().is_none_or(|condition| condition(head));
+        Upload::new(body, is_wanted, limits, memory, metrics.clone())
     }
 }
 

@@ -11,11 +11,12 @@ use http::request::Parts;
 use super::LockLayer;
 use crate::http::key_fn::FromFn;
 use crate::http::key_fn::keys::{IntoKeys, MAX_LISTED};
+use crate::http::key_fn::limited_body::SizeLimit;
 use crate::http::key_fn::request_body::RequestBody;
 use crate::lock::Locker;
 
 /// Default of `body_limit`, the same as in axum.
-const BODY_LIMIT: usize = 2 * 1024 * 1024;
+pub(super) const BODY_LIMIT: usize = 2 * 1024 * 1024;
 
 impl LockLayer<FromFn<RequestBody>> {
     /// Locks the keys that an async function derives from the head and the bytes of the body. This
@@ -51,7 +52,10 @@ impl LockLayer<FromFn<RequestBody>> {
         F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,
         Fut: Future<Output: IntoKeys> + Send,
     {
-        let limit_of = |_: &mut Parts, limit: Option<usize>| limit.or(Some(BODY_LIMIT));
+        let limit_of = |_: &mut Parts, limit: Option<usize>| {
+            let setting = "body_limit: raise it, or leave the body to the handler with read_body_if";
+            Some(SizeLimit { bytes: limit.unwrap_or(BODY_LIMIT), setting })
+        };
         let keys = FromFn::new(identity, limit_of, move |head, upload| {
             let keys = keys.clone();
             Box::pin(async move {
@@ -66,7 +70,8 @@ impl LockLayer<FromFn<RequestBody>> {
 /// Options of a layer with a key function.
 impl<B> LockLayer<FromFn<B>> {
     /// How many different keys a request may have. With more, it gets 400. Default 100.
-    /// With repeated keys, its list may have up to 10,000 entries.
+    /// With repeated keys, its list may have up to 10,000 entries, and 16 MiB in keys of over 256
+    /// bytes. Beyond that, such keys fail with a [`KeyError`](crate::KeyError) and are not hashed.
     ///
     /// # Panics
     ///
@@ -87,8 +92,9 @@ impl<B> LockLayer<FromFn<B>> {
         self.change_keys(|source| source.limits.body_limit = Some(bytes))
     }
 
-    /// How long the upload of the whole body may take. After that, the client gets 408. Default
-    /// 30 s.
+    /// How long the client may take to upload the whole body. After that, it gets 408. Default 30 s.
+    ///
+    /// If the body is streamed, the time that the lock and the handler take does not count.
     #[must_use]
     pub fn body_timeout(self, timeout: Duration) -> Self {
         self.change_keys(|source| source.limits.body_timeout = timeout)
@@ -97,13 +103,19 @@ impl<B> LockLayer<FromFn<B>> {
     /// The memory for the bodies of all requests that upload or wait, in this layer and its clones.
     /// Default 64 MiB, or twice the [`body_limit`](Self::body_limit) if that is more.
     ///
-    /// A request whose body does not fit now gets 503, and 413 if it can never fit. The last eighth
-    /// is for bodies of up to 64 KiB. A body counts until its handler reads or drops it.
+    /// Bytes count from their arrival until the handler reads or drops the body. A buffer that
+    /// still grows can have an eighth more. If the memory is full:
+    ///
+    /// - A body that the key function does not take is streamed to the handler, within
+    ///   `body_limit` and `body_timeout`.
+    /// - For another body, the upload that has not grown by an eighth for the longest time gets 503.
+    ///   That can be the request itself, unless it has at most 64 KiB: such a body is accepted in
+    ///   addition. A body that can never fit gets 413.
     #[must_use]
     pub fn max_buffered(self, bytes: usize) -> Self {
         self.change_keys(|source| {
             source.limits.max_buffered = Some(bytes);
-            source.limits.buffered = Arc::default();
+            source.limits.memory = Default::default();
         })
     }
 

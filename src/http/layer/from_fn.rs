@@ -13,8 +13,10 @@ use http::request::Parts;
 use http_body::Body as _;
 
 use super::LockLayer;
+use super::from_body_fn::BODY_LIMIT;
 use crate::http::key_fn::keys::IntoKeys;
-use crate::http::key_fn::request_body::Upload;
+use crate::http::key_fn::limited_body::SizeLimit;
+use crate::http::key_fn::upload::Upload;
 use crate::http::key_fn::{FromFn, KeysFuture};
 use crate::http::rejection::custom::IntoErrorResponse;
 use crate::lock::Locker;
@@ -43,8 +45,8 @@ impl LockLayer<FromFn<Body>> {
     /// 1. The extractors run from left to right. If one fails, the client gets its rejection
     ///    unchanged, and nothing is sent to the store.
     /// 2. The body is read after the extractors of the head, also if the key is not in it. So a
-    ///    slow upload holds no lock. See [`body_limit`](Self::body_limit) and
-    ///    [`read_body_if`](Self::read_body_if).
+    ///    slow upload holds no lock. See [`body_limit`](Self::body_limit),
+    ///    [`max_buffered`](Self::max_buffered) and [`read_body_if`](Self::read_body_if).
     /// 3. The keys are locked in sorted order, each of them once, within one `max_wait`.
     /// 4. The handler gets the same body, its [`HeldLocks`](crate::HeldLocks), and the values of
     ///    [`Keys::with`](crate::Keys::with). If one lock is lost, the handler is stopped.
@@ -75,7 +77,7 @@ impl LockLayer<FromFn<Body>> {
 }
 
 /// The limit that axum's extractors apply to this request, after that of the layer was set.
-fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<usize> {
+fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<SizeLimit> {
     // axum shows its limit only as the size hint of a body of unknown length.
     let mut request = Request::new(Body::from_stream(stream::empty::<Result<Bytes, Infallible>>()));
     *request.extensions_mut() = take(&mut head.extensions);
@@ -84,7 +86,19 @@ fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<usize> {
     }
     let (limited, body) = request.with_limited_body().into_parts();
     head.extensions = limited.extensions;
-    body.size_hint().upper()?.try_into().ok()
+    let bytes = body.size_hint().upper()?.try_into().ok()?;
+    let setting = match (of_layer, bytes) {
+        (Some(_), _) => "body_limit: raise it, or leave the body to the handler with read_body_if",
+        (None, BODY_LIMIT) => {
+            "axum by default. The lock does not see a limit inside of it: put DefaultBodyLimit outside \
+             the lock, or leave the body to the handler with read_body_if"
+        }
+        (None, _) => {
+            "the DefaultBodyLimit outside the lock: raise that one, or leave the body to the handler \
+             with read_body_if"
+        }
+    };
+    Some(SizeLimit { bytes, setting })
 }
 
 /// An async function or closure with up to 16 of axum's extractors, for [`LockLayer::from_fn`].

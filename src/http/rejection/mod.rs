@@ -60,7 +60,7 @@ pub enum Rejection {
         kind: StoreErrorKind,
     },
     /// Too many handlers continue after their clients have disconnected, see
-    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd), or the bodies of waiting requests
+    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd), or the bodies of other requests
     /// fill [`max_buffered`](crate::LockLayer::max_buffered): 503.
     Overloaded,
     /// The client disconnected before an inner layer had acquired its lock and called its service, see
@@ -149,9 +149,12 @@ impl Rejection {
                 "limit-reached",
                 "Too many requests of this kind are in progress",
             ),
-            Self::StoreUnavailable { .. } => {
-                (StatusCode::SERVICE_UNAVAILABLE, 14, "store-unavailable", "The lock service is unavailable")
-            }
+            Self::StoreUnavailable { .. } | Self::Interrupted { .. } => (
+                StatusCode::SERVICE_UNAVAILABLE,
+                if self.work_may_be_done() { 13 } else { 14 },
+                "store-unavailable",
+                "The lock service is unavailable",
+            ),
             Self::Overloaded => (
                 StatusCode::SERVICE_UNAVAILABLE,
                 8,
@@ -178,10 +181,6 @@ impl Rejection {
                 let title = "The lock was lost before the request was done";
                 (StatusCode::INTERNAL_SERVER_ERROR, 13, "lock-lost", title)
             }
-            Self::Interrupted { .. } => {
-                let title = "The lock service failed after the work had started";
-                (StatusCode::SERVICE_UNAVAILABLE, 13, "store-unavailable", title)
-            }
             Self::TooManyKeys => {
                 (StatusCode::BAD_REQUEST, 3, "too-many-keys", "The request names too many resources to lock")
             }
@@ -196,6 +195,18 @@ impl Rejection {
             }
         };
         Answer { status, grpc_status, slug, title }
+    }
+
+    fn work_may_be_done(&self) -> bool {
+        matches!(self, Self::LockLost(_) | Self::Interrupted { .. })
+    }
+
+    /// The text for readers who do not see the members of the problem document.
+    fn message(&self) -> &'static str {
+        match self {
+            Self::Interrupted { .. } => "The lock service failed after the work had started",
+            _ => self.answer().title,
+        }
     }
 
     /// The status of the default response.
@@ -235,6 +246,8 @@ impl Rejection {
     }
 
     /// The default response: a problem document that names neither key nor holder nor store.
+    ///
+    /// For `LockLost` and `Interrupted`, it has the member `"work_may_be_done": true`.
     pub fn to_response(&self) -> Response<Bytes> {
         let Answer { status, slug, title, .. } = self.answer();
         if status == StatusCode::NOT_FOUND {
@@ -243,8 +256,9 @@ impl Rejection {
             *response.status_mut() = status;
             return response;
         }
+        let more = if self.work_may_be_done() { r#","work_may_be_done":true"# } else { "" };
         let body = format!(
-            r#"{{"type":"urn:tower-redis-lock:{slug}","title":"{title}","status":{}}}"#,
+            r#"{{"type":"urn:tower-redis-lock:{slug}","title":"{title}","status":{}{more}}}"#,
             status.as_u16()
         );
         let mut response = Response::new(Bytes::from(body));
@@ -260,19 +274,18 @@ impl Rejection {
 
     /// The default response to a gRPC request: the gRPC status of the same meaning, without a body.
     pub fn to_grpc_response(&self) -> Response<Bytes> {
-        let Answer { grpc_status, title, .. } = self.answer();
         let mut response = Response::new(Bytes::new());
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert("grpc-status", HeaderValue::from(u16::from(grpc_status)));
-        headers.insert("grpc-message", HeaderValue::from_static(title));
+        headers.insert("grpc-status", HeaderValue::from(u16::from(self.answer().grpc_status)));
+        headers.insert("grpc-message", HeaderValue::from_static(self.message()));
         response
     }
 }
 
 impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.answer().title)
+        f.write_str(self.message())
     }
 }
 

@@ -18,7 +18,7 @@ use crate::http::rejection::Rejection;
 use crate::key::KeyError;
 use crate::lock::{KeptLock, Locker};
 use crate::store::{StoreError, StoreErrorKind};
-use crate::telemetry::BypassReason;
+use crate::telemetry::{BypassReason, Refused};
 
 /// In the extensions of a request that runs without its lock, because the store cannot be used and
 /// [`OnStoreError::Proceed`] was chosen.
@@ -108,6 +108,8 @@ impl Config {
         }
         let is_own = !keys.is_empty();
         if is_own && self.detached.len() >= MAX_DETACHED {
+            let reason = format_args!("{MAX_DETACHED} handlers continue with OnDisconnect::RunToEnd");
+            locker.metrics().log().refused(Refused::Detached, &reason);
             return Err(Rejection::Overloaded);
         }
         let spent = listed.as_ref().map_or(Duration::ZERO, |listed| listed.spent);
@@ -148,14 +150,19 @@ impl Config {
 
     fn not_acquired(&self, error: &AcquireError, max_wait: Duration, head: &mut Parts) -> Locked {
         let Self { locker, .. } = self;
+        let log = locker.metrics().log();
         match error {
             AcquireError::Store(error) if self.may_proceed(error, max_wait) => {
                 self.bypass(BypassReason::FailOpen, head);
                 head.extensions.insert(Unguarded { kind: error.kind() });
-                Ok(None)
+                return Ok(None);
             }
-            _ => Err(Rejection::from_acquire(error, locker.settings(), locker.context.typical_hold.get())),
+            AcquireError::Store(error) => log.refused(Refused::Store, error),
+            AcquireError::ShuttingDown => log.refused(Refused::ShuttingDown, &"Locker::shutdown was called"),
+            // The locker has logged it.
+            _ => {}
         }
+        Err(Rejection::from_acquire(error, locker.settings(), locker.context.typical_hold.get()))
     }
 
     /// Whether a request runs without its lock after `error`, having waited for up to `max_wait`.

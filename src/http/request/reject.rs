@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, Response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
 use http_body::{Body, SizeHint};
 
 use super::response_body::LockedBody;
@@ -13,20 +13,43 @@ use crate::http::BoxBody;
 use crate::http::options::Config;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::Refusal;
+use crate::telemetry::Refused;
 
 /// The protocol of the client, which is read before the request is passed on.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Http,
     Grpc,
+    /// gRPC with this longer content type, such as gRPC-Web or `+json`.
+    GrpcAs(Box<HeaderValue>),
 }
+
+const GRPC: &[u8] = b"application/grpc";
 
 impl Protocol {
     pub(crate) fn of(head: &Parts) -> Self {
-        let content_type = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
         // gRPC uses no other method. A cache would store the 200 of a refused `GET`.
-        let is_grpc = head.method == Method::POST && content_type.starts_with(b"application/grpc");
-        if is_grpc { Self::Grpc } else { Self::Http }
+        if head.method != Method::POST {
+            return Self::Http;
+        }
+        match head.headers.get(CONTENT_TYPE) {
+            Some(value) if value.as_bytes().starts_with(GRPC) => Self::of_grpc(value),
+            _ => Self::Http,
+        }
+    }
+
+    fn of_grpc(content_type: &HeaderValue) -> Self {
+        if content_type.len() == GRPC.len() { Self::Grpc } else { Self::GrpcAs(content_type.clone().into()) }
+    }
+
+    /// Gives a gRPC status without a body the content type of its request.
+    fn set_content_type(&self, headers: &mut HeaderMap) {
+        if let Self::GrpcAs(content_type) = self
+            && headers.contains_key("grpc-status")
+            && headers.get(CONTENT_TYPE).is_some_and(|own| own.as_bytes() == GRPC)
+        {
+            headers.insert(CONTENT_TYPE, HeaderValue::clone(content_type));
+        }
     }
 }
 
@@ -35,11 +58,12 @@ impl Protocol {
 struct DefaultResponse(u16);
 
 /// The default response, with the rejection in its extensions.
-pub(crate) fn respond(rejection: Rejection, protocol: Protocol) -> Response<Bytes> {
+pub(crate) fn respond(rejection: Rejection, protocol: &Protocol) -> Response<Bytes> {
     let mut response = match protocol {
         Protocol::Http => rejection.to_response(),
-        Protocol::Grpc => rejection.to_grpc_response(),
+        Protocol::Grpc | Protocol::GrpcAs(_) => rejection.to_grpc_response(),
     };
+    protocol.set_content_type(response.headers_mut());
     let mark = DefaultResponse(response.status().as_u16());
     response.extensions_mut().insert(mark);
     response.extensions_mut().insert(rejection);
@@ -58,14 +82,18 @@ impl Config {
         if let Some(status) = rejection.status_label() {
             self.locker.metrics().rejected(status);
         }
+        if let Rejection::Disconnected = rejection {
+            let reason = "a handler has forwarded its request to a layer with another key";
+            self.locker.metrics().log().refused(Refused::Disconnected, &reason);
+        }
         let response = match &self.on_rejection {
             Some(on_rejection) => {
                 let mut response = on_rejection(&rejection);
-                self.warn_of_success(&response, protocol, "on_rejection");
+                self.check(&mut response, &protocol, "on_rejection");
                 response.extensions_mut().insert(rejection);
                 response
             }
-            None => respond(rejection, protocol),
+            None => respond(rejection, &protocol),
         };
         response.map(|body| complete(body, is_head))
     }
@@ -92,9 +120,8 @@ impl Config {
         let (Some(reject_with), Some(rejection)) = (&self.reject_with, rejection) else { return default };
         let mut response = match reject_with(rejection.clone(), head) {
             Refusal::Application(response) => self.pass_on(*response, head, "reject_with"),
-            Refusal::Layer(rejection) => {
-                respond(rejection, Protocol::of(head)).map(|body| complete(body, head.method == Method::HEAD))
-            }
+            Refusal::Layer(rejection) => respond(rejection, &Protocol::of(head))
+                .map(|body| complete(body, head.method == Method::HEAD)),
         };
         // `Retry-After`, `Cache-Control`, and what inner layers have added.
         let (default, _) = default.into_parts();
@@ -113,21 +140,23 @@ impl Config {
 
     fn pass_on<B>(
         &self,
-        response: Response<BoxBody>,
+        mut response: Response<BoxBody>,
         head: &Parts,
         made_by: &str,
     ) -> Response<LockedBody<B>> {
-        self.warn_of_success(&response, Protocol::of(head), made_by);
+        self.check(&mut response, &Protocol::of(head), made_by);
         response.map(|body| match head.method {
             Method::HEAD => LockedBody::omitted(body.size_hint()),
             _ => LockedBody::boxed(body),
         })
     }
 
-    fn warn_of_success<B>(&self, response: &Response<B>, protocol: Protocol, made_by: &str) {
+    /// Fits a response of the application to the protocol, and warns if it looks like a success.
+    fn check<B>(&self, response: &mut Response<B>, protocol: &Protocol, made_by: &str) {
+        protocol.set_content_type(response.headers_mut());
         // gRPC sends its errors with 200.
         if response.status() == 200
-            && protocol == Protocol::Http
+            && *protocol == Protocol::Http
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(

@@ -115,12 +115,18 @@ async fn on_rejection_replaces_the_response_and_keeps_the_rejection_in_the_exten
 
 #[tokio::test(start_paused = true)]
 async fn grpc_clients_get_a_grpc_status() {
-    for content_type in ["application/grpc", "application/grpc+proto"] {
+    for content_type in [
+        "application/grpc",
+        "application/grpc+json",
+        "application/grpc-web+proto",
+        "application/grpc-web-text",
+        "application/grpc+thrift",
+    ] {
         for (prepare, code) in [(held as fn(&ScriptedStore), "10"), (down, "14")] {
             let answer = answer_of(prepare, quick(), grpc(content_type)).await;
             assert_eq!(answer.status, StatusCode::OK);
             assert_eq!(answer.headers["grpc-status"], code);
-            assert_eq!(answer.headers[CONTENT_TYPE], "application/grpc");
+            assert_eq!(answer.headers[CONTENT_TYPE], content_type);
             assert!(answer.headers.contains_key("grpc-message"));
             assert_eq!(answer.text, "");
             assert!(answer.rejection.is_some());
@@ -128,6 +134,47 @@ async fn grpc_clients_get_a_grpc_status() {
     }
     let json = answer_of(held, quick(), grpc("application/json")).await;
     assert_eq!(json.status, StatusCode::CONFLICT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn grpc_status_of_the_application_gets_the_content_type_of_the_request() {
+    let status = async |_, _| {
+        Err::<tower_redis_lock::LockKey, _>(Rejection::TooManyKeys.to_grpc_response().map(TestBody::new))
+    };
+    let layer = LockLayer::from_body_fn(locker(ScriptedStore::new(), quick()), status);
+    let answer = send(&layer.layer(service_fn(|_| async { done() })), grpc("application/grpc-web")).await;
+    assert_eq!(answer.headers[CONTENT_TYPE], "application/grpc-web");
+}
+
+#[test]
+fn problem_type_has_one_title_and_a_member_says_that_work_may_be_done() {
+    let kind = StoreErrorKind::Connect;
+    let lost = Rejection::LockLost(tower_redis_lock::LostReason::Expired);
+    let [before, after, lost] = [Rejection::StoreUnavailable { kind }, Rejection::Interrupted { kind }, lost]
+        .map(|rejection| {
+            serde_json::from_slice::<serde_json::Value>(rejection.to_response().body()).unwrap()
+        });
+    assert_eq!((&before["type"], &before["title"]), (&after["type"], &after["title"]));
+    assert_eq!([before, after, lost].map(|problem| problem["work_may_be_done"] == true), [false, true, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_queue_failed_store_and_shutdown_are_logged_without_the_key() {
+    let store = ScriptedStore::new();
+    let locker = locker(store.clone(), quick().max_wait(secs(1)).max_waiters(1));
+    let service = LockLayer::new(locker.clone(), by_path).layer(service_fn(|_| async { done() }));
+    let logged = crate::doubles::logged::Logged::start();
+    held(&store);
+    futures_util::future::join_all((0..3).map(|_| send(&service, post(PATH)))).await;
+    down(&store);
+    send(&service, post("/secret")).await;
+    let _ = locker.shutdown(secs(1)).await;
+    send(&service, post(PATH)).await;
+    for event in ["lock queue full", "refused: lock store cannot be used", "refused: locker is shutting down"]
+    {
+        assert_eq!(logged.lines_with(event).len(), 1, "{event}: {}", logged.text());
+    }
+    assert!(!logged.text().contains("secret"), "{}", logged.text());
 }
 
 /// A cache would store 200 without a body, and send it to other clients.

@@ -1,6 +1,6 @@
 //! Runs the examples of `guide/keys.md`.
 
-use axum::extract::{Form, Path, Query, State};
+use axum::extract::{DefaultBodyLimit, Form, Path, Query, State};
 use axum::{Extension, Json, Router, http::StatusCode, routing::post};
 use serde::Deserialize;
 use tower::BoxError;
@@ -64,7 +64,7 @@ async fn check_needs(
 fn examples_of_the_guide_are_in_this_file_and_have_at_most_ten_lines() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
     let blocks: Vec<_> = include_str!("../../../../guide/keys.md").split("```rs").skip(1).collect();
-    assert_eq!(blocks.len(), 5);
+    assert_eq!(blocks.len(), 6);
     for block in blocks.iter().map(|rest| rest.split("```").next().unwrap().trim()) {
         assert!(words(include_str!("guide.rs")).contains(&words(block)), "{block}");
         assert!(block.lines().count() <= 10, "{block}");
@@ -183,4 +183,18 @@ async fn other_sources_of_the_same_parts_give_the_same_lock() -> Result<(), BoxE
     let text = "a:{b}";
     assert_eq!(lock_key!(text, Uuid::nil())?, key("a%3A%7Bb%7D:00000000-0000-0000-0000-000000000000"));
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn upload_of_5_mib_needs_its_album() {
+    let (store, locker) = shop();
+    let add_photo = async |_lock: HeldLock, photo: bytes::Bytes| photo.len().to_string();
+    let per_album = async |user: User, Path(id): Path<u64>| lock_key!(user.tenant, "album", id);
+    let upload = post(add_photo)
+        .route_layer(LockLayer::from_fn(locker, per_album))
+        .layer(DefaultBodyLimit::max(50 * 1024 * 1024));
+    let app = Router::new().route("/albums/{id}/photos", upload);
+
+    let request = json("/albums/7/photos", &"x".repeat(5 << 20));
+    assert_eq!(check_needs("shop:acme:album:7", &store, &app, request).await, "5242880");
 }

@@ -1,7 +1,10 @@
 //! Layers with a key function.
 
 mod guide;
+#[cfg(target_os = "linux")]
+mod memory;
 mod several;
+mod streamed;
 mod uploads;
 
 use axum::extract::FromRequestParts;

@@ -1,0 +1,129 @@
+//! The limits of size and time of a body. They are the same before the lock and in the handler.
+
+use std::error::Error;
+use std::future::Future;
+use std::iter::successors;
+use std::pin::Pin;
+use std::sync::{Arc, OnceLock};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::LengthLimitError;
+use tokio::time::{Sleep, sleep};
+
+use crate::http::BoxBody;
+use crate::http::rejection::Rejection;
+use crate::telemetry::{LockMetrics, Refused};
+
+/// The longest body.
+#[derive(Clone, Copy)]
+pub(crate) struct SizeLimit {
+    pub(crate) bytes: usize,
+    /// The setting that it comes from, and how to raise it, for the log.
+    pub(crate) setting: &'static str,
+}
+
+/// Why a body was not read to its end. The layer reads it after the handler has failed.
+pub(crate) type Failure = Arc<OnceLock<Rejection>>;
+
+/// A body that fails with a [`Rejection`], and logs its cause.
+pub(super) struct LimitedBody {
+    body: BoxBody,
+    limit: SizeLimit,
+    received: u64,
+    timeout: Duration,
+    /// What is left of `timeout`. It runs only while the client is awaited.
+    time_left: Duration,
+    timer: Option<Pin<Box<Sleep>>>,
+    /// Bytes that were received and did not fit into memory.
+    pub(super) put_back: Option<Bytes>,
+    pub(super) failure: Failure,
+    metrics: LockMetrics,
+}
+
+impl LimitedBody {
+    pub(super) fn new(body: BoxBody, limit: SizeLimit, timeout: Duration, metrics: LockMetrics) -> Self {
+        let failure = Failure::default();
+        let (time_left, timer, put_back) = (timeout, None, None);
+        Self { body, limit, received: 0, timeout, time_left, timer, put_back, failure, metrics }
+    }
+
+    /// Fails if a body of `length` bytes is too long.
+    pub(super) fn check_size(&self, length: u64) -> Result<(), Rejection> {
+        let SizeLimit { bytes, setting } = self.limit;
+        if length <= bytes as u64 {
+            return Ok(());
+        }
+        let reason = format_args!("the body is over {bytes} bytes, the limit of {setting}");
+        self.metrics.log().refused(Refused::BodyTooLarge, &reason);
+        Err(Rejection::BodyTooLarge)
+    }
+
+    fn poll_within_limits(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>, Rejection>> {
+        let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+            ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(self.time_left))).as_mut().poll(cx));
+            let reason = format_args!("the upload took longer than body_timeout ({:?})", self.timeout);
+            self.metrics.log().refused(Refused::BodyTimeout, &reason);
+            return Poll::Ready(Err(Rejection::BodyTimeout));
+        };
+        if let Some(timer) = self.timer.take() {
+            #[allow(clippy::disallowed_methods, reason = "the deadline is a time of tokio's clock")]
+            let now = tokio::time::Instant::now();
+            self.time_left = timer.deadline().saturating_duration_since(now);
+        }
+        let frame = frame.transpose().map_err(|error| self.unreadable(&*error))?;
+        self.received += frame.as_ref().and_then(Frame::data_ref).map_or(0, |bytes| bytes.len() as u64);
+        Poll::Ready(self.check_size(self.received).map(|()| frame))
+    }
+
+    fn unreadable(&self, error: &(dyn Error + 'static)) -> Rejection {
+        let log = self.metrics.log();
+        if successors(Some(error), |&error| error.source()).any(|error| error.is::<LengthLimitError>()) {
+            let reason = "the body is over the limit of an outer layer, such as RequestBodyLimitLayer";
+            log.refused(Refused::BodyTooLarge, &reason);
+            return Rejection::BodyTooLarge;
+        }
+        log.refused(Refused::BodyUnreadable, &error);
+        Rejection::BodyUnreadable
+    }
+}
+
+impl Body for LimitedBody {
+    type Data = Bytes;
+    type Error = Rejection;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Rejection>>> {
+        // Otherwise a handler that reads on would get a body with a gap.
+        if let Some(rejection) = self.failure.get() {
+            return Poll::Ready(Some(Err(rejection.clone())));
+        }
+        if let Some(bytes) = self.put_back.take() {
+            return Poll::Ready(Some(Ok(Frame::data(bytes))));
+        }
+        let frame = ready!(self.poll_within_limits(cx));
+        Poll::Ready(frame.map_err(|rejection| self.failure.get_or_init(|| rejection).clone()).transpose())
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.put_back.is_none() && self.failure.get().is_none() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        with_more(&self.body.size_hint(), self.put_back.as_ref().map_or(0, Bytes::len))
+    }
+}
+
+/// The size of a body that follows `bytes` others.
+pub(super) fn with_more(rest: &SizeHint, bytes: usize) -> SizeHint {
+    let mut size = SizeHint::new();
+    size.set_lower(rest.lower().saturating_add(bytes as u64));
+    if let Some(upper) = rest.upper() {
+        size.set_upper(upper.saturating_add(bytes as u64));
+    }
+    size
+}

@@ -1,0 +1,134 @@
+//! Reads the body of a request into memory before its lock.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::Body;
+use http_body_util::BodyExt;
+
+use super::limited_body::{Failure, LimitedBody, SizeLimit};
+use super::memory::{Memory, Reservation};
+use super::request_body::RequestBody;
+use crate::http::rejection::Rejection;
+use crate::telemetry::{LockMetrics, Refused};
+
+/// A body that the layer may read, and its limits.
+#[allow(unreachable_pub, missing_debug_implementations, reason = "it seals `KeyFn`, whose method names it")]
+pub struct Upload {
+    body: RequestBody,
+    /// `false`: the body is read already, or is passed on unread and counts as empty until then.
+    is_pending: bool,
+    limits: UploadLimits,
+    reservation: Reservation,
+    /// Set if the handler reads a part of the body from the client.
+    streamed: Option<Failure>,
+    metrics: LockMetrics,
+}
+
+pub(super) struct UploadLimits {
+    pub(super) size: SizeLimit,
+    pub(super) timeout: Duration,
+    pub(super) max_buffered: usize,
+}
+
+impl Upload {
+    pub(super) fn new(
+        body: RequestBody,
+        is_wanted: bool,
+        limits: UploadLimits,
+        memory: &Memory,
+        metrics: LockMetrics,
+    ) -> Self {
+        let reservation = memory.reserve(limits.max_buffered);
+        Self { body, is_pending: is_wanted, limits, reservation, streamed: None, metrics }
+    }
+
+    /// The bytes of the body, for a key function. The first call reads them.
+    pub(crate) async fn read(&mut self) -> Result<Bytes, Rejection> {
+        let UploadLimits { mut size, max_buffered, .. } = self.limits;
+        if size.bytes > max_buffered {
+            size = SizeLimit { bytes: max_buffered, setting: "max_buffered" };
+        }
+        if let Some(mut body) = self.start(size)?
+            && !self.buffer(&mut body, true).await?
+        {
+            return Err(self.overloaded());
+        }
+        Ok(self.body.data.clone())
+    }
+
+    /// The bytes and trailers, for an extractor.
+    #[cfg(feature = "axum")]
+    pub(crate) async fn copy(&mut self) -> Result<RequestBody, Rejection> {
+        let data = self.read().await?;
+        Ok(RequestBody { data, trailers: self.body.trailers.clone(), ..RequestBody::default() })
+    }
+
+    /// Reads a body that the key function has not taken, as far as it fits. The handler reads the rest.
+    pub(super) async fn read_ahead(&mut self) -> Result<(), Rejection> {
+        let Some(mut body) = self.start(self.limits.size)? else { return Ok(()) };
+        if !self.reservation.has_room(body.size_hint().lower()) || !self.buffer(&mut body, false).await? {
+            self.streamed = Some(body.failure.clone());
+            self.body.unread = Some(body.map_err(Into::into).boxed_unsync());
+        }
+        Ok(())
+    }
+
+    /// Counts other memory that the request needs while it waits.
+    pub(super) fn reserve(&self, bytes: usize) -> Result<(), Rejection> {
+        let is_reserved = self.reservation.grow(bytes, true) && self.reservation.finish();
+        if is_reserved { Ok(()) } else { Err(self.overloaded()) }
+    }
+
+    /// The body for the handler, and where it notes its failure if it is streamed.
+    pub(super) fn into_body(self) -> (RequestBody, Option<Failure>) {
+        (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
+    }
+
+    fn start(&mut self, size: SizeLimit) -> Result<Option<LimitedBody>, Rejection> {
+        let is_pending = std::mem::take(&mut self.is_pending);
+        let Some(body) = self.body.unread.take_if(|_| is_pending) else { return Ok(None) };
+        let body = LimitedBody::new(body, size, self.limits.timeout, self.metrics.clone());
+        body.check_size(body.size_hint().lower()).map(|()| Some(body))
+    }
+
+    /// Returns whether the whole body is in memory now.
+    async fn buffer(&mut self, body: &mut LimitedBody, is_needed: bool) -> Result<bool, Rejection> {
+        // Frames are copied, because a short one can keep a large buffer of the server alive.
+        let mut data = Vec::new();
+        let is_whole = loop {
+            let Some(frame) = self.reservation.ended.run_until_cancelled(body.frame()).await else {
+                return Err(self.overloaded());
+            };
+            let Some(frame) = frame.transpose()? else { break true };
+            match frame.into_data() {
+                Ok(bytes) if self.reservation.grow(bytes.len(), is_needed) => {
+                    // Memory follows the bytes that have arrived, with at most an eighth to spare.
+                    if data.capacity() - data.len() < bytes.len() {
+                        data.reserve_exact(bytes.len().max(data.len() / 8));
+                    }
+                    data.extend_from_slice(&bytes);
+                }
+                Ok(bytes) => {
+                    body.put_back = Some(bytes);
+                    break false;
+                }
+                Err(frame) => {
+                    if let Ok(trailers) = frame.into_trailers() {
+                        self.body.trailers.get_or_insert_default().extend(trailers);
+                    }
+                }
+            }
+        };
+        data.shrink_to_fit();
+        self.body.data = data.into();
+        if self.reservation.finish() { Ok(is_whole) } else { Err(self.overloaded()) }
+    }
+
+    fn overloaded(&self) -> Rejection {
+        let bytes = self.limits.max_buffered;
+        let reason = format_args!("bodies fill max_buffered ({bytes} bytes), and this upload is the slowest");
+        self.metrics.log().refused(Refused::MaxBuffered, &reason);
+        Rejection::Overloaded
+    }
+}
