@@ -92,6 +92,6 @@ impl IntoResponse for KeyError {
 
 impl IntoResponse for Rejection {
     fn into_response(self) -> Response {
-        respond(self, &Protocol::Http).map(Body::from)
+        respond(self, Protocol::Http).map(Body::from)
     }
 }

@@ -78,6 +78,7 @@ pub(crate) fn handle<K: KeySource, S, B, R>(
     mut inner: S,
     mut head: Parts,
     body: B,
+    protocol: Protocol,
 ) -> impl Future<Output = Result<Response<LockedBody<R>>, S::Error>>
 where
     S: Service<Request<B>, Response = Response<R>>,
@@ -87,7 +88,7 @@ where
 {
     async move {
         let config = &setup.config;
-        let (protocol, version, is_head) = (Protocol::of(&head), head.version, head.method == Method::HEAD);
+        let (version, is_head) = (head.version, head.method == Method::HEAD);
         let locks = match config.lock(setup.keys.keys(derived, config, &mut head), &mut head).await {
             Ok(Some(locks)) => locks,
             Ok(None) => {
@@ -199,7 +200,7 @@ mod tests {
 
     type Inner = BoxCloneSyncService<Request<Full<Bytes>>, Response<Full<Bytes>>, Infallible>;
 
-    fn size_of_future<A, B, C, D, E, F>(_: impl Fn(A, B, C, D, E) -> F) -> usize {
+    fn size_of_future<A, B, C, D, E, F>(_: impl Fn(A, B, C, D, E, Protocol) -> F) -> usize {
         size_of::<F>()
     }
 

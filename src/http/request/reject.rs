@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Response};
+use http::{HeaderMap, HeaderName, Method, Response};
 use http_body::{Body, SizeHint};
 
 use super::response_body::LockedBody;
@@ -16,12 +16,12 @@ use crate::http::rejection::custom::Refusal;
 use crate::telemetry::Refused;
 
 /// The protocol of the client, which is read before the request is passed on.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Http,
     Grpc,
-    /// gRPC with this longer content type, such as gRPC-Web or `+json`.
-    GrpcAs(Box<HeaderValue>),
+    /// gRPC with a longer content type, such as gRPC-Web or `+json`.
+    GrpcVariant,
 }
 
 const GRPC: &[u8] = b"application/grpc";
@@ -32,24 +32,22 @@ impl Protocol {
         if head.method != Method::POST {
             return Self::Http;
         }
-        match head.headers.get(CONTENT_TYPE) {
-            Some(value) if value.as_bytes().starts_with(GRPC) => Self::of_grpc(value),
-            _ => Self::Http,
+        match head.headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(GRPC)) {
+            None => Self::Http,
+            Some([]) => Self::Grpc,
+            Some(_) => Self::GrpcVariant,
         }
     }
+}
 
-    fn of_grpc(content_type: &HeaderValue) -> Self {
-        if content_type.len() == GRPC.len() { Self::Grpc } else { Self::GrpcAs(content_type.clone().into()) }
-    }
-
-    /// Gives a gRPC status without a body the content type of its request.
-    fn set_content_type(&self, headers: &mut HeaderMap) {
-        if let Self::GrpcAs(content_type) = self
-            && headers.contains_key("grpc-status")
-            && headers.get(CONTENT_TYPE).is_some_and(|own| own.as_bytes() == GRPC)
-        {
-            headers.insert(CONTENT_TYPE, HeaderValue::clone(content_type));
-        }
+/// Gives a gRPC status without a body the content type of its request.
+fn match_content_type(response: &mut HeaderMap, request: &Parts) {
+    if Protocol::of(request) == Protocol::GrpcVariant
+        && response.contains_key("grpc-status")
+        && response.get(CONTENT_TYPE).is_some_and(|own| own.as_bytes() == GRPC)
+        && let Some(content_type) = request.headers.get(CONTENT_TYPE)
+    {
+        response.insert(CONTENT_TYPE, content_type.clone());
     }
 }
 
@@ -58,12 +56,11 @@ impl Protocol {
 struct DefaultResponse(u16);
 
 /// The default response, with the rejection in its extensions.
-pub(crate) fn respond(rejection: Rejection, protocol: &Protocol) -> Response<Bytes> {
+pub(crate) fn respond(rejection: Rejection, protocol: Protocol) -> Response<Bytes> {
     let mut response = match protocol {
         Protocol::Http => rejection.to_response(),
-        Protocol::Grpc | Protocol::GrpcAs(_) => rejection.to_grpc_response(),
+        Protocol::Grpc | Protocol::GrpcVariant => rejection.to_grpc_response(),
     };
-    protocol.set_content_type(response.headers_mut());
     let mark = DefaultResponse(response.status().as_u16());
     response.extensions_mut().insert(mark);
     response.extensions_mut().insert(rejection);
@@ -89,11 +86,11 @@ impl Config {
         let response = match &self.on_rejection {
             Some(on_rejection) => {
                 let mut response = on_rejection(&rejection);
-                self.check(&mut response, &protocol, "on_rejection");
+                self.warn_of_success(&response, protocol, "on_rejection");
                 response.extensions_mut().insert(rejection);
                 response
             }
-            None => respond(rejection, &protocol),
+            None => respond(rejection, protocol),
         };
         response.map(|body| complete(body, is_head))
     }
@@ -108,20 +105,30 @@ impl Config {
         }
     }
 
-    /// Replaces the default response to a rejection with that of `reject_with`. The rejection may
-    /// come from this layer, an inner one, an extractor or the handler.
-    pub(crate) fn replace_default<B>(
+    /// Applies to the response to a rejection what depends on the head of its request.
+    pub(crate) fn adapt<B>(
         &self,
-        default: Response<LockedBody<B>>,
+        response: Response<LockedBody<B>>,
         head: &Parts,
     ) -> Response<LockedBody<B>> {
+        let mut response = self.replace_default(response, head);
+        if response.extensions().get::<Rejection>().is_some() {
+            match_content_type(response.headers_mut(), head);
+        }
+        response
+    }
+
+    /// Replaces the default response to a rejection with that of `reject_with`. The rejection may
+    /// come from this layer, an inner one, an extractor or the handler.
+    fn replace_default<B>(&self, default: Response<LockedBody<B>>, head: &Parts) -> Response<LockedBody<B>> {
         let is_default = default.extensions().get() == Some(&DefaultResponse(default.status().as_u16()));
         let rejection = default.extensions().get::<Rejection>().filter(|_| is_default);
         let (Some(reject_with), Some(rejection)) = (&self.reject_with, rejection) else { return default };
         let mut response = match reject_with(rejection.clone(), head) {
             Refusal::Application(response) => self.pass_on(*response, head, "reject_with"),
-            Refusal::Layer(rejection) => respond(rejection, &Protocol::of(head))
-                .map(|body| complete(body, head.method == Method::HEAD)),
+            Refusal::Layer(rejection) => {
+                respond(rejection, Protocol::of(head)).map(|body| complete(body, head.method == Method::HEAD))
+            }
         };
         // `Retry-After`, `Cache-Control`, and what inner layers have added.
         let (default, _) = default.into_parts();
@@ -144,19 +151,18 @@ impl Config {
         head: &Parts,
         made_by: &str,
     ) -> Response<LockedBody<B>> {
-        self.check(&mut response, &Protocol::of(head), made_by);
+        self.warn_of_success(&response, Protocol::of(head), made_by);
+        match_content_type(response.headers_mut(), head);
         response.map(|body| match head.method {
             Method::HEAD => LockedBody::omitted(body.size_hint()),
             _ => LockedBody::boxed(body),
         })
     }
 
-    /// Fits a response of the application to the protocol, and warns if it looks like a success.
-    fn check<B>(&self, response: &mut Response<B>, protocol: &Protocol, made_by: &str) {
-        protocol.set_content_type(response.headers_mut());
+    fn warn_of_success<B>(&self, response: &Response<B>, protocol: Protocol, made_by: &str) {
         // gRPC sends its errors with 200.
         if response.status() == 200
-            && *protocol == Protocol::Http
+            && protocol == Protocol::Http
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(
