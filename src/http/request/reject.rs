@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Method, Response};
+use http::{HeaderMap, HeaderName, Method, Response};
 use http_body::{Body, SizeHint};
 
 use super::response_body::LockedBody;
@@ -13,20 +13,41 @@ use crate::http::BoxBody;
 use crate::http::options::Config;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::Refusal;
+use crate::telemetry::Refused;
 
 /// The protocol of the client, which is read before the request is passed on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Http,
     Grpc,
+    /// gRPC with a longer content type, such as gRPC-Web or `+json`.
+    GrpcVariant,
 }
+
+const GRPC: &[u8] = b"application/grpc";
 
 impl Protocol {
     pub(crate) fn of(head: &Parts) -> Self {
-        let content_type = head.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
         // gRPC uses no other method. A cache would store the 200 of a refused `GET`.
-        let is_grpc = head.method == Method::POST && content_type.starts_with(b"application/grpc");
-        if is_grpc { Self::Grpc } else { Self::Http }
+        if head.method != Method::POST {
+            return Self::Http;
+        }
+        match head.headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(GRPC)) {
+            None => Self::Http,
+            Some([]) => Self::Grpc,
+            Some(_) => Self::GrpcVariant,
+        }
+    }
+}
+
+/// Gives a gRPC status without a body the content type of its request.
+fn match_content_type(response: &mut HeaderMap, request: &Parts) {
+    if Protocol::of(request) == Protocol::GrpcVariant
+        && response.contains_key("grpc-status")
+        && response.get(CONTENT_TYPE).is_some_and(|own| own.as_bytes() == GRPC)
+        && let Some(content_type) = request.headers.get(CONTENT_TYPE)
+    {
+        response.insert(CONTENT_TYPE, content_type.clone());
     }
 }
 
@@ -38,7 +59,7 @@ struct DefaultResponse(u16);
 pub(crate) fn respond(rejection: Rejection, protocol: Protocol) -> Response<Bytes> {
     let mut response = match protocol {
         Protocol::Http => rejection.to_response(),
-        Protocol::Grpc => rejection.to_grpc_response(),
+        Protocol::Grpc | Protocol::GrpcVariant => rejection.to_grpc_response(),
     };
     let mark = DefaultResponse(response.status().as_u16());
     response.extensions_mut().insert(mark);
@@ -57,6 +78,10 @@ impl Config {
     ) -> Response<LockedBody<B>> {
         if let Some(status) = rejection.status_label() {
             self.locker.metrics().rejected(status);
+        }
+        if let Rejection::Disconnected = rejection {
+            let reason = "a handler has forwarded its request to a layer with another key";
+            self.locker.metrics().log().refused(Refused::Disconnected, &reason);
         }
         let response = match &self.on_rejection {
             Some(on_rejection) => {
@@ -80,13 +105,22 @@ impl Config {
         }
     }
 
-    /// Replaces the default response to a rejection with that of `reject_with`. The rejection may
-    /// come from this layer, an inner one, an extractor or the handler.
-    pub(crate) fn replace_default<B>(
+    /// Applies to the response to a rejection what depends on the head of its request.
+    pub(crate) fn adapt<B>(
         &self,
-        default: Response<LockedBody<B>>,
+        response: Response<LockedBody<B>>,
         head: &Parts,
     ) -> Response<LockedBody<B>> {
+        let mut response = self.replace_default(response, head);
+        if response.extensions().get::<Rejection>().is_some() {
+            match_content_type(response.headers_mut(), head);
+        }
+        response
+    }
+
+    /// Replaces the default response to a rejection with that of `reject_with`. The rejection may
+    /// come from this layer, an inner one, an extractor or the handler.
+    fn replace_default<B>(&self, default: Response<LockedBody<B>>, head: &Parts) -> Response<LockedBody<B>> {
         let is_default = default.extensions().get() == Some(&DefaultResponse(default.status().as_u16()));
         let rejection = default.extensions().get::<Rejection>().filter(|_| is_default);
         let (Some(reject_with), Some(rejection)) = (&self.reject_with, rejection) else { return default };
@@ -113,11 +147,12 @@ impl Config {
 
     fn pass_on<B>(
         &self,
-        response: Response<BoxBody>,
+        mut response: Response<BoxBody>,
         head: &Parts,
         made_by: &str,
     ) -> Response<LockedBody<B>> {
         self.warn_of_success(&response, Protocol::of(head), made_by);
+        match_content_type(response.headers_mut(), head);
         response.map(|body| match head.method {
             Method::HEAD => LockedBody::omitted(body.size_hint()),
             _ => LockedBody::boxed(body),
