@@ -182,7 +182,7 @@ async fn main() -> Result<()> {
 }
 
 fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
-    LockKey::new(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
+    LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
 }
 
 /// A key that is copied from Redis has the prefix. But a key may also start with the same text, so
@@ -207,7 +207,7 @@ async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Lock
             holder => holder?,
         };
         // Otherwise, it was released or is not a lock.
-        let (Some(holder), Ok(key)) = (holder, LockKey::new(&stored.as_bytes()[prefix.len()..])) else {
+        let (Some(holder), Ok(key)) = (holder, LockKey::exact(&stored.as_bytes()[prefix.len()..])) else {
             continue;
         };
         if holder.token().is_none() && stored.as_bytes().starts_with(queues.as_bytes()) {

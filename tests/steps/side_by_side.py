@@ -5,7 +5,10 @@ import random
 import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import accumulate, pairwise
+from threading import Event
+from time import sleep
 from typing import NamedTuple
 
 from servers import post, redis, service
@@ -14,6 +17,7 @@ REQUESTS = 3000
 CLIENTS = 32
 ORDERS = "abcd"
 PLACES = 2
+OLD_REQUESTS = 20
 
 
 class Hold(NamedTuple):
@@ -58,6 +62,41 @@ def check(key: str, holds: list[Hold], limit: int) -> None:
             assert earlier.fencing_token < later.fencing_token, (earlier, later)
 
 
+def share_beside_overload(old_program: str, new_program: str, instances: int) -> None:
+    """The old instance has no entry in the queue, while the queue is never empty."""
+    is_done = Event()
+
+    def ship(port: int) -> Hold | None:
+        status, text = post(port, "/orders/a/ship?work_ms=20")
+        assert status in (200, 409), (status, text)
+        body = json.loads(text)
+        names = "started_at_us", "finished_at_us", "instance", "fencing_token"
+        return Hold(*(body[name] for name in names)) if status == 200 else None
+
+    def overload(port: int) -> list[Hold | None]:
+        holds = []
+        while not is_done.is_set():
+            holds.append(ship(port))
+        return holds
+
+    with redis() as store, ExitStack() as stack, ThreadPoolExecutor(CLIENTS) as pool:
+        old = stack.enter_context(service(store, old_program))
+        new = [stack.enter_context(service(store, new_program)) for _ in range(instances)]
+        clients = [pool.submit(overload, new[number % instances]) for number in range(16)]
+        of_old = []
+        try:
+            for number in range(OLD_REQUESTS):
+                sleep(0.05 + random.Random(number).random() / 4)
+                of_old.append(ship(old))
+        finally:
+            is_done.set()
+        of_new = [hold for client in clients for hold in client.result()]
+    refused = of_old.count(None)
+    print(f"beside {instances} overloaded: {refused} of {OLD_REQUESTS} old requests refused")
+    check("a", [hold for hold in of_old + of_new if hold], 1)
+    assert refused <= OLD_REQUESTS // 2
+
+
 def main(old_program: str, new_program: str) -> None:
     options = ["--max-wait", "60s", "--reports-per-tenant", str(PLACES)]
     history = defaultdict(list)
@@ -73,6 +112,8 @@ def main(old_program: str, new_program: str) -> None:
     for order in ORDERS:
         check(order, history[order], 1)
     check("reports", history["reports"], PLACES)
+    for instances in (1, 4):
+        share_beside_overload(old_program, new_program, instances)
 
 
 if __name__ == "__main__":

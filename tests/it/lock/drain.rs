@@ -156,7 +156,7 @@ async fn open_stream(
         });
         async { Ok::<_, Infallible>(Response::new(StreamBody::new(Box::pin(frames)))) }
     });
-    let layer = LockLayer::new(locker.clone(), |_: &http::request::Parts| Ok(Some(key("export"))));
+    let layer = LockLayer::new(locker.clone(), key("export"));
     layer.layer(handler).oneshot(Request::new(Empty::new())).await.unwrap().into_body()
 }
 
