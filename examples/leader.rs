@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use tower_redis_lock::{Leadership, LockKey, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore};
+use tower_redis_lock::{Leadership, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key};
 
 /// Works on one instance at a time, and prints `leading` or `stopped` at each change.
 #[derive(Parser)]
@@ -116,8 +116,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let settings = LockSettings::builder().ttl(options.ttl).build()?;
     let locker = locker.name("relay").owner(options.instance).settings(settings).build()?;
+    // The instance stands by until Redis is back, so a failed check does not end it.
+    if let Err(error) = locker.check().await {
+        eprintln!("the lock store cannot be used yet: {error}");
+    }
 
-    let key = LockKey::new("leader")?;
+    let key = lock_key!("leader")?;
     let shutdown = async {
         tokio::select! {
             _ = terminate.recv() => {}

@@ -12,7 +12,7 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, sleep};
 use tower_redis_lock::{
-    AcquireError, HeldLock, LockError, LockKey, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore,
+    AcquireError, HeldLock, LockError, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key,
 };
 
 /// How far the clocks of the instances may differ. An instance whose clock is behind asks for a
@@ -66,6 +66,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         None => Locker::builder(MemoryStore::new(), "billing:"),
     };
     let locker = locker.name("bills").owner(instance).settings(settings).build()?;
+    // The job is tried again in each period, so a failed check does not end the worker.
+    if let Err(error) = locker.check().await {
+        eprintln!("the lock store cannot be used yet: {error}");
+    }
 
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let drain = async {
@@ -82,7 +86,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 }
 
 async fn schedule(locker: &Locker, every: Duration, work: Duration) -> Result<(), Box<dyn Error>> {
-    let running = LockKey::from_parts(["bills", "running"])?;
+    let running = lock_key!("bills", "running")?;
     // With several attempts in each period, this instance can repeat the job of one that was killed, if the lock expires before the
     // period ends.
     let mut ticks = interval(locker.settings().ttl() / 2);
@@ -97,7 +101,7 @@ async fn schedule(locker: &Locker, every: Duration, work: Duration) -> Result<()
         for skipped in next.unwrap_or(period)..period {
             println!("period {skipped}: skipped, unless another instance has run it");
         }
-        let key = LockKey::from_parts(["bills", &period.to_string()])?;
+        let key = lock_key!("bills", period)?;
         next = next.max(Some(period));
         let run =
             |_| locker.run_once(&key, every * 2 + CLOCK_DIFFERENCE, |held| send_bills(held, period, work));

@@ -12,7 +12,7 @@ use axum::{Json, Router};
 use serde::Deserialize;
 use serde_json::json;
 use tower_redis_lock::redis::RedisResult;
-use tower_redis_lock::{ConfigError, LockKey, Locker, Rejection};
+use tower_redis_lock::{ConfigError, LockKey, Locker, Rejection, lock_key};
 
 use crate::cache::Cache;
 use crate::options::Options;
@@ -40,7 +40,7 @@ async fn entry(
     Path(id): Path<String>,
     Query(work): Query<Work>,
 ) -> Result<Response, Rejection> {
-    let key = LockKey::from_parts(["catalog", &id])?;
+    let key = lock_key!("catalog", id)?;
     // The fill continues if this client gives up, so it owns what it uses.
     let fill = |_held| compute(Arc::clone(&cache), key.clone(), Duration::from_millis(work.work_ms));
     Ok(match locker.single_flight_to_end(&key, LONGEST_FILL, || cache.get(key.as_bytes()), fill).await? {

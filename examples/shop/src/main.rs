@@ -124,8 +124,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
         // A parcel that is booked has to be recorded. If the lock is lost meanwhile, the fencing token decides.
         .on_lost(OnLost::Notify)
         .build()?;
+    let locker = locker.settings(settings).build()?;
+    locker.check().await?;
     let per_order = RouteKey::new("order:{id}")?.typed::<i64>("id")?;
-    let locks = LockLayer::new(locker.settings(settings).build()?, per_order)
+    let locks = LockLayer::new(locker, per_order)
         // Records a booked parcel even if the client has disconnected. Otherwise, a second click would book another one.
         .on_disconnect(OnDisconnect::RunToEnd);
 
