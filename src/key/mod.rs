@@ -32,8 +32,8 @@ const NOT_JOINABLE: &str =
 
 /// The name of one lock.
 ///
-/// Build it from parts. The same parts give the same key everywhere: a job that calls
-/// `LockKey::from_parts(["order", "42"])` and a route that is locked with `RouteKey::new("order:{id}")` exclude each
+/// Build it with [`lock_key!`](crate::lock_key). The same parts give the same key everywhere: a job
+/// that locks `lock_key!("order", 42)` and a route with `RouteKey::new("order:{id}")` exclude each
 /// other.
 ///
 /// ```
@@ -90,8 +90,9 @@ impl LockKey {
     /// Uses up to 256 bytes unchanged, without escaping. A longer key is [shortened](Self#long-keys),
     /// and a warning is logged.
     ///
-    /// For a key that another program defines, use [`exact`](Self::exact), and for your own keys
-    /// [`from_parts`](Self::from_parts).
+    /// Use it for a complete key that arrives as text, for example from an operator. For your own
+    /// keys, prefer [`lock_key!`](crate::lock_key), and for those of another program
+    /// [`exact`](Self::exact).
     ///
     /// # Errors
     ///
@@ -148,7 +149,9 @@ impl LockKey {
 
     /// Joins parts with `:`. Inside a part, `:`, `%`, `{`, `}` and control bytes are written as `%` and two hexadecimal
     /// digits. So no two lists of parts give the same key, and braces in user text cannot move the key to another slot of
-    /// a Redis Cluster. For numbers and UUIDs as parts, use [`lock_key!`](crate::lock_key).
+    /// a Redis Cluster.
+    ///
+    /// Prefer [`lock_key!`](crate::lock_key), unless the parts are bytes or their number varies.
     ///
     /// # Errors
     ///
@@ -240,7 +243,7 @@ impl LockKey {
         (!bytes.is_empty()).then(|| Self::of(bytes.into(), Text::Raw))
     }
 
-    /// Adds the prefix of a locker, and a colon if the prefix ends with a letter or digit: otherwise `orders` with the key `42`
+    /// Adds the prefix of a locker, and a colon if the prefix ends with an ASCII letter or digit: otherwise `orders` with the key `42`
     /// would equal `orders4` with the key `2`. The key of a [`HeldLock`](crate::HeldLock) has the prefix already.
     pub(crate) fn prefixed(&self, prefix: &[u8]) -> Self {
         if let Text::Place(key, number) = &self.0.text {

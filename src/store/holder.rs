@@ -68,6 +68,10 @@ impl Holder {
 
     /// Whether the holder's work has ended, and the lock is only kept by
     /// [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least).
+    ///
+    /// If another program uses 32 random hexadecimal digits as its token, and not a UUID, this is
+    /// wrongly true for one in 64 of its locks. A request that such a lock refuses gets a longer
+    /// `Retry-After`.
     pub fn is_finished(&self) -> bool {
         self.token.as_ref().is_some_and(OwnerToken::is_finished)
     }

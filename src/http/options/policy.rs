@@ -27,6 +27,11 @@ pub enum ReleaseMode {
     /// The response does not wait for the answer of the store, which saves one of two round trips.
     /// The client's next request to this process waits for the release; on another instance, it can
     /// find the lock still held. A failed release is repeated and counted all the same.
+    ///
+    /// If the release is slow or fails, that next request waits for up to three times
+    /// `command_timeout` beyond its `max_wait`. It then gets 503 if the store is down, and otherwise
+    /// 409 or 429. With [`at_most`](crate::LockLayer::at_most), it also gets 429 if other requests
+    /// of the process take the freed place 17 times in a row.
     Background,
 }
 
@@ -61,7 +66,7 @@ pub enum OnDisconnect {
     /// Handlers of requests that the layer does not lock, because of their method or because they have no key, stop as without the
     /// layer.
     ///
-    /// When the process ends, [`Locker::shutdown`](crate::Locker::shutdown) waits for these handlers, for at most its limit.
+    /// When the process ends, [`Locker::drain`](crate::Locker::drain) waits for these handlers, for at most its limit.
     ///
     /// Middleware outside of this layer is dropped, and a lock that it has acquired itself is released. Put such middleware inside
     /// the layer, so that it continues with the handler.

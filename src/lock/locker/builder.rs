@@ -39,7 +39,8 @@ pub struct LockerBuilder {
 
 impl Locker {
     /// A locker with the default settings. All keys in the store start with `prefix`, such as `shop:prod:`, so that
-    /// services and environments that share a Redis do not share locks by accident.
+    /// services and environments that share a Redis do not share locks by accident. If the prefix ends
+    /// with an ASCII letter or digit, a colon is added.
     ///
     /// # Errors
     ///

@@ -135,6 +135,7 @@ impl Locker {
 
     /// Checks whether the store can be used: its address, the credentials, and the permission for each command, on each
     /// master of a cluster. Call it at start-up, so that a mistake is known before the first request.
+    /// It sends about 85 commands. As the default user, it also checks the eviction policy.
     ///
     /// What works less well on this server is logged once, as a warning.
     ///
@@ -176,7 +177,8 @@ impl Locker {
         &self.context.metrics
     }
 
-    /// Acquires the lock, and waits for it for up to `max_wait`.
+    /// Acquires the lock, and waits for it for up to `max_wait`. Prefer [`with_lock`](Self::with_lock),
+    /// unless the lock has to outlive one future.
     ///
     /// While the store is known to be down, this fails at once, so pause before you try again. For
     /// work that waits for its lock forever, use [`run_as_leader`](Self::run_as_leader).

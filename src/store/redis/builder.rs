@@ -67,6 +67,9 @@ impl RedisStore {
     ///
     /// Prefer [`new`](Self::new) with the URL of the pool. A pool does not reveal its settings, so Redis
     /// cannot report changes to this store, and clusters do not work: see [`guide::redis`](crate::guide::redis).
+    ///
+    /// Connecting must take less than 1 s. `TCP_NODELAY` and keepalive are off, unless you call
+    /// `set_tcp_settings` on the `ConnectionInfo` of the pool's manager.
     pub fn from_pool(pool: bb8::Pool<RedisConnectionManager>) -> Self {
         Self::on(Router::one(Connector::from_pool(pool)))
     }

@@ -45,6 +45,7 @@ impl RedisStore {
     }
 
     /// As [`Locker::check`](crate::Locker::check), for a locker with this prefix and the default settings.
+    /// Prefer that method, unless the program has no locker.
     ///
     /// # Errors
     ///
