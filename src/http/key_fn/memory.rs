@@ -30,6 +30,8 @@ struct Account {
     bytes: usize,
     /// The event and the size at the last progress. `None` after the upload.
     progress: Option<(u64, usize)>,
+    /// The event of the progress before. An upload without progress since then is slower.
+    earlier: u64,
     ended: CancellationToken,
 }
 
@@ -48,7 +50,9 @@ impl Memory {
         let (mut accounts, ended) = (self.0.lock(), CancellationToken::new());
         accounts.events += 1;
         let id = accounts.events;
-        accounts.open.insert(id, Account { bytes: 0, progress: Some((id, 0)), ended: ended.clone() });
+        accounts
+            .open
+            .insert(id, Account { bytes: 0, progress: Some((id, 0)), earlier: id, ended: ended.clone() });
         Reservation { memory: self.clone(), id, max, ended }
     }
 }
@@ -87,13 +91,17 @@ impl Reservation {
         let accounts = &mut *guard;
         let Some(own) = accounts.open.get_mut(&self.id) else { return false };
         let size = own.bytes + bytes;
-        // Progress is growth by an eighth, so single bytes do not keep a large upload alive.
-        if own.progress.is_some_and(|(_, before)| size > before + before / 8) {
+        // Single bytes are no progress, so they do not keep a large upload alive.
+        if let Some((event, _)) =
+            own.progress.filter(|(_, before)| size > before + (before / 8).min(TINY_BODY))
+        {
             accounts.events += 1;
-            own.progress = Some((accounts.events, size));
+            (own.earlier, own.progress) = (event, Some((accounts.events, size)));
         }
-        let event = own.progress.map_or(u64::MAX, |(event, _)| event);
-        let missing = (accounts.used + bytes).saturating_sub(self.max);
+        let event = if own.progress.is_some() { own.earlier } else { u64::MAX };
+        // An upload that has just begun says little about the pace of others, so it gets some slack.
+        let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
+        let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
         let mut ended = Vec::new();
         if missing > 0 {
             if !is_needed {
