@@ -11,7 +11,7 @@ use http::Extensions;
 use crate::error::LostReason;
 use crate::http::options::policy::ReleaseMode;
 use crate::key::LockKey;
-use crate::lock::{HeldLock, KeptLock, Locker, Locks, LossSignal, OnLost};
+use crate::lock::{HeldLock, KeptLock, Locker, Locks, LossSignal, OnLost, call_work_of};
 
 /// The locks of a request with several keys: a slice with one [`HeldLock`] for each key, in the
 /// order in which the key function returned them. A repeated key has the same lock each time.
@@ -69,12 +69,17 @@ impl RequestLocks {
 
     /// Reports a loss that stops the request.
     pub(crate) fn loss_signal(&self) -> LossSignal {
-        LossSignal::of(self.held().filter(|held| stops_on_loss(held)))
+        LossSignal::of(self.held().filter(|held| stops_on_loss(held)).map(HeldLock::hold))
     }
 
     /// Runs the handler, and drops it if a lock is lost.
     pub(crate) fn run<F: Future>(&self, handler: F) -> impl Future<Output = Result<F::Output, LostReason>> {
-        self.loss_signal().run(&self.locks, handler)
+        self.loss_signal().run(self.locks.iter().map(KeptLock::hold), handler)
+    }
+
+    /// Reads the response body as work of the locks.
+    pub(crate) fn call<T>(&self, work: impl FnOnce() -> T) -> T {
+        call_work_of(self.locks.iter().map(KeptLock::hold), work)
     }
 
     pub(crate) fn handler_aborted(&self) {

@@ -15,7 +15,7 @@ use tower::BoxError;
 use super::locks::RequestLocks;
 use crate::http::BoxBody;
 use crate::http::options::policy::ReleaseMode;
-use crate::lock::{Parked, call_work_of};
+use crate::lock::Parked;
 
 /// The response body of a locked service: that of the inner service, or the one of a [`Rejection`](crate::Rejection).
 ///
@@ -122,9 +122,7 @@ where
         // After a loss, only a body in memory is sent: another one may contain work.
         let is_complete = match size.exact() {
             Some(_) => stream.frames.read_ahead(2, cx),
-            None => {
-                locks.stopped_by().is_none() && call_work_of(&locks.locks, || stream.frames.read_ahead(2, cx))
-            }
+            None => locks.stopped_by().is_none() && locks.call(|| stream.frames.read_ahead(2, cx)),
         };
         let locks = if is_complete {
             if let Some(data) = stream.frames.only_frame(length) {
@@ -192,7 +190,7 @@ where
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<NextFrame> {
         let Self { frames, lock } = self;
         if let Some(Lock::Held { loss, locks, .. }) = lock {
-            match loss.resume(cx, |cx| call_work_of(&locks.locks, || frames.read_ahead(1, cx))) {
+            match loss.resume(cx, |cx| locks.call(|| frames.read_ahead(1, cx))) {
                 Err(reason) => {
                     (frames.inner, frames.ahead) = (None, [None, None]);
                     *lock = None;

@@ -8,9 +8,11 @@ mod probe;
 pub(super) mod release_tasks;
 mod typical_hold;
 
-use std::sync::{Arc, Weak};
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock, Weak};
 
 use tokio::sync::watch;
+use tokio::task;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -45,6 +47,8 @@ pub(crate) struct Engine {
     pub(crate) shutdown: CancellationToken,
     /// Work that holds a lock is refused too.
     pub(crate) closed: CancellationToken,
+    /// The locks whose guards tasks had when a drain began.
+    pub(super) guards_of_tasks: OnceLock<HashMap<task::Id, Vec<Weak<dyn LocalHolder>>>>,
     /// The locks under which the work of a leader runs.
     pub(super) leaders: watch::Sender<Vec<Weak<dyn LocalHolder>>>,
 }

@@ -67,7 +67,7 @@ impl HeldLock {
     ///
     /// Can be dropped and called again at any time.
     pub async fn lost(&self) -> LostReason {
-        let mut loss = LossSignal::of([self]);
+        let mut loss = LossSignal::of([&self.hold]);
         poll_fn(|cx| loss.poll(cx)).await
     }
 
@@ -155,7 +155,8 @@ impl HeldLock {
     ///
     /// As `work`.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
-        let mut work = pin!(run_work_of([self], work));
+        self.hold.works_here();
+        let mut work = pin!(run_work_of([&self.hold], work));
         let mut announced = pin!(None);
         let mut was_released = false;
         poll_fn(|cx| {
@@ -181,7 +182,7 @@ impl HeldLock {
     pub(crate) async fn run_as_set<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
         match self.settings().on_lost() {
             OnLost::Abort => self.run(work).await,
-            OnLost::Notify => Ok(run_work_of([self], work).await),
+            OnLost::Notify => Ok(run_work_of([&self.hold], work).await),
         }
     }
 }
@@ -209,6 +210,10 @@ impl KeptLock {
     /// The lock.
     pub fn held(&self) -> &HeldLock {
         &self.held
+    }
+
+    pub(crate) fn hold(&self) -> &Arc<Hold> {
+        &self.held.hold
     }
 
     /// Releases the lock on the connection of the requests, and does not wait for the answer.

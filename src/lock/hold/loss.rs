@@ -8,10 +8,11 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::BoxFuture;
 use pin_project::pin_project;
 use smallvec::SmallVec;
+use tokio::task::futures::TaskLocalFuture;
 
+use super::Hold;
 use super::lease::LeaseState;
-use super::work::run_work_of;
-use super::{HeldLock, Hold, KeptLock};
+use super::work::{WorkOf, run_work_of};
 use crate::error::LostReason;
 
 /// Reports a loss. Each poll reads the clock, so work that is polled after it does not continue beyond the deadline, even
@@ -30,13 +31,8 @@ fn announcement(hold: &Arc<Hold>) -> BoxFuture<'static, ()> {
 
 impl LossSignal {
     /// Reports the loss of any of these locks.
-    pub(crate) fn of<'a>(locks: impl IntoIterator<Item = &'a HeldLock>) -> Self {
-        Self(
-            locks
-                .into_iter()
-                .map(|held| Observed { hold: Arc::clone(held.hold()), announced: None })
-                .collect(),
-        )
+    pub(crate) fn of<'a>(holds: impl IntoIterator<Item = &'a Arc<Hold>>) -> Self {
+        Self(holds.into_iter().map(|hold| Observed { hold: Arc::clone(hold), announced: None }).collect())
     }
 
     pub(super) fn holds(&self) -> impl Iterator<Item = &Hold> {
@@ -53,20 +49,20 @@ impl LossSignal {
             .unwrap_or(Poll::Pending)
     }
 
-    /// Runs `work` as the work of all `locks`, until it ends or this signal reports a loss.
-    pub(crate) fn run<F: Future>(
+    /// Runs `work` as the work of all `holds`, until it ends or this signal reports a loss.
+    pub(crate) fn run<'a, F: Future>(
         self,
-        locks: &[KeptLock],
+        holds: impl IntoIterator<Item = &'a Arc<Hold>>,
         work: F,
-    ) -> impl Future<Output = Result<F::Output, LostReason>> {
-        Guarded { work: run_work_of(locks.iter().map(KeptLock::held), work), loss: self }
+    ) -> Guarded<F> {
+        Guarded { work: run_work_of(holds, work), loss: self }
     }
 }
 
 #[pin_project]
-struct Guarded<F> {
+pub(crate) struct Guarded<F> {
     #[pin]
-    work: F,
+    work: TaskLocalFuture<WorkOf, F>,
     loss: LossSignal,
 }
 

@@ -4,17 +4,13 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use smallvec::SmallVec;
 
 use super::Locker;
-use super::several::Several;
+use super::several::{Locks, Several};
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::acquisition::Patience;
 use crate::lock::hold::{HeldLock, KeptLock, LossSignal};
-
-/// Locks that were acquired together. The first one needs no allocation.
-pub(crate) type Locks = SmallVec<[KeptLock; 1]>;
 
 impl Locker {
     /// Acquires the locks of all keys, one after the other, within one `max_wait`.
@@ -23,7 +19,9 @@ impl Locker {
     /// is not acquired, the others are released.
     ///
     /// A lock stays held while a later one is awaited, and meanwhile refuses others. Keys [with a limit](LockKey::at_most)
-    /// come last, and a call that waits occupies no place of a limit.
+    /// come last, and a call that waits for another key occupies no place. Two exceptions keep calls from starving: after
+    /// waiting for a place for half of `max_wait` or 1 s, a call gives back the keys that sort after that one, and takes
+    /// them again later. And if several limits are full again and again, it keeps their places from the third round.
     ///
     /// When `max_wait` has passed, the remaining keys get one attempt, up to 128 of them in one round
     /// trip. So free keys are acquired also with a `max_wait` of zero, or over a slow link.
@@ -60,7 +58,7 @@ impl Locker {
     /// Can be dropped at any time. The locks that were acquired by then are released in the background.
     pub async fn acquire_all(&self, keys: &[LockKey]) -> Result<LockGuards, AcquireError> {
         let guards = self.acquire_all_within(keys, self.context.settings.max_wait()).await?;
-        guards.iter().for_each(|guard| guard.held().belongs_to_current_task());
+        guards.iter().for_each(|guard| guard.hold().belongs_to_current_task());
         let held = keys.iter().filter_map(|key| self.lock_of(key, &guards)).cloned().collect();
         Ok(LockGuards { guards, held })
     }
@@ -121,8 +119,10 @@ impl LockGuards {
     ///
     /// As `work`.
     pub async fn run<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
-        let loss = LossSignal::of(self.guards.iter().map(KeptLock::held));
-        loss.run(&self.guards, work).await
+        self.guards.iter().for_each(|guard| guard.hold().works_here());
+        let guarded = LossSignal::of(self.guards.iter().map(KeptLock::hold))
+            .run(self.guards.iter().map(KeptLock::hold), work);
+        guarded.await
     }
 
     /// Releases all locks and waits for the answers of the store.

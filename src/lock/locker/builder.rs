@@ -150,6 +150,7 @@ impl LockerBuilder {
             release_tasks: ReleaseTasks::default(),
             shutdown: CancellationToken::new(),
             closed: CancellationToken::new(),
+            guards_of_tasks: Default::default(),
             leaders: Default::default(),
         });
         let metrics = LockMetrics::new(name, keys, clock);

@@ -14,8 +14,8 @@ use std::time::Duration;
 use tokio::task::yield_now;
 
 pub use self::acquire_all::LockGuards;
-pub(crate) use self::acquire_all::Locks;
 pub use self::builder::LockerBuilder;
+pub(crate) use self::several::Locks;
 pub use self::shutdown::ShutdownReport;
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
@@ -210,7 +210,7 @@ impl Locker {
     pub async fn acquire_within(&self, key: &LockKey, max_wait: Duration) -> Result<LockGuard, AcquireError> {
         self.run_acquisition(key, max_wait, false)
             .await
-            .inspect(|guard| guard.held().belongs_to_current_task())
+            .inspect(|guard| guard.held().hold().belongs_to_current_task())
     }
 
     /// Acquires the lock if it is free, with one attempt.

@@ -2,7 +2,8 @@
 //!
 //! 1. **Exclusive keys come first, in sorted order.** Each stays held while the next is awaited.
 //! 2. **A call that waits has no place of a limit.** It waits for one key, and tries the missing ones
-//!    without waiting. If one is busy, it gives its places back and waits for that key.
+//!    without waiting. If one is busy, it gives its places back and waits for that key. A try
+//!    never wins against a queue, so after two such rounds the call keeps what it gets.
 //! 3. **No two calls wait for each other for long.** A call that waits gives back the keys that sort
 //!    after the awaited one. It does so only after [`OUT_OF_ORDER`], because it rarely matters: the
 //!    other call has to use the limited key without a limit, or to run an earlier release.
@@ -10,15 +11,19 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use smallvec::SmallVec;
 use tokio::time::timeout;
 
-use super::{Locker, Locks};
+use super::Locker;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::acquisition::Patience;
 use crate::lock::hold::KeptLock;
 use crate::store::{StoreError, StoreErrorKind};
+
+/// Locks that were acquired together. The first one needs no allocation.
+pub(crate) type Locks = SmallVec<[KeptLock; 1]>;
 
 /// Keys are tried one by one for at least this long, also with a shorter `max_wait`. Of two calls
 /// for the same keys, one then succeeds, while two batches can each get a part of the keys.
@@ -76,7 +81,7 @@ impl<'a> Several<'a> {
     async fn acquire_all(&mut self) -> Result<(), Refused> {
         self.acquire_each(&self.missing(|key| !key.has_limit()), self.patience).await?;
         let Some(mut awaited) = self.locks.iter().position(Option::is_none) else { return Ok(()) };
-        loop {
+        for _ in 0..2 {
             self.wait_for(awaited).await?;
             // A try that is followed by a wait counts as skipped, and not as a refusal.
             let has_time = self.now() < self.patience.give_up;
@@ -89,6 +94,12 @@ impl<'a> Several<'a> {
             release(locks.filter(|(_, (key, _))| key.has_limit()).map(|(lock, _)| lock).collect::<Vec<_>>())
                 .await;
         }
+        while self.now() < self.patience.give_up
+            && let Some(first) = self.locks.iter().position(Option::is_none)
+        {
+            self.wait_for(first).await?;
+        }
+        self.acquire_each(&self.missing(|_| true), self.patience).await
     }
 
     fn now(&self) -> Moment {

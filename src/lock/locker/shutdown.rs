@@ -26,11 +26,13 @@ impl Locker {
     ///
     /// Work that holds a lock is: a handler behind a layer and its response body; the future of
     /// [`with_lock`](Self::with_lock), of [`HeldLock::run`](crate::HeldLock::run) or of a similar method; and a
-    /// spawned task that has acquired a guard. A task that such work spawns counts only inside `HeldLock::run`.
+    /// spawned task that has acquired a guard. Code in `main` that has a guard, and a task that such
+    /// work spawns, count only inside `HeldLock::run`.
     ///
     /// A loss does not stop work with [`OnLost::Notify`](crate::OnLost::Notify), code that only has a guard, and
     /// code that blocks its thread. Their locks are logged, count as [`unfinished`](ShutdownReport::unfinished),
-    /// and are renewed until the work or the process ends.
+    /// and are renewed until the work or the process ends. But `drain` cannot see what work has started with `spawn` or
+    /// `spawn_blocking`, also to feed a stream: move the result of [`keep`](crate::HeldLock::keep) into it.
     ///
     /// This concerns all clones of this locker, also those with other settings or names. Do not call it from work
     /// that holds a lock: it would wait for itself.

@@ -21,7 +21,7 @@ use crate::doubles::key;
 use crate::doubles::logged::Logged;
 use crate::support::eventually::{eventually, ms, secs, within};
 use crate::support::redis_server::RedisServer;
-use crate::support::running::Running;
+use crate::support::running::{Running, ends};
 
 fn locker(redis: &RedisServer) -> Locker {
     let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(60)).build().unwrap();
@@ -173,4 +173,23 @@ async fn stream_takes_locks_during_a_drain_and_its_own_is_released_although_nobo
     assert_eq!(redis.keys("p:*").await, []);
     let error = body.frame().await.unwrap().unwrap_err();
     assert_eq!(error.downcast_ref(), Some(&LostReason::Drained));
+}
+
+#[tokio::test]
+async fn loop_that_passes_guards_to_other_tasks_is_refused() {
+    let redis = RedisServer::start().await;
+    let locker = locker(&redis);
+    let own = locker.clone();
+    let dispatcher = Running::start(async move {
+        let mut jobs = Vec::new();
+        while let Ok(guard) = own.acquire(&key(&format!("job-{}", jobs.len()))).await {
+            jobs.push(Running::start(async move { (sleep(ms(300)).await, drop(guard)) }));
+            sleep(ms(50)).await;
+        }
+        ends(jobs).await;
+    });
+    eventually("two jobs", secs(10), async || locker.inspect().held().len() >= 2).await;
+    let report = locker.drain(secs(20)).await;
+    assert_eq!((report.stopped(), report.unfinished()), (0, 0));
+    dispatcher.end().await;
 }

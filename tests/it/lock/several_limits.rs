@@ -7,7 +7,7 @@ use tokio::time::sleep;
 use tower_redis_lock::{LockKey, LockSettings, Locker, RedisStore};
 
 use crate::doubles::key;
-use crate::support::eventually::{eventually, ms, secs};
+use crate::support::eventually::{eventually, ms, secs, within};
 use crate::support::redis_server::RedisServer;
 use crate::support::running::{Running, ends};
 
@@ -67,4 +67,19 @@ async fn calls_that_use_the_same_keys_with_and_without_limits_all_succeed() {
         }
     }))
     .await;
+}
+
+#[tokio::test]
+async fn call_gets_two_limited_keys_that_both_have_waiters_all_the_time() {
+    let redis = RedisServer::start().await;
+    let (locker, keys) = (locker(&redis), [limited("a", 2), limited("b", 2)]);
+    let client = |key: &LockKey| {
+        let (locker, key) = (locker.clone(), key.clone());
+        Running::start(async move { while locker.with_lock(&key, |_| sleep(ms(50))).await.is_ok() {} })
+    };
+    let _clients: Vec<_> = keys.iter().cycle().take(12).map(client).collect();
+    for _ in 0..4 {
+        sleep(ms(70)).await;
+        within("both keys", secs(10), locker.acquire_all(&keys)).await.unwrap().release().await.unwrap();
+    }
 }
