@@ -217,7 +217,7 @@ async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Lock
         let (digest, age) = match inspected {
             Some((digest, age)) => (digest.clone(), Some(*age)),
             // Logs show a digest of the whole key. It is unknown if the key was shortened or is a further place of a limit.
-            None if stored.as_bytes().ends_with(key.as_bytes()) && !key.as_bytes().starts_with(b"place:") => {
+            None if key.as_bytes().len() <= 256 && !key.as_bytes().starts_with(b"place:") => {
                 (locker.shown_key(&key), None)
             }
             None => ("-".to_owned(), None),

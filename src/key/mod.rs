@@ -289,7 +289,12 @@ impl LockKey {
         if bytes.iter().fold(false, |has_brace, byte| has_brace | matches!(byte, b'{' | b'}')) {
             return beside(&[prefix, b"queue:"].concat(), bytes);
         }
-        [prefix, b"queue:{", bytes, b"}"].concat()
+        let mut name = Vec::with_capacity(prefix.len() + bytes.len() + 8);
+        name.extend_from_slice(prefix);
+        name.extend_from_slice(b"queue:{");
+        name.extend_from_slice(bytes);
+        name.push(b'}');
+        name
     }
 
     pub(crate) fn limit(&self) -> Option<NonZeroU8> {

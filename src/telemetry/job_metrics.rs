@@ -36,6 +36,10 @@ impl LockMetrics {
         });
     }
 
+    pub(crate) fn draining(&self, locks: usize, limit: Duration) {
+        contain_panic(|| tracing::info!(locks, ?limit, "locker drains: new work is refused"));
+    }
+
     pub(crate) fn still_used_after_drain(&self, key: &LockKey) {
         self.warn_of_job(
             key,

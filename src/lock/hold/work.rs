@@ -30,7 +30,10 @@ pub(super) struct WorkOf {
 impl WorkOf {
     fn new<'a>(holds: impl IntoIterator<Item = &'a Arc<Hold>>) -> Self {
         let outer = WORK_OF.try_with(|outer| Arc::new(outer.clone())).ok();
-        Self { holds: holds.into_iter().cloned().collect(), outer }
+        let mut this = Self { holds: SmallVec::new(), outer };
+        // Cheaper than `collect`, for one lock.
+        holds.into_iter().for_each(|hold| this.holds.push(Arc::clone(hold)));
+        this
     }
 }
 

@@ -42,6 +42,7 @@ impl Locker {
     /// Can be dropped at any time; new work stays refused. Call it again to continue.
     pub async fn drain(&self, limit: Duration) -> ShutdownReport {
         let engine = &self.context.engine;
+        self.metrics().draining(engine.tasks.len(), limit);
         let has_ended = self.refuse_and_wait(limit).await;
         engine.closed.cancel();
         if has_ended {

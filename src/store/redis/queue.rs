@@ -152,6 +152,11 @@ pub(super) fn release_args<'a>(
     turn: &Turn,
     next: Option<(&'a OwnerToken, Duration)>,
 ) -> commands::Args<'a> {
+    // The defaults of the script. Nearly each release has them, and each argument costs both sides time.
+    let is_usual = turn.pause.as_millis() == 5 && turn.pause_after == Duration::from_millis(500);
+    if is_usual && next.is_none() && owned.key.place_number() == 1 {
+        return [token(owned.token), None, None, None, None, None, None];
+    }
     [
         token(owned.token),
         number(owned.key.place_number()),

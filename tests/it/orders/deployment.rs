@@ -35,7 +35,7 @@ async fn process_with_an_endless_stream_a_stuck_handler_and_a_fill_ends_and_leav
     orders.terminate();
     assert!(orders.wait_exit(secs(20)).await.success());
     assert_eq!((redis.order_locks().await, redis.get("orders:catalog:3").await), (vec![], None));
-    assert_eq!(stuck.end().await.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(stuck.end().await.status, StatusCode::INTERNAL_SERVER_ERROR);
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::eventually::{eventually, secs};
+use super::eventually::{eventually, secs, within};
 use super::redis_server::RedisServer;
 
 /// Slots 3300, 7365 and 15495: one key on each of the three masters.
@@ -64,7 +64,8 @@ impl Cluster {
             .args(cluster.nodes.iter().map(|node| node.announced().to_string()));
         let replicas = (cluster.nodes.len() / 3 - 1).to_string();
         command.args(["--cluster-replicas", &replicas, "--cluster-yes"]);
-        let output = spawn_blocking(move || command.output()).await.expect("no panic");
+        let output = within("redis-cli", secs(120), spawn_blocking(move || command.output())).await;
+        let output = output.expect("no panic");
         let output = output.expect("redis-cli (apt-get install redis-tools)");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
         for node in &cluster.nodes {

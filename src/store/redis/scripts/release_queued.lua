@@ -10,11 +10,11 @@ if holder == ARGV[2] then
   -- First, because a full server refuses SET only as the first write of a script. Not DEL, after
   -- which a server refuses to write the key while its slot moves.
   redis.call('PEXPIRE', KEYS[1], LIFE)
-  local index, answer = oldest(tonumber(ARGV[3])), {call, 2}
+  local index, answer = oldest(tonumber(ARGV[3] or 1)), {call, 2}
   if index and busy == 0 and now >= pause then busy = now end
-  if index and (now < pause or now - busy >= tonumber(ARGV[5])) then
+  if index and (now < pause or now - busy >= tonumber(ARGV[5] or 500)) then
     -- The key stays free for rivals that have no entry. Another place may have begun the pause.
-    if now >= pause then busy, pause = 0, now + math.min(ARGV[4], LIFE) end
+    if now >= pause then busy, pause = 0, now + math.min(ARGV[4] or 5, LIFE) end
     redis.call('DEL', KEYS[1])
   elseif successor and (not index or now - ARGV[8] <= entries[index][1]) then
     redis.call('SET', KEYS[1], successor, 'XX', 'PX', ARGV[7])
