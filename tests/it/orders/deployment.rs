@@ -42,7 +42,7 @@ async fn process_with_an_endless_stream_a_stuck_handler_and_a_fill_ends_and_leav
 async fn instances_are_replaced_under_load_without_an_overlap_or_a_refusal() {
     let redis = RedisServer::start().await;
     let start = || Orders::on(&redis).ttl("5m").max_wait("20s").start();
-    let mut instances = vec![start().await, start().await, start().await];
+    let mut instances = [start().await, start().await, start().await];
     let addresses = Arc::new(Mutex::new(instances.iter().map(|orders| orders.addr).collect::<Vec<_>>()));
     let is_done = Arc::new(AtomicBool::new(false));
     let client = |number: usize| {
