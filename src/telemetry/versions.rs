@@ -92,14 +92,16 @@ versions!(metrics_0_25: To0_25);
 #[cfg(test)]
 mod tests {
     use metrics::{NoopRecorder, with_local_recorder};
-    use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
-    use super::super::series_key::counter;
     use super::*;
 
     #[cfg(feature = "prometheus")]
     #[test]
     fn event_counts_once_if_the_later_version_passes_it_on() {
+        use metrics_util::debugging::{DebugValue, DebuggingRecorder};
+
+        use super::super::series_key::counter;
+
         let recorder = DebuggingRecorder::new();
         metrics_0_25::with_local_recorder(&*Box::new(ToOldest), || {
             with_local_recorder(&recorder, || {
