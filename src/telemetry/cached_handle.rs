@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 
-use super::recorder::current_recorder;
+use super::versions::current_recorder;
 use crate::clock::Moment;
 
 /// Far below the idle time-outs of exporters, and far above the time of a look-up.

@@ -11,6 +11,8 @@ use super::recorder::OncePerRecorder;
 use super::registration::{register_leader, register_lock};
 use super::store_metrics::StoreMetrics;
 use super::throttle::contain_panic;
+#[cfg(feature = "prometheus")]
+use super::versions::later;
 
 static OF_PROCESS: Mutex<Vec<Weak<LockNames>>> = Mutex::new(Vec::new());
 
@@ -44,6 +46,8 @@ impl LockNames {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         let mut all = OF_PROCESS.lock();
+        #[cfg(feature = "prometheus")]
+        later::collect_now();
         all.retain(|names| names.strong_count() > 0);
         all.push(Arc::downgrade(&names));
         names
@@ -90,6 +94,9 @@ impl LockNames {
     #[cfg(feature = "prometheus")]
     pub(super) fn register_all() {
         let all = OF_PROCESS.lock().clone();
-        all.iter().filter_map(Weak::upgrade).for_each(|names| names.register());
+        for names in all.iter().filter_map(Weak::upgrade) {
+            later::collect_now();
+            names.register();
+        }
     }
 }

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 
 use super::lock_metrics::LockMetrics;
 use super::names::OLDEST_HOLD;
-use super::recorder::current_recorder;
 use super::series_key::gauge;
 use super::throttle::contain_panic;
+use super::versions::current_recorder;
 use crate::clock::Moment;
 
 /// Shared by the whole process: lockers with the same lock name also share the gauge. The key is the recorder and the name.

@@ -22,7 +22,7 @@ pub use metrics_exporter_prometheus;
 use metrics_exporter_prometheus::{BuildError, PrometheusBuilder, PrometheusHandle};
 
 use super::lock_names::LockNames;
-use super::versions::collect_later_versions;
+use super::versions::later;
 use crate::store::ConfigError;
 
 /// Pause between upkeeps. It limits the memory of samples that were not scraped yet.
@@ -34,7 +34,8 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; c
 /// returns the service for `/metrics`. Call it once, before or after you build lockers and layers.
 ///
 /// The service also shows what the application records with [`metrics`] 0.24 or 0.25. If the
-/// application has its own recorder for 0.25, install that one first; it keeps its metrics.
+/// application has its own recorder for 0.25, that one keeps its metrics. Install it before this
+/// call or before the first locker is built. Until then, only this thread should record with 0.25.
 ///
 /// # Errors
 ///
@@ -55,7 +56,7 @@ pub fn install_with(builder: PrometheusBuilder) -> Result<MetricsService, Config
     let recorder = builder.build_recorder();
     let handle = recorder.handle();
     metrics::set_global_recorder(recorder).map_err(|_| refuse(INSTALLED_ALREADY.to_owned()))?;
-    collect_later_versions();
+    later::collect_soon();
     LockNames::register_all();
     let service = MetricsService::new(handle.clone());
     // A thread, because the recorder outlives any runtime.
@@ -121,6 +122,7 @@ impl<B> tower::Service<Request<B>> for MetricsService {
     }
 
     fn call(&mut self, _: Request<B>) -> Self::Future {
+        later::collect_now();
         let mut response = Response::new(Full::new(Bytes::from(self.0.render())));
         response.headers_mut().insert(header::CONTENT_TYPE, TEXT);
         ready(Ok(response))

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use super::recorder::current_recorder;
 use super::series_key::gauge;
 use super::throttle::contain_panic;
+use super::versions::current_recorder;
 
 /// For each series, the number of lockers that report "does not work" and "works".
 static REPORTS: Mutex<BTreeMap<Series, [usize; 2]>> = Mutex::new(BTreeMap::new());

@@ -2,6 +2,11 @@
 //!
 //! The crate records with the types of 0.24. An event goes to one recorder: that of the oldest
 //! version that has one. For a further version, add a dependency, and an entry to `versions!`.
+//!
+//! `prometheus::install` also collects what the application records with a later version. That
+//! takes the place of that version's recorder for good, and the application may be about to install
+//! one. So the place is taken only with the first locker, the first scrape, or the first event of
+//! the thread that has called `install`.
 
 use std::sync::Arc;
 
@@ -51,6 +56,27 @@ macro_rules! bridge {
     };
 }
 
+/// Two methods of a recorder that calls `Self::arrive`, and passes the event to the recorder that there is then.
+#[cfg(feature = "prometheus")]
+macro_rules! first_event {
+    ($version:ident, $describe:ident, $register:ident, $handle:ident) => {
+        fn $describe(
+            &self,
+            name: $version::KeyName,
+            unit: Option<$version::Unit>,
+            help: $version::SharedString,
+        ) {
+            Self::arrive();
+            $version::with_recorder(|to| to.$describe(name, unit, help));
+        }
+
+        fn $register(&self, key: &$version::Key, origin: &$version::Metadata<'_>) -> $version::$handle {
+            Self::arrive();
+            $version::with_recorder(|to| to.$register(key, origin))
+        }
+    };
+}
+
 /// A counter, gauge or histogram of another version.
 struct Handle<H>(H);
 
@@ -59,8 +85,6 @@ macro_rules! versions {
         $(
             struct $to_it;
             bridge!($to_it, metrics => $version);
-            #[cfg(feature = "prometheus")]
-            const _: () = { bridge!(ToOldest, $version => metrics); };
         )+
 
         /// Calls `f` with the recorder for this crate's metrics, and with a number that differs
@@ -75,19 +99,70 @@ macro_rules! versions {
             })
         }
 
-        /// Passes what the application records with a later version to the recorder of 0.24. A
-        /// version that has a recorder keeps it.
+        /// Passes what the application records with a later version to the recorder of 0.24.
         #[cfg(feature = "prometheus")]
-        pub(super) fn collect_later_versions() {
-            $(drop($version::set_global_recorder(ToOldest));)+
+        pub(super) mod later {
+            use std::any::Any;
+            use std::cell::RefCell;
+            use std::sync::atomic::{AtomicBool, Ordering};
+
+            use super::{Arc, Handle, address_if_installed};
+
+            static IS_WANTED: AtomicBool = AtomicBool::new(false);
+
+            thread_local! {
+                static UNTIL_FIRST_EVENT: RefCell<Vec<Box<dyn Any>>> = RefCell::default();
+            }
+
+            pub(super) struct ToOldest;
+            /// The local recorder of the thread that has called [`collect_soon`], for one event.
+            struct FirstEvent;
+
+            $(
+                bridge!(ToOldest, $version => metrics);
+                impl $version::Recorder for FirstEvent {
+                    first_event!($version, describe_counter, register_counter, Counter);
+                    first_event!($version, describe_gauge, register_gauge, Gauge);
+                    first_event!($version, describe_histogram, register_histogram, Histogram);
+                }
+            )+
+
+            impl FirstEvent {
+                fn arrive() {
+                    drop(UNTIL_FIRST_EVENT.take());
+                    collect_now();
+                }
+            }
+
+            pub(crate) fn collect_soon() {
+                IS_WANTED.store(true, Ordering::SeqCst);
+                $(if $version::with_recorder(|it| address_if_installed(it)).is_none() {
+                    let guard = $version::set_default_local_recorder(&FirstEvent);
+                    UNTIL_FIRST_EVENT.with_borrow_mut(|guards| guards.push(Box::new(guard)));
+                })+
+            }
+
+            /// Does nothing before [`collect_soon`]. A version that has a recorder keeps it.
+            pub(crate) fn collect_now() {
+                if IS_WANTED.load(Ordering::SeqCst) {
+                    $(drop($version::set_global_recorder(ToOldest));)+
+                }
+            }
         }
     };
 }
 
-#[cfg(feature = "prometheus")]
-struct ToOldest;
-
 versions!(metrics_0_25: To0_25);
+
+/// The number that [`with_recorder`] passes. Each event asks for it, so the usual case is apart.
+#[inline(never)]
+pub(super) fn current_recorder() -> usize {
+    #[inline(never)]
+    fn of_any_version() -> usize {
+        with_recorder(|_, number| number)
+    }
+    metrics::with_recorder(|oldest| address_if_installed(oldest)).unwrap_or_else(of_any_version)
+}
 
 #[cfg(test)]
 mod tests {
@@ -101,6 +176,7 @@ mod tests {
         use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
         use super::super::series_key::counter;
+        use super::later::ToOldest;
 
         let recorder = DebuggingRecorder::new();
         metrics_0_25::with_local_recorder(&*Box::new(ToOldest), || {

@@ -1,17 +1,26 @@
-//! Has `metrics` 0.25, and calls `install`. With the argument `both`, it also has a recorder for 0.25.
+//! Has `metrics` 0.25, and calls `install`. The arguments are the steps of its start, in their order.
 
 mod service;
 
-use axum::routing::get;
+use axum::{Router, routing::get};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tower_redis_lock::telemetry::prometheus::install;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let (mut app, _) = service::orders()?;
-    if std::env::args().any(|argument| argument == "both") {
-        let handle = PrometheusBuilder::new().install_recorder()?;
-        app = app.route("/own-metrics", get(move || async move { handle.render() }));
+    let mut app = Router::new();
+    for step in std::env::args().skip(1) {
+        match step.as_str() {
+            "install" => app = app.route_service("/metrics", install()?),
+            "own-recorder" => {
+                let handle = PrometheusBuilder::new().install_recorder()?;
+                app = app.route("/own-metrics", get(move || async move { handle.render() }));
+            }
+            "locker" => app = app.merge(service::orders()?.0),
+            "record" => service::count_stock(),
+            "record-in-a-task" => tokio::spawn(async { service::count_stock() }).await?,
+            _ => return Err(format!("no step {step}").into()),
+        }
     }
-    service::serve(app.route_service("/metrics", install()?)).await
+    service::serve(app).await
 }

@@ -11,5 +11,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let builder = tower_redis_lock::with_buckets!(PrometheusBuilder::new())?;
     let handle = builder.install_recorder()?;
     locker.register_metrics();
+    service::count_stock();
     service::serve(app.route("/metrics", get(move || async move { handle.render() }))).await
 }

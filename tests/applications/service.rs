@@ -21,8 +21,11 @@ pub fn orders() -> Result<(Router, Locker), Box<dyn Error>> {
     Ok((Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer)), locker))
 }
 
-pub async fn serve(app: Router) -> Result<(), Box<dyn Error>> {
+pub fn count_stock() {
     metrics::describe_gauge!("stock", "Items in stock.");
     metrics::gauge!("stock").set(7);
+}
+
+pub async fn serve(app: Router) -> Result<(), Box<dyn Error>> {
     Ok(axum::serve(tokio::net::TcpListener::bind(env::var("LISTEN")?).await?, app).await?)
 }

@@ -31,8 +31,16 @@ def check_metrics(command: list[str], expected: dict[str, set[str]]) -> None:
 def main(folder: str) -> None:
     everything = {"/metrics": OF_THE_LOCK | OF_THE_APPLICATION}
     check_metrics([f"{folder}/own_exporter"], everything)
-    check_metrics([f"{folder}/own_counters"], everything)
-    check_metrics([f"{folder}/own_counters", "both"], {"/metrics": OF_THE_LOCK, "/own-metrics": OF_THE_APPLICATION})
+    apart = {"/metrics": OF_THE_LOCK, "/own-metrics": OF_THE_APPLICATION}
+    for steps, expected in [
+        ("install record locker", everything),
+        ("install locker record-in-a-task", everything),
+        ("locker install record-in-a-task", everything),
+        ("locker own-recorder install record", apart),
+        ("install own-recorder locker record", apart),
+        ("install own-recorder record locker", apart),
+    ]:
+        check_metrics([f"{folder}/own_counters", *steps.split()], expected)
 
     with tempfile.TemporaryDirectory() as files, redis_with_tls(Path(files)) as port:
         certificate = f"{files}/certificate.pem"
