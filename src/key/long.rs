@@ -1,14 +1,14 @@
 //! Keys of over 256 bytes: how they are shortened, and what they may cost.
 //!
-//! A client can repeat one long part in many keys. So the memory of a key does not grow with its
-//! parts ([`WholeText`]), and a request can hash only so much ([`with_allowance`]).
+//! A client can repeat one long part in many keys. So a key forgets its parts unless they may be
+//! needed ([`WholeText`]), and a request can hash only so much ([`with_allowance`]).
 
 use std::cell::Cell;
 use std::fmt::Write as _;
 use std::future::Future;
 use std::panic::catch_unwind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use sha2::{Digest, Sha256};
 
@@ -53,13 +53,16 @@ pub(super) struct WholeText(pub(super) Box<[u8]>);
 
 /// A text up to this length is always kept.
 const ALWAYS_KEPT: usize = 1024;
-/// Longer texts are kept while all of them together are within this, for keys that are joined later.
+/// Longer texts are kept within this: those of a process that has not joined keys yet, because it
+/// may be about to, and in any process those of one key function.
 const MAX_KEPT: usize = 2 * 1024 * 1024;
-/// The bytes that count against [`MAX_KEPT`] now.
+/// The bytes of longer texts that are kept now.
 static KEPT: AtomicUsize = AtomicUsize::new(0);
+static JOINS_KEYS: AtomicBool = AtomicBool::new(false);
 
-thread_local! {
-    static IS_JOINING: Cell<bool> = const { Cell::new(false) };
+/// From now on, any key of this process may be joined, wherever it is built.
+pub(crate) fn expect_joins() {
+    JOINS_KEYS.store(true, Ordering::Relaxed);
 }
 
 impl WholeText {
@@ -67,7 +70,10 @@ impl WholeText {
         let text = Self(text.into());
         let counted = text.counted();
         let fits = counted == 0 || KEPT.fetch_add(counted, Ordering::Relaxed) + counted <= MAX_KEPT;
-        (fits || IS_JOINING.get()).then(|| Arc::new(text))
+        let is_modest = |left: &Cell<Allowance>| left.get().bytes >= Some(MAX_HASHED - MAX_KEPT);
+        let may_be_joined =
+            || JOINS_KEYS.load(Ordering::Relaxed) && ALLOWANCE.try_with(is_modest).unwrap_or(true);
+        (fits || may_be_joined()).then(|| Arc::new(text))
     }
 
     fn counted(&self) -> usize {
@@ -78,23 +84,6 @@ impl WholeText {
 impl Drop for WholeText {
     fn drop(&mut self) {
         KEPT.fetch_sub(self.counted(), Ordering::Relaxed);
-    }
-}
-
-/// While this exists, each key that this thread builds keeps its [`WholeText`].
-pub(crate) struct Joining {
-    was_joining: bool,
-}
-
-impl Joining {
-    pub(crate) fn start() -> Self {
-        Self { was_joining: IS_JOINING.replace(true) }
-    }
-}
-
-impl Drop for Joining {
-    fn drop(&mut self) {
-        IS_JOINING.set(self.was_joining);
     }
 }
 

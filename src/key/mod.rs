@@ -20,15 +20,15 @@ use std::num::NonZeroU8;
 use std::sync::Arc;
 
 pub use self::error::KeyError;
-pub(crate) use self::long::{Joining, MAX_HASHED, with_allowance};
+pub(crate) use self::long::{MAX_HASHED, expect_joins, with_allowance};
 use self::long::{MAX_LEN, WholeText, check_allowance, digest, shortened};
 pub(crate) use self::slot::{beside, slot};
 
 /// Longest key of [`LockKey::exact`], in bytes.
 const MAX_EXACT: usize = 4096;
 
-const NOT_JOINABLE: &str =
-    "a key of over 1 KiB was built before JoinedKey needed it: build it in the closure that returns it";
+const NOT_JOINABLE: &str = "a key of over 1 KiB cannot be joined, because it was built after 2 MiB of such \
+    keys, in a key function or before the first JoinedKey: build it in the closure that returns it";
 
 /// The name of one lock.
 ///
@@ -281,20 +281,22 @@ impl LockKey {
         Self(Arc::new(Name { bytes, text: Text::Place(self.clone(), number), limit: None, prefix: *prefix }))
     }
 
-    /// The name of the queue of this key, which all its places share. It starts with the prefix too.
-    pub(crate) fn queue(&self) -> Vec<u8> {
+    /// Calls `f` with the name of the queue of this key, which all its places share. It starts with the prefix too.
+    pub(crate) fn with_queue<T>(&self, f: impl FnOnce(&[u8]) -> T) -> T {
+        const INFIX: &[u8] = b"queue:{";
         let Name { bytes, prefix, .. } = &*self.whole().0;
         let prefix = &bytes[..*prefix as usize];
-        // Each release needs it, so the usual case has one allocation and one search.
-        if bytes.iter().fold(false, |has_brace, byte| has_brace | matches!(byte, b'{' | b'}')) {
-            return beside(&[prefix, b"queue:"].concat(), bytes);
+        // Each release needs it, so the usual name is built on the stack.
+        let (mut name, start) = ([b'}'; 128], prefix.len() + INFIX.len());
+        let end = start + bytes.len();
+        let has_brace = bytes.iter().fold(false, |found, byte| found | matches!(byte, b'{' | b'}'));
+        if has_brace || end >= name.len() {
+            return f(&beside(&[prefix, b"queue:"].concat(), bytes));
         }
-        let mut name = Vec::with_capacity(prefix.len() + bytes.len() + 8);
-        name.extend_from_slice(prefix);
-        name.extend_from_slice(b"queue:{");
-        name.extend_from_slice(bytes);
-        name.push(b'}');
-        name
+        name[..prefix.len()].copy_from_slice(prefix);
+        name[prefix.len()..start].copy_from_slice(INFIX);
+        name[start..end].copy_from_slice(bytes);
+        f(&name[..=end])
     }
 
     pub(crate) fn limit(&self) -> Option<NonZeroU8> {

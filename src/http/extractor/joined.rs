@@ -6,13 +6,16 @@ use std::sync::Arc;
 use http::request::Parts;
 
 use super::KeyExtractor;
-use crate::key::{Joining, KeyError, LockKey};
+use crate::key::{KeyError, LockKey, expect_joins};
 
 /// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
 /// The result is the key that [`LockKey::from_parts`] makes of all their parts. If one of them is a closure that returns
 /// `None`, the request runs without a lock. If one of them has a limit, so has the result.
+///
+/// A [long key](LockKey#long-keys) can be joined only if it keeps its whole text. So in a process that has a `JoinedKey`,
+/// long keys need as much memory as their parts, except in the key function of a layer.
 ///
 /// ```
 /// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, Locker, MemoryStore, RouteKey};
@@ -30,6 +33,7 @@ pub struct JoinedKey(Vec<Arc<dyn KeyExtractor>>);
 impl JoinedKey {
     /// Starts with one extractor.
     pub fn new(first: impl KeyExtractor) -> Self {
+        expect_joins();
         Self(vec![Arc::new(first)])
     }
 
@@ -43,7 +47,6 @@ impl JoinedKey {
 
 impl KeyExtractor for JoinedKey {
     fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
-        let _joining = Joining::start();
         let mut keys = Vec::with_capacity(self.0.len());
         for extractor in &self.0 {
             keys.push(extractor.extract(head)?);

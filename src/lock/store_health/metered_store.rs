@@ -81,42 +81,41 @@ struct Metered<S> {
 }
 
 impl<S: LockStore> Metered<S> {
-    fn run<'a, T>(
+    /// The future of the command is made in its box, which saves copying it twice.
+    fn run<'a, T, F: Future<Output = Result<T, StoreError>> + Send>(
         &'a self,
         operation: Operation,
-        command: impl Future<Output = Result<T, StoreError>> + Send + 'a,
+        command: impl FnOnce() -> F + Send + 'a,
     ) -> Command<'a, T> {
         let started = self.meter.clock.now();
-        Box::pin(command.inspect(move |result| {
+        Box::pin(async move {
+            let result = command().await;
             let total = self.store.reconnects();
             let counted = self.reconnects.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |counted| {
                 (total > counted).then_some(total)
             });
-            self.meter.finished(
-                operation,
-                started,
-                result.as_ref().err(),
-                counted.map_or(0, |counted| total - counted),
-            );
-        }))
+            let reconnects = counted.map_or(0, |counted| total - counted);
+            self.meter.finished(operation, started, result.as_ref().err(), reconnects);
+            result
+        })
     }
 }
 
 impl<S: LockStore> MeteredStore for Metered<S> {
     fn acquire<'a>(&'a self, attempt: Attempt<'a>) -> Command<'a, Acquire> {
-        self.run(Operation::Acquire, self.store.acquire(attempt))
+        self.run(Operation::Acquire, move || self.store.acquire(attempt))
     }
 
     fn acquire_place<'a>(&'a self, attempt: Attempt<'a>) -> Command<'a, AcquirePlace> {
-        self.run(Operation::Acquire, self.store.acquire_place(attempt))
+        self.run(Operation::Acquire, move || self.store.acquire_place(attempt))
     }
 
     fn renew<'a>(&'a self, owned: Owned<'a>, ttl: Duration) -> Command<'a, Renewal> {
-        self.run(Operation::Renew, self.store.renew(owned, ttl))
+        self.run(Operation::Renew, move || self.store.renew(owned, ttl))
     }
 
     fn release<'a>(&'a self, owned: Owned<'a>) -> Command<'a, Release> {
-        self.run(Operation::Release, self.store.release(owned))
+        self.run(Operation::Release, move || self.store.release(owned))
     }
 
     fn hand_over<'a>(
@@ -125,15 +124,15 @@ impl<S: LockStore> MeteredStore for Metered<S> {
         next: &'a OwnerToken,
         ttl: Duration,
     ) -> Command<'a, Release> {
-        self.run(Operation::Release, self.store.hand_over(owned, next, ttl))
+        self.run(Operation::Release, move || self.store.hand_over(owned, next, ttl))
     }
 
     fn fence<'a>(&'a self, owned: Owned<'a>) -> Command<'a, Fence> {
-        self.run(Operation::Fence, self.store.fence(owned))
+        self.run(Operation::Fence, move || self.store.fence(owned))
     }
 
     fn holder<'a>(&'a self, key: &'a LockKey, timeout: Duration) -> Command<'a, Option<Holder>> {
-        self.run(Operation::Watch, self.store.holder(key, timeout))
+        self.run(Operation::Watch, move || self.store.holder(key, timeout))
     }
 
     fn clean_up<'a>(&'a self, owned: Owned<'a>, unanswered: &'a Unanswered) -> Command<'a, Release> {

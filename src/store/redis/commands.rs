@@ -57,14 +57,14 @@ pub(crate) type Args<'a> = [Option<Arg<'a>>; 7];
 
 pub(crate) fn acquire_queued<'a>(
     attempt: &Attempt<'a>,
-    keys: &'a [&'a [u8]],
+    places: &'a [LockKey],
     args: &'a Args<'a>,
 ) -> Request<'a> {
-    Request::new(Command::Queued { script: &ACQUIRE_QUEUED, keys, args }).noted_in(attempt.unanswered)
+    Request::new(Command::Queued { script: &ACQUIRE_QUEUED, places, args }).noted_in(attempt.unanswered)
 }
 
-pub(crate) fn release_queued<'a>(keys: &'a [&'a [u8]], args: &'a Args<'a>) -> Request<'a> {
-    Request::new(Command::Queued { script: &RELEASE_QUEUED, keys, args })
+pub(crate) fn release_queued<'a>(key: &'a LockKey, args: &'a Args<'a>) -> Request<'a> {
+    Request::new(Command::Queued { script: &RELEASE_QUEUED, places: std::slice::from_ref(key), args })
 }
 
 pub(crate) fn renew(owned: Owned<'_>, ttl: Duration) -> Request<'_> {

@@ -8,13 +8,14 @@
 //! **Safety never depends on the queue.** An offer grants nothing, and only the answer to an attempt
 //! lets work start. If Redis or a proxy refuses a script with the queue's key, the plain one is sent.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::commands::{self, number, span, token};
 use super::connection::link::Reply;
 use super::connection::optional::Optional;
 use super::protocol::classify::is_split;
+use super::protocol::request::Request;
 use super::routing::router::Router;
 use crate::clock::{Clock, Moment};
 use crate::key::{LockKey, slot};
@@ -33,8 +34,7 @@ const BUCKETS: usize = 1024;
 /// What a store has learnt about the queues.
 pub(super) struct Queue {
     scripts: Optional,
-    /// Until it has worked, the release is sent in full, which saves a round trip.
-    release: Optional,
+    has_released: AtomicBool,
     avoided_until: AtomicU64,
     /// Of the connection that has answered last, in nanoseconds.
     round_trip: AtomicU64,
@@ -45,8 +45,8 @@ pub(super) struct Queue {
 impl Default for Queue {
     fn default() -> Self {
         let contended = [const { AtomicU32::new(0) }; BUCKETS + 1];
-        let (scripts, release) = Default::default();
-        Self { scripts, release, avoided_until: 0.into(), round_trip: 0.into(), contended }
+        let (scripts, has_released) = Default::default();
+        Self { scripts, has_released, avoided_until: 0.into(), round_trip: 0.into(), contended }
     }
 }
 
@@ -83,8 +83,6 @@ impl Queue {
         places: &[LockKey],
         limit: Duration,
     ) -> Option<Result<Reply, StoreError>> {
-        let queue = attempt.key.queue();
-        let keys: Vec<_> = places.iter().map(LockKey::as_bytes).chain([&*queue]).collect();
         // The report, the attempt and some margin.
         let offer = OFFER + Duration::from_nanos(self.round_trip.load(Ordering::Relaxed)) * 3;
         let args = [
@@ -96,26 +94,24 @@ impl Queue {
             span(offer),
             span(waiter.step),
         ];
-        let result = router.run(attempt.key, limit, &commands::acquire_queued(attempt, &keys, &args)).await;
+        let result = router.run(attempt.key, limit, &commands::acquire_queued(attempt, places, &args)).await;
         self.unless_refused(result)
     }
 
-    /// Releases a lock, or hands it over to `next` if no other process is ahead. `None` as above.
-    pub(super) async fn release(
-        &self,
-        router: &Router,
-        (owned, turn): (Owned<'_>, &Turn),
-        next: Option<(&OwnerToken, Duration)>,
-    ) -> Option<Result<Reply, StoreError>> {
-        let queue = owned.key.queue();
-        let (keys, args) = ([owned.key.as_bytes(), &queue], release_args(owned, turn, next));
-        let mut request = commands::release_queued(&keys, &args);
-        request.in_full = !self.release.has_worked();
-        let result = router.run(owned.key, owned.timeout, &request).await;
-        self.unless_refused(result.inspect(|_| self.release.worked()))
+    /// Releases a lock, or hands it over if no other process is ahead.
+    pub(super) fn release<'a>(&self, key: &'a LockKey, args: &'a commands::Args<'a>) -> Request<'a> {
+        let mut request = commands::release_queued(key, args);
+        // Saves the round trip for an unknown script. The script is long, so those that follow at once rely on it.
+        request.in_full =
+            !self.has_released.load(Ordering::Relaxed) && !self.has_released.swap(true, Ordering::Relaxed);
+        request
     }
 
-    fn unless_refused(&self, result: Result<Reply, StoreError>) -> Option<Result<Reply, StoreError>> {
+    /// `None` if the plain script has to be sent instead.
+    pub(super) fn unless_refused(
+        &self,
+        result: Result<Reply, StoreError>,
+    ) -> Option<Result<Reply, StoreError>> {
         match result {
             Ok(_) => {
                 self.scripts.worked();

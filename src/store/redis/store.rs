@@ -149,28 +149,42 @@ impl RedisStore {
     }
 
     /// Releases the lock, or hands it over to `next`.
-    async fn give_up(
+    #[expect(clippy::manual_async_fn, reason = "an `async fn` stores its arguments twice")]
+    fn give_up(
+        &self,
+        mut owned: Owned<'_>,
+        next: Option<(&OwnerToken, Duration)>,
+    ) -> impl Future<Output = Result<Release, StoreError>> {
+        async move {
+            owned.turn = owned.turn.filter(|_| self.queue.is_used());
+            loop {
+                let args = owned.turn.map(|turn| release_args(owned, turn, next));
+                let request = match (&args, next) {
+                    (Some(args), _) => self.queue.release(owned.key, args),
+                    (None, Some((next, ttl))) => commands::hand_over(owned, next, ttl),
+                    (None, None) => commands::release(owned),
+                };
+                let result = self.router.run(owned.key, owned.timeout, &request).await;
+                match if args.is_some() { self.queue.unless_refused(result) } else { Some(result) } {
+                    Some(reply) => return self.given_up(owned, next, &reply?),
+                    None => owned.turn = None,
+                }
+            }
+        }
+    }
+
+    fn given_up(
         &self,
         owned: Owned<'_>,
         next: Option<(&OwnerToken, Duration)>,
+        reply: &Reply,
     ) -> Result<Release, StoreError> {
-        let mut in_order = None;
-        if let Some(turn) = owned.turn.filter(|_| self.queue.is_used()) {
-            in_order = self.queue.release(&self.router, (owned, turn), next).await;
-        }
-        let is_in_order = in_order.is_some();
-        let reply = match in_order {
-            Some(reply) => reply?,
-            None => {
-                let request = next
-                    .map_or(commands::release(owned), |(next, ttl)| commands::hand_over(owned, next, ttl));
-                self.router.run(owned.key, owned.timeout, &request).await?
-            }
-        };
         let release = match reply.released()? {
             // An earlier try may have succeeded without an answer. A hand-over would show that itself.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
-            Release::Missing | Release::NotOwned if reply.was_repeated && is_in_order => Release::PassedOn,
+            Release::Missing | Release::NotOwned if reply.was_repeated && owned.turn.is_some() => {
+                Release::PassedOn
+            }
             release => release,
         };
         if release.has_ended_lock() {
@@ -278,17 +292,17 @@ impl LockStore for RedisStore {
         self.router.run(owned.key, owned.timeout, &commands::renew(owned, ttl)).await?.renewed()
     }
 
-    async fn release(&self, owned: Owned<'_>) -> Result<Release, StoreError> {
-        self.give_up(owned, None).await
+    fn release(&self, owned: Owned<'_>) -> impl Future<Output = Result<Release, StoreError>> + Send {
+        self.give_up(owned, None)
     }
 
-    async fn hand_over(
+    fn hand_over(
         &self,
         owned: Owned<'_>,
         next: &OwnerToken,
         ttl: Duration,
-    ) -> Result<Release, StoreError> {
-        self.give_up(owned, Some((next, ttl))).await
+    ) -> impl Future<Output = Result<Release, StoreError>> + Send {
+        self.give_up(owned, Some((next, ttl)))
     }
 
     async fn fence(&self, owned: Owned<'_>) -> Result<Fence, StoreError> {
@@ -301,9 +315,8 @@ impl LockStore for RedisStore {
     async fn clean_up(&self, owned: Owned<'_>, unanswered: &Unanswered) -> Result<Release, StoreError> {
         let release = match owned.turn.filter(|_| self.queue.is_used()) {
             Some(turn) => {
-                let queue = owned.key.queue();
-                let (keys, args) = ([owned.key.as_bytes(), &queue], release_args(owned, turn, None));
-                clean_up(&commands::release_queued(&keys, &args), owned.timeout, unanswered).await?
+                let args = release_args(owned, turn, None);
+                clean_up(&commands::release_queued(owned.key, &args), owned.timeout, unanswered).await?
             }
             None => clean_up(&commands::release(owned), owned.timeout, unanswered).await?,
         };
@@ -347,5 +360,21 @@ impl LockStore for RedisStore {
 
     fn isolated(&self) -> Self {
         Self { router: self.router.isolated(Clone::clone), ..self.clone() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// glibc's allocator serves up to 1032 bytes from its cache for each thread, and the metrics add 88.
+    #[test]
+    fn commands_of_a_free_lock_are_small_enough_for_the_cache_of_the_allocator() {
+        let store = RedisStore::new("redis://127.0.0.1/").expect("valid");
+        let (key, token) = (LockKey::new("k").expect("valid"), OwnerToken::random());
+        let (owned, unanswered) = (Owned::new(&key, &token, Duration::ZERO), Unanswered::new());
+        let attempt = Attempt::new(&key, &token, Duration::ZERO, Duration::ZERO, &unanswered);
+        let sizes = [size_of_val(&store.acquire(attempt)), size_of_val(&store.release(owned))];
+        assert!(sizes.iter().all(|size| *size <= 944), "{sizes:?}");
     }
 }

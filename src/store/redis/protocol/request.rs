@@ -1,5 +1,6 @@
 //! What is sent for one operation. The same request can be sent again, also on another connection.
 
+use std::iter::once;
 use std::sync::OnceLock;
 
 use redis::{Cmd, Pipeline};
@@ -32,10 +33,10 @@ pub(crate) enum Command<'a> {
         keys: Keys<'a>,
         args: [Option<Arg<'a>>; 3],
     },
-    /// A script whose last key is a queue.
+    /// A script with places of one key, and then its queue.
     Queued {
         script: &'static Script,
-        keys: &'a [&'a [u8]],
+        places: &'a [LockKey],
         args: &'a [Option<Arg<'a>>],
     },
     /// One or two commands, each as a list of words.
@@ -48,6 +49,7 @@ pub(crate) enum Keys<'a> {
     All(&'a [&'a [u8]]),
 }
 
+/// In a list of arguments, the first `None` is the end.
 #[derive(Clone, Copy)]
 pub(crate) enum Arg<'a> {
     Token(&'a OwnerToken),
@@ -132,7 +134,7 @@ impl<'a> Request<'a> {
         match self.command {
             Command::Set { script, key, token, ttl } if !call.is_native => {
                 let args = [Some(Arg::Token(token)), Some(Arg::Number(ttl))];
-                self.write_script(script, call, Keys::One(key), &args, out)
+                self.write_script(script, call, 1, once(key.as_bytes()), &args, out)
             }
             Command::Set { key, token, ttl, .. } => {
                 self.start(b"SET", 5, out);
@@ -145,10 +147,16 @@ impl<'a> Request<'a> {
                 out.text(key.as_bytes());
                 self.count(2)
             }
-            Command::Script { script, keys, args } => self.write_script(script, call, keys, &args, out),
-            Command::Queued { script, keys, args } => {
-                self.write_script(script, call, Keys::All(keys), args, out)
+            Command::Script { script, keys: Keys::One(key), args } => {
+                self.write_script(script, call, 1, once(key.as_bytes()), &args, out)
             }
+            Command::Script { script, keys: Keys::All(keys), args } => {
+                self.write_script(script, call, keys.len(), keys.iter().copied(), &args, out)
+            }
+            Command::Queued { script, places, args } => places[0].with_queue(|queue| {
+                let keys = places.iter().map(LockKey::as_bytes).chain(once(queue));
+                self.write_script(script, call, places.len() + 1, keys, args, out)
+            }),
             Command::Questions(questions) => {
                 for question in questions {
                     let (name, words) = question.split_first().unwrap_or((&"", &[]));
@@ -160,33 +168,28 @@ impl<'a> Request<'a> {
         }
     }
 
-    fn write_script(
+    fn write_script<'k>(
         &self,
         script: &Script,
         call: Call,
-        keys: Keys<'_>,
+        count: usize,
+        keys: impl Iterator<Item = &'k [u8]>,
         args: &[Option<Arg<'_>>],
         out: &mut impl Commands,
     ) -> usize {
-        let (name, script) = match call.in_full {
-            true => (&b"EVAL"[..], script.source),
-            false => (&b"EVALSHA"[..], script.digest()),
-        };
-        let one;
-        let keys = match keys {
-            Keys::One(key) => {
-                one = [key.as_bytes()];
-                &one[..]
-            }
-            Keys::All(keys) => keys,
-        };
-        let args = args.iter().flatten();
-        self.start(name, 3 + keys.len() + args.clone().count(), out);
-        out.text(script.as_bytes());
-        out.number(keys.len() as u64);
-        keys.iter().for_each(|key| out.text(key));
+        let args = &args[..args.iter().position(Option::is_none).unwrap_or(args.len())];
+        let words = 3 + count + args.len();
+        if call.in_full {
+            self.start(b"EVAL", words, out);
+            out.text(script.source.as_bytes());
+        } else {
+            self.start(b"EVALSHA", words, out);
+            out.text(script.digest().as_bytes());
+        }
+        out.number(count as u64);
+        keys.for_each(|key| out.text(key));
         out.number(call.number.into());
-        for arg in args {
+        for arg in args.iter().flatten() {
             match arg {
                 Arg::Token(token) => out.text(token.as_str().as_bytes()),
                 Arg::Number(number) => out.number(*number),
@@ -196,6 +199,7 @@ impl<'a> Request<'a> {
     }
 
     /// Starts a command with this number of words after its name.
+    #[inline(always)]
     fn start(&self, name: &[u8], words: usize, out: &mut impl Commands) {
         if self.is_asking {
             // Valid for the next command only.
@@ -227,6 +231,9 @@ impl Commands for Vec<u8> {
     }
 
     fn number(&mut self, number: u64) {
+        if let Ok(digit @ ..10) = u8::try_from(number) {
+            return self.text(&[b'0' + digit]);
+        }
         let digits = &mut [0; LINE];
         let line = line(b':', number, digits);
         self.text(&line[1..line.len() - 2]);
@@ -290,7 +297,7 @@ mod tests {
             Command::Set { script: &SCRIPT, key, token, ttl: 30_000 },
             Command::Script { script: &SCRIPT, keys: Keys::One(key), args },
             Command::Script { script: &SCRIPT, keys: Keys::All(&[b"a", b""]), args: [None; 3] },
-            Command::Queued { script: &SCRIPT, keys: &[b"a", b"b"], args: &args },
+            Command::Queued { script: &SCRIPT, places: std::slice::from_ref(key), args: &args },
             Command::Questions(&[&["CLUSTER", "SLOTS"], &["CLUSTER", "INFO"]]),
         ];
         for request in commands.map(Request::new).into_iter().flat_map(|request| [request, request.asking()])
