@@ -62,19 +62,24 @@ impl Accounts {
         self.open.remove(&id).inspect(|account| self.used -= account.bytes)
     }
 
-    /// The uploads that free `missing` bytes, of those whose last progress was before the event `own`.
-    fn slower_than(&self, own: u64, mut missing: usize) -> Option<Vec<u64>> {
-        let slower = self.open.iter().filter_map(|(&id, &Account { bytes, progress, .. })| {
-            let (event, _) = progress.filter(|&(event, _)| event < own && bytes > 0)?;
-            Some((bytes < TINY_BODY, event, id, bytes))
+    /// The uploads that end to free `missing` bytes for the upload `own`: first those whose last progress
+    /// was before `event`, and then those that began after it. So of equally fast ones, the oldest finish.
+    fn to_end_for(&self, own: u64, event: u64, mut missing: usize) -> Option<Vec<u64>> {
+        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, .. })| {
+            let rank = match progress? {
+                (last, _) if last < event && bytes > 0 => (u8::from(bytes < TINY_BODY), last),
+                _ if id > own && bytes > SMALL_BODY => (2, u64::MAX - id),
+                _ => return None,
+            };
+            Some((rank, id, bytes))
         });
-        let mut slower: Vec<_> = slower.collect();
-        slower.sort_unstable();
-        let last = slower.iter().position(|&(.., bytes)| {
+        let mut ranked: Vec<_> = ranked.collect();
+        ranked.sort_unstable();
+        let last = ranked.iter().position(|&(.., bytes)| {
             missing = missing.saturating_sub(bytes);
             missing == 0
         })?;
-        Some(slower[..=last].iter().map(|&(_, _, id, _)| id).collect())
+        Some(ranked[..=last].iter().map(|&(_, id, _)| id).collect())
     }
 }
 
@@ -84,7 +89,7 @@ impl Reservation {
         bytes <= self.max.saturating_sub(self.memory.0.lock().used) as u64
     }
 
-    /// Counts bytes that have arrived, if they fit. If the request cannot do without them, slower
+    /// Counts bytes that have arrived, if they fit. If the request cannot do without them, other
     /// uploads end to make room.
     pub(super) fn grow(&self, bytes: usize, is_needed: bool) -> bool {
         let mut guard = self.memory.0.lock();
@@ -108,8 +113,8 @@ impl Reservation {
                 return false;
             }
             // Small bodies may have exceeded the limit. A request makes room only for its own bytes.
-            match accounts.slower_than(event, missing.min(bytes)) {
-                Some(slower) => ended.extend(slower.into_iter().filter_map(|id| accounts.close(id))),
+            match accounts.to_end_for(self.id, event, missing.min(bytes)) {
+                Some(others) => ended.extend(others.into_iter().filter_map(|id| accounts.close(id))),
                 None if size <= SMALL_BODY => {}
                 None => return false,
             }

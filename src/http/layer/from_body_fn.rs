@@ -108,9 +108,9 @@ impl<B> LockLayer<FromFn<B>> {
     ///
     /// - A body that the key function does not take is streamed to the handler, within
     ///   `body_limit` and `body_timeout`.
-    /// - For another body, the upload that has not grown by an eighth for the longest time gets 503.
-    ///   That can be the request itself, unless it has at most 64 KiB: such a body is accepted in
-    ///   addition. A body that can never fit gets 413.
+    /// - For another body, the upload that has not grown by an eighth for the longest time gets 503,
+    ///   or of equally fast ones the latest. That can be the request itself, unless it has at most
+    ///   64 KiB: such a body is accepted in addition. A body that can never fit gets 413.
     #[must_use]
     pub fn max_buffered(self, bytes: usize) -> Self {
         self.change_keys(|source| {

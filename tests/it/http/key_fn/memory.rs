@@ -13,7 +13,7 @@ use http::request::Parts;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
-use tower_redis_lock::{FromFn, JoinedKey, KeyExtractor, LockKey, LockLayer, Locker, lock_key};
+use tower_redis_lock::{FromFn, JoinedKey, KeyError, KeyExtractor, LockKey, LockLayer, Locker, lock_key};
 
 use super::json;
 use super::uploads::{KIB, MIB, app, frames, status};
@@ -121,6 +121,21 @@ async fn upload_with_the_least_progress_ends_although_it_sends_single_bytes() {
     assert!(logged.lines_with("max_buffered is full")[0].contains("WARN"));
 }
 
+/// Each upload takes 320 ms, and four fit at a time if they have begun one after the other.
+#[tokio::test(start_paused = true)]
+async fn healthy_uploads_beyond_max_buffered_do_not_end_each_other() {
+    for (every, least) in [(80, 150), (60, 75), (40, 40), (10, 10)] {
+        let (app, mut uploads) = (app(with_body(new_locker()).max_buffered(2 * MIB + MIB / 2)), Vec::new());
+        for _ in 0..150 {
+            let paced = frames(MIB).then(async |frame| (sleep(ms(20)).await, frame).1);
+            uploads.push(Running::start(status(&app, Body::from_stream(paced))));
+            sleep(ms(every)).await;
+        }
+        let served = ends(uploads).await.into_iter().filter(|status| *status == 200).count();
+        assert!(served >= least, "{served} of 150, one every {every} ms");
+    }
+}
+
 #[derive(serde::Deserialize)]
 struct Order {
     warehouse: String,
@@ -191,6 +206,18 @@ fn long_keys_outside_of_a_layer_are_small_and_have_the_same_bytes() {
     assert_eq!(joined.extract(&mut head), Ok(Some(expected)));
     let error = JoinedKey::new(keys[119].clone()).extract(&mut head).unwrap_err();
     assert!(error.to_string().contains("build it in the closure"), "{error}");
+}
+
+#[test]
+fn long_key_that_a_middleware_has_built_is_joined_beside_any_number_of_others() {
+    let from_extensions = |head: &Parts| Ok::<_, KeyError>(head.extensions.get::<LockKey>().unwrap().clone());
+    let joined = JoinedKey::new(lock_key!("tenant").unwrap()).and(from_extensions);
+    let part = "w".repeat(100_000);
+    let keys: Vec<_> = (0..30).map(|item| lock_key!(part, item).unwrap()).collect();
+    for (item, key) in keys.iter().enumerate() {
+        let mut head = Request::builder().extension(key.clone()).body(()).unwrap().into_parts().0;
+        assert_eq!(joined.extract(&mut head), Ok(Some(lock_key!("tenant", part, item).unwrap())));
+    }
 }
 
 #[test]
