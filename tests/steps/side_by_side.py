@@ -115,7 +115,7 @@ def main(old_program: str, new_program: str) -> None:
     for instances in (1, 4):
         # The old instance has about 5 ms for each chance, which a busy machine can take away.
         tries = (share_beside_overload(old_program, new_program, instances) for _ in range(3))
-        assert any(refused <= OLD_REQUESTS * 3 // 4 for refused in tries)
+        assert any(refused <= OLD_REQUESTS // 2 for refused in tries)
 
 
 if __name__ == "__main__":

@@ -28,8 +28,10 @@ const WHILE_WATCHED: u32 = 4;
 /// An entry in the queue of the store is valid for a second, and each attempt renews it.
 const RENEW_ENTRY: Duration = Duration::from_millis(330);
 /// Without reports, a waiter with an entry asks again after its position times a step: an eighth
-/// of the holder's time so far, but at least this. The offer for it lasts that much longer.
+/// of the holder's time beyond [`SHORT_HOLD`], but at least this. The offer for it lasts that much longer.
 pub(super) const FIRST_STEP: Duration = Duration::from_millis(4);
+/// On average, half a step is added to each turn. Short turns are where that fills a queue.
+const SHORT_HOLD: Duration = Duration::from_millis(32);
 /// The same limit is in `acquire_queued.lua`.
 const LONGEST_POLL: Duration = Duration::from_millis(250);
 
@@ -41,12 +43,21 @@ pub(super) struct Waiting {
     holder: Option<(Holder, Moment)>,
     /// The step that the last attempt has announced, and the one that suits the holder.
     steps: (Duration, Duration),
+    /// When the last attempt was sent.
+    sent: Moment,
     give_up: Moment,
 }
 
 impl Waiting {
     pub(super) fn new(backoff: Backoff) -> Self {
-        Self { wake_ups: None, backoff, holder: None, steps: (FIRST_STEP, FIRST_STEP), give_up: Moment(0) }
+        Self {
+            wake_ups: None,
+            backoff,
+            holder: None,
+            steps: (FIRST_STEP, FIRST_STEP),
+            sent: Moment(0),
+            give_up: Moment(0),
+        }
     }
 
     /// Returns the [`step`](crate::store::queue::Waiter::step) of an attempt that is about to be sent.
@@ -57,16 +68,17 @@ impl Waiting {
         self.steps.0
     }
 
-    /// The store has refused an attempt. The last one is due at `give_up`.
-    pub(super) fn refused(&mut self, error: &AcquireError, ttl: Duration, (now, give_up): (Moment, Moment)) {
-        self.give_up = give_up;
+    /// The store has refused an attempt that was `sent`. The last one is due at `give_up`.
+    pub(super) fn refused(&mut self, error: &AcquireError, ttl: Duration, [sent, now, give_up]: [Moment; 3]) {
+        (self.sent, self.give_up) = (sent, give_up);
         let earlier = self.holder.take();
         let AcquireError::Contended(holder) = error else { return };
         let since =
             earlier.filter(|(earlier, _)| earlier.token() == holder.token()).map_or(now, |(_, since)| since);
         // If the holder has the same ttl, what is left of that shows how long it has run at least.
         let used = holder.remaining().filter(|left| *left > ttl / 2).map(|left| ttl.saturating_sub(left));
-        self.steps.1 = (now.since(since).max(used.unwrap_or_default()) / 8).max(FIRST_STEP);
+        self.steps.1 =
+            (now.since(since).max(used.unwrap_or_default()).saturating_sub(SHORT_HOLD) / 8).max(FIRST_STEP);
         self.holder = Some((holder.clone(), since));
     }
 
@@ -91,9 +103,11 @@ impl Waiting {
         let holder = self.holder.as_ref().map(|(holder, _)| holder);
         let wake_ups = holder.map(|_| &*self.wake_ups.get_or_insert_with(new));
         let position = holder.map_or(0, |holder| holder.position);
-        let expires = holder.and_then(Holder::remaining).map(|left| left.saturating_add(TICK));
+        // From the last attempt and not from its answer, because the next one has the same way to go.
+        let now = engine.clock.now();
+        let expires = holder.and_then(Holder::remaining).map(|left| (self.sent + left + TICK).since(now));
         let poll = if position > 0 { RENEW_ENTRY } else { self.backoff.next_delay() };
-        let pause = poll.min(self.give_up.since(engine.clock.now())).min(expires.unwrap_or(Duration::MAX));
+        let pause = poll.min(self.give_up.since(now)).min(expires.unwrap_or(Duration::MAX));
         let unwatched = (self.steps.0.min(self.steps.1) * position.into()).min(LONGEST_POLL);
         let changed = async {
             let Some(wake_ups) = wake_ups else { return pending().await };
