@@ -1,10 +1,12 @@
 //! One key on many instances, against the same arrivals on one instance.
 //!
 //! Each instance is a locker with its own thread and connections. All rows of one load run at the
-//! same time, on different keys, so they see the same machine.
+//! same time, so they see the same machine. Commands are counted in a second run,
+//! because `MONITOR` slows Redis down.
 
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, sleep_until};
 use tower_redis_lock::{LockKey, Locker, RedisStore};
@@ -23,7 +25,35 @@ const LATER: Duration = Duration::from_millis(20);
 struct Request {
     sent: Instant,
     waited: Duration,
-    is_refused: bool,
+    /// `None` if it was refused.
+    ended: Option<Instant>,
+}
+
+/// How the instances reach Redis.
+enum Way {
+    Near,
+    /// With a round trip of 1 ms.
+    Far,
+    /// As a user who may not watch keys.
+    Blind,
+}
+
+impl Way {
+    async fn url(&self, server: &Server) -> String {
+        let address = format!("127.0.0.1:{}", server.port());
+        match self {
+            Self::Near => server.url(),
+            Self::Far => {
+                format!("redis://127.0.0.1:{}/", network::listen(&address, Duration::from_micros(500)))
+            }
+            Self::Blind => {
+                let mut user = redis::cmd("ACL");
+                user.arg(&["SETUSER", "blind", "on", ">pw", "~*", "+@all", "-client|tracking"]);
+                user.exec_async(&mut server.connection().await).await.expect("ACL SETUSER");
+                format!("redis://blind:pw@{address}/")
+            }
+        }
+    }
 }
 
 async fn lockers(url: &str, count: usize) -> Vec<Locker> {
@@ -38,73 +68,82 @@ async fn lockers(url: &str, count: usize) -> Vec<Locker> {
 }
 
 /// Sends seeded Poisson arrivals, so that the key is wanted for this share of the time.
-async fn arrivals(lockers: &[Locker], key: &str, share: f64, requests: usize) -> Vec<Request> {
+async fn arrivals(lockers: &[Locker], share: f64, requests: usize) -> Vec<Request> {
     let (mut times, mut choices) = (fastrand::Rng::with_seed(1), fastrand::Rng::with_seed(2));
     let (mut due, mut tasks) = (Instant::now(), Vec::new());
     for _ in 0..requests {
         due += WORK.mul_f64(-(1.0 - times.f64()).ln() / share);
         sleep_until(due).await;
         let (locker, key) =
-            (lockers[choices.usize(..lockers.len())].clone(), LockKey::new(key).expect("valid"));
+            (lockers[choices.usize(..lockers.len())].clone(), LockKey::new("key").expect("valid"));
         tasks.push(tokio::spawn(async move {
             let (sent, mut waited) = (Instant::now(), None);
             let work = |_| {
                 waited = Some(sent.elapsed());
-                sleep(WORK)
+                sleep(WORK).map(|()| Instant::now())
             };
-            let is_refused = locker.with_lock(&key, work).await.is_err();
-            Request { sent, waited: waited.unwrap_or_else(|| sent.elapsed()), is_refused }
+            let ended = locker.with_lock(&key, work).await.ok();
+            Request { sent, waited: waited.unwrap_or_else(|| sent.elapsed()), ended }
         }));
     }
     join_all(tasks).await.into_iter().map(|request| request.expect("a task ends")).collect()
 }
 
-/// Per cent refused, p99 of waiting in ms, per cent overtaken.
-fn figures(requests: &[Request]) -> [f64; 3] {
+/// The mean time in ms from the end of one request to the start of the next, if that one has waited.
+fn gap(requests: &[Request]) -> f64 {
+    let turn = |request: &Request| Some((request.sent + request.waited, request.ended?, request.sent));
+    let mut turns: Vec<_> = requests.iter().filter_map(turn).collect();
+    turns.sort_unstable();
+    let pairs = turns.iter().zip(&turns[1..]).filter(|((_, ended, _), (.., sent))| sent < ended);
+    let gaps: Vec<_> = pairs.map(|((_, ended, _), (started, ..))| *started - *ended).collect();
+    gaps.iter().sum::<Duration>().as_secs_f64() * 1e3 / gaps.len() as f64
+}
+
+/// Per cent refused, p99 of waiting in ms, per cent overtaken, and the [`gap`].
+fn figures(requests: &[Request]) -> [f64; 4] {
     let per_cent = |count: usize| 100.0 * count as f64 / requests.len() as f64;
     let is_overtaken = |request: &&Request| {
         let passes = |other: &Request| {
             other.sent >= request.sent + LATER && other.sent + other.waited < request.sent + request.waited
         };
-        requests.iter().any(|other| !other.is_refused && passes(other))
+        requests.iter().any(|other| other.ended.is_some() && passes(other))
     };
     [
-        per_cent(requests.iter().filter(|request| request.is_refused).count()),
+        per_cent(requests.iter().filter(|request| request.ended.is_none()).count()),
         quantile(requests.iter().map(|request| request.waited.as_secs_f64() * 1e3).collect(), 0.99),
         per_cent(requests.iter().filter(is_overtaken).count()),
+        gap(requests),
     ]
 }
 
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
-    let mut user = redis::cmd("ACL");
-    user.arg(&["SETUSER", "blind", "on", ">pw", "~*", "+@all", "-client|tracking"]);
-    user.exec_async(&mut server.connection().await).await.expect("ACL SETUSER");
-    let (near, address) = (server.url(), format!("127.0.0.1:{}", server.port()));
-    let far = format!("redis://127.0.0.1:{}/", network::listen(&address, Duration::from_micros(500)));
-    let blind = format!("redis://blind:pw@{address}/");
     // With the index of the row that each is compared with.
     let kinds = [
-        ("1", &near, 1, 0),
-        ("2", &near, 2, 0),
-        ("8", &near, 8, 0),
-        ("32", &near, 32, 0),
-        ("8, without a watch", &blind, 8, 0),
-        ("1, 1 ms away", &far, 1, 5),
-        ("8, 1 ms away", &far, 8, 5),
+        ("1", Way::Near, 1, 0),
+        ("2", Way::Near, 2, 0),
+        ("8", Way::Near, 8, 0),
+        ("32", Way::Near, 32, 0),
+        ("8, without a watch", Way::Blind, 8, 0),
+        ("1, 1 ms away", Way::Far, 1, 5),
+        ("8, 1 ms away", Way::Far, 8, 5),
     ];
-    let (requests, mut rows) = (plan.samples(1000), Vec::new());
-    for share in [0.7, 0.85] {
-        let runs = kinds.iter().enumerate().map(async |(index, (_, url, count, _))| {
-            let (lockers, key) = (lockers(url, *count).await, format!("instances:{share}:{index}"));
+    let mut rows = Vec::new();
+    // Refusals and the p99 come from a few long queues, and a high load needs many requests to have enough of them.
+    for (share, requests) in [(0.7, plan.samples(1000)), (0.85, plan.samples(5000))] {
+        let runs = kinds.iter().enumerate().map(async |(index, (_, way, count, _))| {
+            let server = &Server::start().await;
+            let lockers = lockers(&way.url(server).await, *count).await;
             // So that the rows do not wake at the same moments.
             sleep(Duration::from_millis(7) * index as u32).await;
-            let (requests, commands) =
-                counting(server, &format!("ours:{key}"), arrivals(&lockers, &key, share, requests)).await;
-            (figures(&requests), commands.total() / requests.len() as f64)
+            let timed = arrivals(&lockers, share, requests).await;
+            let (counted, commands) =
+                counting(server, "ours:key", arrivals(&lockers, share, plan.samples(500))).await;
+            (figures(&timed), commands.total() / counted.len() as f64)
         });
         let runs = join_all(runs).await;
-        for ((name, _, _, baseline), ([refused, p99, overtaken], commands)) in kinds.iter().zip(&runs) {
-            let figures = [*refused, *p99, p99 / runs[*baseline].0[1], *overtaken, *commands].map(short);
+        for ((name, _, _, baseline), ([refused, p99, overtaken, gap], commands)) in kinds.iter().zip(&runs) {
+            let figures =
+                [*refused, *p99, p99 / runs[*baseline].0[1], *overtaken, *gap, *commands].map(short);
             rows.push(
                 [format!("{:.0} %", share * 100.0), (*name).to_owned()].into_iter().chain(figures).collect(),
             );
@@ -117,6 +156,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         "p99 of waiting, ms",
         "ratio of p99",
         "overtaken, %",
+        "gap between turns, ms",
         "commands per request",
     ];
     report.table("instances", head.map(str::to_owned).into(), rows);

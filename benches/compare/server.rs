@@ -3,13 +3,21 @@
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The certificate of the server, which worker processes trust.
+/// The certificate of all servers, which worker processes trust.
 pub(crate) const CERTIFICATE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/compare.pem");
+
+/// Of the [`CERTIFICATE`], which is written with it.
+static PRIVATE_KEY: LazyLock<String> = LazyLock::new(|| {
+    let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
+    std::fs::write(CERTIFICATE, signed.cert.pem()).expect("a writable folder");
+    signed.signing_key.serialize_pem()
+});
 
 /// Dropping it ends the process and removes its files.
 #[derive(Debug)]
@@ -24,10 +32,8 @@ impl Server {
     pub(crate) async fn start() -> Self {
         let folder = std::env::temp_dir().join(format!("compare-{}", uuid::Uuid::new_v4()));
         std::fs::create_dir_all(&folder).expect("a temporary folder");
-        let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let key = folder.join("key.pem");
-        std::fs::write(CERTIFICATE, signed.cert.pem()).expect("a writable folder");
-        std::fs::write(&key, signed.signing_key.serialize_pem()).expect("a writable folder");
+        std::fs::write(&key, &*PRIVATE_KEY).expect("a writable folder");
         // Another process may take the port before the server uses it.
         for _ in 0..20 {
             let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a free port"));
