@@ -5,6 +5,7 @@ mod acquire_all;
 mod availability;
 mod cancelled_acquisitions;
 mod cancelled_waiters;
+mod deployment;
 mod drain;
 mod fairness;
 mod fills;
