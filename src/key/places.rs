@@ -10,14 +10,14 @@ impl LockKey {
     ///
     /// ```
     /// use std::num::NonZeroU8;
-    /// use tower_redis_lock::{AcquireError, LockKey, Locker, MemoryStore};
+    /// use tower_redis_lock::{AcquireError, Locker, MemoryStore, lock_key};
     ///
     /// const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// let exports = LockKey::from_parts(["exports", "acme"])?.at_most(THREE);
+    /// let exports = lock_key!("exports", "acme")?.at_most(THREE);
     /// let running = [
     ///     locker.acquire(&exports).await?,
     ///     locker.acquire(&exports).await?,

@@ -24,7 +24,7 @@
 //! use tokio::time::sleep;
 //! use tower_redis_lock::store::custom::*;
 //! use tower_redis_lock::store::{Holder, OwnerToken, StoreError};
-//! use tower_redis_lock::{LockKey, Locker, MemoryStore};
+//! use tower_redis_lock::{LockKey, Locker, MemoryStore, lock_key};
 //!
 //! #[derive(Clone, Debug)]
 //! struct Distant(MemoryStore);
@@ -85,7 +85,7 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let locker = Locker::new(Distant(MemoryStore::new()), "test:")?;
-//! let guard = locker.acquire(&LockKey::new("42")?).await?;
+//! let guard = locker.acquire(&lock_key!("42")?).await?;
 //! guard.release().await?;
 //! # Ok(())
 //! # }

@@ -36,9 +36,11 @@ def mistakes(page: str, published: set[str]) -> Iterator[str]:
         elif anchor and anchor not in anchors(target):
             yield f"{link} names no heading"
         elif path and page.startswith("guide/"):
-            name = Path(path).stem
+            name = link.replace(".md", "")
             if link in inline or defined.get(name) != link or not target.startswith("guide/"):
-                yield f"rustdoc cannot follow {link}: write [text][page] and '[page]: page.md'"
+                yield f"rustdoc cannot follow {link}: write [text][{name}] and '[{name}]: {link}'"
+            elif f'"{name}"' not in Path("src/lib.rs").read_text(encoding="utf-8"):
+                yield f"rustdoc cannot follow {link}: add it to the list in src/lib.rs"
 
 
 def main() -> None:

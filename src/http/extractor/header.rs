@@ -14,7 +14,7 @@ use crate::store::ConfigError;
 
 /// Derives the key from one header.
 ///
-/// The key is `LockKey::from_parts([value])`. It does not contain the name of the header, so [join](crate::JoinedKey) the value with a
+/// The key is `lock_key!(value)`. It does not contain the name of the header, so [join](crate::JoinedKey) the value with a
 /// name. If the header is missing, blank or repeated, the client gets 400. Only `Cookie` may be repeated, because browsers do that
 /// over HTTP/2.
 /// `Authorization`, `Proxy-Authorization` and `Cookie` are hashed, see [`LockKey::hashed`]; [`hashed`](Self::hashed)
@@ -28,10 +28,10 @@ use crate::store::ConfigError;
 /// locks, and HTTP/2 clients send `:authority` instead, which is in the URI.
 ///
 /// ```
-/// use tower_redis_lock::{HeaderKey, JoinedKey, LockKey, LockLayer, Locker, MemoryStore};
+/// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, Locker, MemoryStore, lock_key};
 ///
 /// // One request at a time for each customer, with keys such as `customer:7`. The gateway sets the header, not the client.
-/// let key = JoinedKey::new(LockKey::new("customer")?).and(HeaderKey::new("x-customer")?.typed::<u64>());
+/// let key = JoinedKey::new(lock_key!("customer")?).and(HeaderKey::new("x-customer")?.typed::<u64>());
 /// let layer = LockLayer::new(Locker::new(MemoryStore::new(), "billing:prod:")?, key);
 /// # drop(layer);
 /// # Ok::<_, Box<dyn std::error::Error>>(())

@@ -20,7 +20,7 @@ use crate::key::{KeyError, LockKey, expect_joins};
 /// ```
 /// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, Locker, MemoryStore, RouteKey};
 ///
-/// // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
+/// // Order 42 of the tenant acme is `acme:order:42`, as from lock_key!("acme", "order", "42").
 /// let tenant = HeaderKey::new("x-tenant")?; // set by the gateway, not by the client
 /// let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
 /// let layer = LockLayer::new(Locker::new(MemoryStore::new(), "shop:prod:")?, key);

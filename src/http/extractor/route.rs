@@ -35,7 +35,7 @@ use crate::store::ConfigError;
 /// ```
 ///
 /// The Redis key of order 42 is then `shop:prod:order:42`. A job locks the same order with
-/// `LockKey::from_parts(["order", "42"])`.
+/// `lock_key!("order", "42")`.
 ///
 /// # One resource, one key
 ///

@@ -111,6 +111,9 @@ impl<B> LockLayer<FromFn<B>> {
     /// - For another body, the upload that has not grown by an eighth for the longest time gets 503,
     ///   or of equally fast ones the latest. That can be the request itself, unless it has at most
     ///   64 KiB: such a body is accepted in addition. A body that can never fit gets 413.
+    ///
+    /// The server needs memory too. With 1,000 waiting requests, the peak of `examples/orders` grows by
+    /// 30 MiB for bodies of 1 KiB, and by 130 MiB for 60 kB (HTTP/1, debug build, Linux).
     #[must_use]
     pub fn max_buffered(self, bytes: usize) -> Self {
         self.change_keys(|source| {

@@ -38,7 +38,8 @@ use crate::telemetry::RejectionStatus;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Rejection {
-    /// Another request, job or program holds the lock: 409.
+    /// Another request, job or program holds the lock: 409. A hand-written lock can cause a longer
+    /// `Retry-After` than necessary.
     Contended {
         /// When to try again, in whole seconds: when this lock expires, or earlier if locks of this name are usually held for less.
         /// A lock that `hold_at_least` keeps is free only when it expires.

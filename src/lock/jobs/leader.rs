@@ -29,7 +29,7 @@ impl Locker {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use tower_redis_lock::{Leadership, LockKey, Locker, MemoryStore};
+    /// use tower_redis_lock::{Leadership, Locker, MemoryStore, lock_key};
     ///
     /// # async fn send_next_batch() {}
     /// async fn relay(leader: Leadership) {
@@ -42,7 +42,7 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// let (outbox, key) = (locker.with_name("outbox"), LockKey::new("outbox")?);
+    /// let (outbox, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
     /// tokio::spawn(async move { outbox.run_as_leader(&key, relay).await });
     /// # tokio::task::yield_now().await;
     /// // When the process ends:

@@ -18,7 +18,7 @@ impl Locker {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
     ///
     /// const HALF_A_DAY: Duration = Duration::from_secs(12 * 3600);
     ///
@@ -26,7 +26,7 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-    /// let key = LockKey::from_parts(["nightly", "invoices"])?;
+    /// let key = lock_key!("nightly", "invoices")?;
     /// match locker.run_once(&key, HALF_A_DAY, |_held| send_invoices()).await? {
     ///     Some(result) => println!("{} invoices sent", result?),
     ///     None => println!("another instance sends them, or has sent them"),

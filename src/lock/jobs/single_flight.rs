@@ -28,7 +28,7 @@ impl Locker {
     ///
     /// ```
     /// use std::sync::OnceLock;
-    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
     ///
     /// # async fn request_token() -> std::io::Result<String> { Ok("t-1".to_owned()) }
     /// # #[tokio::main(flavor = "current_thread")]
@@ -40,7 +40,7 @@ impl Locker {
     ///     let token = request_token().await?;
     ///     Ok(cache.get_or_init(|| token).clone())
     /// };
-    /// let token = locker.single_flight(&LockKey::new("refresh-token")?, look_up, fill).await??;
+    /// let token = locker.single_flight(&lock_key!("refresh-token")?, look_up, fill).await??;
     /// assert_eq!(token, "t-1");
     /// # Ok(())
     /// # }
@@ -91,7 +91,7 @@ impl Locker {
     /// ```
     /// use std::sync::{Arc, OnceLock};
     /// use std::time::Duration;
-    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
     ///
     /// # async fn request_token() -> std::io::Result<String> { Ok("t-1".to_owned()) }
     /// # #[tokio::main(flavor = "current_thread")]
@@ -106,7 +106,7 @@ impl Locker {
     ///         Ok(cache.get_or_init(|| token).clone())
     ///     }
     /// };
-    /// let (key, limit) = (LockKey::new("refresh-token")?, Duration::from_secs(10));
+    /// let (key, limit) = (lock_key!("refresh-token")?, Duration::from_secs(10));
     /// assert_eq!(locker.single_flight_to_end(&key, limit, look_up, fill).await??, "t-1");
     /// # Ok(())
     /// # }

@@ -27,13 +27,13 @@ impl Locker {
     /// trip. So free keys are acquired also with a `max_wait` of zero, or over a slow link.
     ///
     /// ```
-    /// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
     ///
     /// # async fn move_money(fences: [u64; 2]) {}
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "bank:prod:")?;
-    /// let keys = [LockKey::from_parts(["account", "7"])?, LockKey::from_parts(["account", "3"])?];
+    /// let keys = [lock_key!("account", "7")?, lock_key!("account", "3")?];
     /// let locks = locker.acquire_all(&keys).await?;
     /// let [from, to] = locks.held() else { unreachable!("one for each key") };
     /// let fences = [from.fencing_token().await?, to.fencing_token().await?];

@@ -32,13 +32,13 @@ use crate::telemetry::{LockMetrics, static_name};
 ///
 /// ```
 /// use std::time::Duration;
-/// use tower_redis_lock::{LockKey, Locker, MemoryStore};
+/// use tower_redis_lock::{Locker, MemoryStore, lock_key};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// // In production: RedisStore::new("redis://127.0.0.1/")?
 /// let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-/// let key = LockKey::from_parts(["invoice-run", "2026-12"])?;
+/// let key = lock_key!("invoice-run", "2026-12")?;
 ///
 /// let guard = locker.acquire(&key).await?;
 /// assert!(locker.try_acquire(&key).await.is_err());
@@ -81,12 +81,12 @@ impl Locker {
     /// The same locker with one more part in the owner label of its locks, as in `billing-1/nightly`.
     ///
     /// ```
-    /// # use tower_redis_lock::{AcquireError, LockKey, Locker, MemoryStore, OwnerLabel};
+    /// # use tower_redis_lock::{AcquireError, Locker, MemoryStore, OwnerLabel, lock_key};
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// let locker =
     ///     Locker::builder(MemoryStore::new(), "billing:").owner(OwnerLabel::new("billing-1")?).build()?;
-    /// let key = LockKey::new("invoices")?;
+    /// let key = lock_key!("invoices")?;
     /// let guard = locker.with_owner(OwnerLabel::new("nightly")?).acquire(&key).await?;
     /// match locker.try_acquire(&key).await {
     ///     Err(AcquireError::Contended(holder)) => assert_eq!(holder.label(), Some("billing-1/nightly")),
@@ -251,12 +251,12 @@ impl Locker {
     /// [`with_lock`](Self::with_lock) if the lock is free. If it is busy, `work` is skipped, and the result is `None`.
     ///
     /// ```
-    /// # use tower_redis_lock::{LockKey, Locker, MemoryStore};
+    /// # use tower_redis_lock::{Locker, MemoryStore, lock_key};
     /// # async fn sync_stock() -> u32 { 7 }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// match locker.try_with_lock(&LockKey::new("stock")?, |_held| sync_stock()).await? {
+    /// match locker.try_with_lock(&lock_key!("stock")?, |_held| sync_stock()).await? {
     ///     Some(items) => println!("{items} items updated"),
     ///     None => println!("an update is running already"),
     /// }

@@ -32,7 +32,8 @@ impl RedisStore {
     ///
     /// For TLS, write `rediss` instead of `redis`, and enable the feature `tls-rustls` or
     /// `tls-rustls-aws-lc`. If the sentinels have a password of their own,
-    /// append `?sentinel_password=…`, and `&sentinel_username=…`.
+    /// append `?sentinel_password=…`, and `&sentinel_username=…`. With `?protocol=resp3`, commands use RESP3 if the
+    /// server has it. If both TLS features are enabled and no provider is installed, `ring` is used.
     ///
     /// # Errors
     ///
@@ -52,6 +53,8 @@ impl RedisStore {
     }
 
     /// A store that connects with the address, credentials and certificates of `client`.
+    ///
+    /// If the client has its own certificates, a server that is announced by its IP address needs a certificate for that address.
     pub fn from_client(client: &Client) -> Self {
         let info = client.get_connection_info().clone();
         let options = Options {
@@ -96,7 +99,8 @@ pub struct RedisStoreBuilder {
 impl RedisStoreBuilder {
     /// Trusts the certificates that these authorities (PEM) have signed, and no others. Default: those of the system.
     ///
-    /// For a server with a self-signed certificate, pass that certificate.
+    /// For a server with a self-signed certificate, pass that certificate. Its dates are checked, and its
+    /// names if it has any.
     #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub fn ca_certificates(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.certificates = self.certificates.ca_certificates(pem);

@@ -48,7 +48,7 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
         ("rediss" | "valkeys", _) => {
             return Err(refuse(
                 "scheme",
-                "for TLS needs the crate feature `tls-rustls` or `tls-rustls-aws-lc`",
+                "asks for TLS, which needs the crate feature `tls-rustls` or `tls-rustls-aws-lc`",
             ));
         }
         _ => return Err(refuse("scheme", SCHEMES)),

@@ -38,8 +38,8 @@ fn wrong_url_is_refused_with_the_name_of_the_part() {
     check("redis-cluster://:secret@h1,h2:secret", "port");
     check("redis-cluster://:secret@h1,h2/1", "database");
     if !super::HAS_TLS {
-        check("rediss-cluster://:secret@localhost/", "scheme of the Redis URL for TLS needs");
-        check("rediss://:secret@localhost/", "scheme of the Redis URL for TLS needs");
+        check("rediss-cluster://:secret@localhost/", "scheme of the Redis URL asks for TLS");
+        check("rediss://:secret@localhost/", "scheme of the Redis URL asks for TLS");
     }
 }
 
