@@ -53,14 +53,18 @@ pub(super) struct WholeText(pub(super) Box<[u8]>);
 
 /// A text up to this length is always kept.
 const ALWAYS_KEPT: usize = 1024;
-/// Longer texts are kept within this: those of a process that has not joined keys yet, because it
-/// may be about to, and in any process those of one key function.
+/// Longer texts are kept while all of them together are within this, for keys that are joined later.
 const MAX_KEPT: usize = 2 * 1024 * 1024;
+/// The same for keys that are likely to be: built outside a key function, in a process that joins keys.
+const MAX_KEPT_TO_JOIN: usize = 64 * 1024 * 1024;
 /// The bytes of longer texts that are kept now.
 static KEPT: AtomicUsize = AtomicUsize::new(0);
 static JOINS_KEYS: AtomicBool = AtomicBool::new(false);
 
-/// From now on, any key of this process may be joined, wherever it is built.
+thread_local! {
+    static IS_JOINING: Cell<bool> = const { Cell::new(false) };
+}
+
 pub(crate) fn expect_joins() {
     JOINS_KEYS.store(true, Ordering::Relaxed);
 }
@@ -68,12 +72,10 @@ pub(crate) fn expect_joins() {
 impl WholeText {
     pub(super) fn keep(text: Vec<u8>) -> Option<Arc<Self>> {
         let text = Self(text.into());
-        let counted = text.counted();
-        let fits = counted == 0 || KEPT.fetch_add(counted, Ordering::Relaxed) + counted <= MAX_KEPT;
-        let is_modest = |left: &Cell<Allowance>| left.get().bytes >= Some(MAX_HASHED - MAX_KEPT);
-        let may_be_joined =
-            || JOINS_KEYS.load(Ordering::Relaxed) && ALLOWANCE.try_with(is_modest).unwrap_or(true);
-        (fits || may_be_joined()).then(|| Arc::new(text))
+        let is_likely = JOINS_KEYS.load(Ordering::Relaxed) && ALLOWANCE.try_with(|_| ()).is_err();
+        let (counted, most) = (text.counted(), if is_likely { MAX_KEPT_TO_JOIN } else { MAX_KEPT });
+        let fits = counted == 0 || KEPT.fetch_add(counted, Ordering::Relaxed) + counted <= most;
+        (fits || IS_JOINING.get()).then(|| Arc::new(text))
     }
 
     fn counted(&self) -> usize {
@@ -84,6 +86,23 @@ impl WholeText {
 impl Drop for WholeText {
     fn drop(&mut self) {
         KEPT.fetch_sub(self.counted(), Ordering::Relaxed);
+    }
+}
+
+/// While this exists, each key that this thread builds keeps its [`WholeText`].
+pub(crate) struct Joining {
+    was_joining: bool,
+}
+
+impl Joining {
+    pub(crate) fn start() -> Self {
+        Self { was_joining: IS_JOINING.replace(true) }
+    }
+}
+
+impl Drop for Joining {
+    fn drop(&mut self) {
+        IS_JOINING.set(self.was_joining);
     }
 }
 

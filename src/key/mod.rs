@@ -20,15 +20,15 @@ use std::num::NonZeroU8;
 use std::sync::Arc;
 
 pub use self::error::KeyError;
-pub(crate) use self::long::{MAX_HASHED, expect_joins, with_allowance};
+pub(crate) use self::long::{Joining, MAX_HASHED, expect_joins, with_allowance};
 use self::long::{MAX_LEN, WholeText, check_allowance, digest, shortened};
 pub(crate) use self::slot::{beside, slot};
 
 /// Longest key of [`LockKey::exact`], in bytes.
 const MAX_EXACT: usize = 4096;
 
-const NOT_JOINABLE: &str = "a key of over 1 KiB cannot be joined, because it was built after 2 MiB of such \
-    keys, in a key function or before the first JoinedKey: build it in the closure that returns it";
+const NOT_JOINABLE: &str = "a key of over 1 KiB was built beside too many others to keep its text for \
+    JoinedKey: build it in the closure that returns it";
 
 /// The name of one lock.
 ///

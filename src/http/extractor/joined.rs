@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::request::Parts;
 
 use super::KeyExtractor;
-use crate::key::{KeyError, LockKey, expect_joins};
+use crate::key::{Joining, KeyError, LockKey, expect_joins};
 
 /// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
@@ -14,13 +14,13 @@ use crate::key::{KeyError, LockKey, expect_joins};
 /// The result is the key that [`LockKey::from_parts`] makes of all their parts. If one of them is a closure that returns
 /// `None`, the request runs without a lock. If one of them has a limit, so has the result.
 ///
-/// A [long key](LockKey#long-keys) can be joined only if it keeps its whole text. So in a process that has a `JoinedKey`,
-/// long keys need as much memory as their parts, except in the key function of a layer.
+/// A key of over 1 KiB that was built elsewhere, such as in a middleware, can be joined only if it has kept its whole text. A
+/// process keeps 64 MiB of such text at a time, but only 2 MiB in key functions and before its first `JoinedKey`.
 ///
 /// ```
 /// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, Locker, MemoryStore, RouteKey};
 ///
-/// // Order 42 of the tenant acme is `acme:order:42`, as from lock_key!("acme", "order", "42").
+/// // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
 /// let tenant = HeaderKey::new("x-tenant")?; // set by the gateway, not by the client
 /// let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
 /// let layer = LockLayer::new(Locker::new(MemoryStore::new(), "shop:prod:")?, key);
@@ -47,6 +47,7 @@ impl JoinedKey {
 
 impl KeyExtractor for JoinedKey {
     fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+        let _joining = Joining::start();
         let mut keys = Vec::with_capacity(self.0.len());
         for extractor in &self.0 {
             keys.push(extractor.extract(head)?);
