@@ -63,12 +63,12 @@ impl Accounts {
     }
 
     /// The uploads that end to free `missing` bytes for the upload `own`: first those whose last progress
-    /// was before `event`, and then those that began after it. So of equally fast ones, the oldest finish.
+    /// was before `event`, and then later ones that are not faster. So of equally fast ones, the oldest finish.
     fn to_end_for(&self, own: u64, event: u64, mut missing: usize) -> Option<Vec<u64>> {
-        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, .. })| {
+        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, earlier, .. })| {
             let rank = match progress? {
                 (last, _) if last < event && bytes > 0 => (u8::from(bytes < TINY_BODY), last),
-                _ if id > own && bytes > SMALL_BODY => (2, u64::MAX - id),
+                _ if id > own && earlier <= event && bytes > SMALL_BODY => (2, u64::MAX - id),
                 _ => return None,
             };
             Some((rank, id, bytes))

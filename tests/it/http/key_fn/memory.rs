@@ -136,6 +136,16 @@ async fn healthy_uploads_beyond_max_buffered_do_not_end_each_other() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn upload_that_continues_after_a_stall_does_not_end_a_later_and_faster_one() {
+    let app = app(with_body(new_locker()).max_buffered(MIB));
+    let byte_after = |millis| stream::once(sleep(ms(millis))).map(|()| Ok(Bytes::from("x")));
+    let stalled = Running::start(status(&app, Body::from_stream(frames(512 * KIB).chain(byte_after(1000)))));
+    sleep(ms(999)).await;
+    assert_eq!(status(&app, Body::from_stream(frames(512 * KIB).chain(byte_after(5)))).await, 200);
+    assert_eq!(stalled.end().await, 503);
+}
+
 #[derive(serde::Deserialize)]
 struct Order {
     warehouse: String,
@@ -155,6 +165,7 @@ async fn long_part_in_10_001_keys_gets_400_at_once_and_100_keys_need_little_memo
     if !is_capped("long_part_in_10_001_keys_gets_400_at_once_and_100_keys_need_little_memory", 10) {
         return;
     }
+    let _elsewhere = JoinedKey::new(key("k"));
     let app = shop(LockLayer::from_fn(new_locker(), async |Json(body): Json<Order>| {
         let is_refused = body.items.len() > 10_000;
         body.items.into_iter().map(move |item| {
