@@ -2,6 +2,8 @@
 //!
 //! Each instance is this test program, started again for the same test.
 
+#![allow(clippy::print_stdout, reason = "an instance reports to its test")]
+
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -67,7 +69,8 @@ async fn lead(locker: Locker) {
 /// Runs the instance and returns `true`, if this process is one.
 async fn is_instance() -> bool {
     let Ok(url) = std::env::var(URL) else { return false };
-    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(20)).build().unwrap();
+    let settings =
+        LockSettings::builder().ttl(secs(300)).max_wait(secs(20)).command_timeout(secs(5)).build().unwrap();
     let locker = Locker::builder(RedisStore::new(&url).unwrap(), "p:").settings(settings).build().unwrap();
     let endless =
         || stream::repeat("row").then(async |row| Ok::<_, Infallible>((sleep(ms(100)).await, row).1));
@@ -164,11 +167,17 @@ async fn three_instances_are_replaced_under_load_and_no_job_is_cut_off() {
         let (addresses, is_done) = (Arc::clone(&addresses), Arc::clone(&is_done));
         Running::start(async move {
             while !is_done.load(Ordering::Relaxed) {
-                let http = HttpClient::new(addresses.lock()[number % 3], Version::H1);
-                // As a load balancer, this tries again if an instance has closed its port.
+                let address = addresses.lock()[number % 3];
+                let http = HttpClient::new(address, Version::H1);
                 match http.send(Method::POST, &format!("/{}/ship", number % 2)).await {
-                    Ok(answer) => assert_eq!(answer.status, StatusCode::OK),
-                    Err(_) => sleep(ms(20)).await,
+                    Ok(answer) if answer.status == StatusCode::OK => continue,
+                    // A request that still waits when the drain begins is told to try elsewhere.
+                    Ok(answer) => assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE),
+                    Err(_) => {}
+                }
+                // As a load balancer, this uses no instance that is ending.
+                while !is_done.load(Ordering::Relaxed) && addresses.lock()[number % 3] == address {
+                    sleep(ms(20)).await;
                 }
             }
         })

@@ -6,7 +6,7 @@ use tower_redis_lock::{Locker, RedisStore};
 use super::lock_once;
 use crate::doubles::key;
 use crate::doubles::logged::Logged;
-use crate::support::eventually::{eventually, secs};
+use crate::support::eventually::{eventually, eventually_some, secs};
 use crate::support::proxy::Proxy;
 use crate::support::redis_server::RedisServer;
 use crate::support::sentinels::Sentinel;
@@ -71,6 +71,7 @@ async fn locker_that_holds_a_lock_leaves_a_demoted_server_if_its_address_leads_t
     address.repoint(new.addr());
     demote(&old).await;
     eventually("the loss of the lock that the master lacks", secs(20), async || !held.held().is_held()).await;
-    let _again = locker.acquire(&key("k")).await.unwrap();
+    // A watch that has reconnected notices the loss before the other connections are left.
+    let _again = eventually_some("the lock", secs(20), async || locker.acquire(&key("k")).await.ok()).await;
     new.until_key("p:k").await;
 }
