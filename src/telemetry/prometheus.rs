@@ -33,9 +33,9 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; c
 /// Installs the global recorder with this crate's buckets, starts a thread for its upkeep, and
 /// returns the service for `/metrics`. Call it once, before or after you build lockers and layers.
 ///
-/// The service also shows what the application records with [`metrics`] 0.24 or 0.25. If the
-/// application has its own recorder for 0.25, that one keeps its metrics. Install it before this
-/// call or before the first locker is built. Until then, only this thread should record with 0.25.
+/// The service also shows what the application records with [`metrics`] 0.24 or 0.25. For that, it
+/// becomes the recorder of 0.25 as soon as there is a locker, a scrape, or an event of this thread.
+/// So if the application has its own recorder for 0.25, install that one first; it keeps its metrics.
 ///
 /// # Errors
 ///

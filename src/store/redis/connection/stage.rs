@@ -33,7 +33,7 @@ impl Stage {
         let says = |words| error.to_string().contains(words);
         Some(match (self, error.kind()) {
             (_, Tls) if says("UnknownIssuer") || says("CaUsedAsEndEntity") || says("BadSignature") => {
-                "the certificate is from an unknown authority: give its CA to `ca_certificates`"
+                "the certificate is from an unknown authority: give the CA that has signed it to `ca_certificates`"
             }
             (_, Tls) if says("UnsupportedCertVersion") && says("settings cannot be used") => {
                 "the `client_certificate` must be X.509 v3: sign it with an extension, such as extendedKeyUsage"
