@@ -220,7 +220,7 @@ fn long_keys_outside_of_a_layer_are_small_and_have_the_same_bytes() {
 }
 
 #[test]
-fn long_key_that_a_middleware_has_built_is_joined_beside_any_number_of_others() {
+fn long_key_that_a_middleware_has_built_is_joined_beside_3_mb_of_others() {
     let from_extensions = |head: &Parts| Ok::<_, KeyError>(head.extensions.get::<LockKey>().unwrap().clone());
     let joined = JoinedKey::new(lock_key!("tenant").unwrap()).and(from_extensions);
     let part = "w".repeat(100_000);
