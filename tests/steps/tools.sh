@@ -6,6 +6,7 @@ releases=(
   e6190f87965b3fe5e49b5125cddcdc1686648f3e
   7b3d18be936e6e22652905ca12de456b9f543db1
   ee4acefbdc75d43617eb0fb57fdc5738440bdaf5
+  774e89d6f21eee7ea89a9dc22435aee42a72033e
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
