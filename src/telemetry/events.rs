@@ -75,6 +75,8 @@ events! {
         "lock released before its work has ended: call HeldLock::keep before tokio::spawn";
     AcquiredTwice: ERROR, FiveIn10s,
         "lock requested by the work that already holds it: acquire it once, with one Locker";
+    Forked: ERROR, FiveInAMinute,
+        "locker was built before a fork, so its locks are not renewed or cleaned up: build it after the fork";
     KeyNotDerived: ERROR, FiveIn10s, "lock key cannot be derived";
 
     // A request is refused. That is a warning if a limit of the service may be too low.

@@ -3,17 +3,19 @@
 //! Text that a client or another program can choose is logged as a string, which the formatter
 //! quotes. So a client cannot add a field or a line.
 
-use std::fmt::Display;
+use std::fmt::{Arguments, Display};
 use std::time::Duration;
 
 use tracing::Level;
 use tracing::field::{DebugValue, debug};
+use tracing::level_filters::LevelFilter;
 
 use super::events::{EVENTS, Event, Rate, Row};
 use super::throttle::{Throttle, contain_panic};
 use super::{KeyDisplay, ShownKey};
 use crate::clock::Clock;
 use crate::key::LockKey;
+use crate::log;
 use crate::store::{Holder, OwnerToken, StoreError};
 
 /// Logs the events of one lock name.
@@ -62,6 +64,21 @@ impl LockLog {
     /// Logs an event whose only detail is its key.
     pub(crate) fn of_key(&self, event: Event, key: &LockKey) {
         self.write(event, Details::of(key));
+    }
+
+    /// Logs a rare turn in the life of a lock, at the level `debug`. The line never has the key
+    /// itself, but always its fingerprint. Do not call this while the table's mutex is held.
+    #[inline]
+    pub(crate) fn turn(&self, key: &LockKey, text: Arguments<'_>) {
+        if LevelFilter::current() >= LevelFilter::DEBUG {
+            self.write_turn(key.clone(), text.to_string());
+        }
+    }
+
+    #[cold]
+    fn write_turn(&self, key: LockKey, text: String) {
+        let lock = self.lock;
+        log::write(move || tracing::debug!(lock, key = %key.fingerprint(), "{text}"));
     }
 
     /// Logs why a request is refused.

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use super::task_set::TaskSet;
+use super::task_set::{CONGESTED, TaskSet};
 use crate::lock::outage::MeteredStore;
 
 /// Jobs that run at a time. Limited, so that many dropped requests do not delay renewals.
@@ -39,7 +39,9 @@ pub(crate) struct Backlog {
     is_crowded: AtomicBool,
     /// See [`TaskSet::is_congested`].
     is_congested: AtomicBool,
-    /// Notified when it is not crowded any more.
+    /// Has one more reference for each running clean-up of a token that is known to be stored.
+    stored_tokens: Arc<()>,
+    /// Notified when the backlog is not crowded any more.
     relieved: Notify,
 }
 
@@ -51,6 +53,7 @@ impl Backlog {
             urgent: Mutex::default(),
             is_crowded: AtomicBool::new(false),
             is_congested: AtomicBool::new(false),
+            stored_tokens: Arc::default(),
             relieved: Notify::new(),
         }
     }
@@ -105,6 +108,16 @@ impl Backlog {
     /// Whether so many jobs wait for a server that does not answer that they may soon delay others.
     pub(crate) fn is_congested(&self) -> bool {
         self.is_congested.load(Ordering::Relaxed)
+    }
+
+    /// Counts a clean-up of a token that is known to be stored, as long as the result exists.
+    pub(crate) fn count_stored_token(&self) -> Arc<()> {
+        Arc::clone(&self.stored_tokens)
+    }
+
+    /// Whether the clean-ups of stored tokens alone are enough to congest the backlog.
+    pub(crate) fn has_many_stored_tokens(&self) -> bool {
+        Arc::strong_count(&self.stored_tokens) > CONGESTED
     }
 
     /// Whether so many jobs wait that new acquisitions have to pause.

@@ -80,6 +80,8 @@ pub(crate) struct Background(Arc<Shared>);
 
 struct Shared {
     mode: KeeperMode,
+    /// The id of the process that has started the thread.
+    process: u32,
     clock: Clock,
     /// For renewals.
     store: Arc<dyn MeteredStore>,
@@ -103,6 +105,7 @@ impl Background {
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             mode,
+            process: std::process::id(),
             clock,
             store: store.isolated(),
             schedule: Mutex::new(Schedule::new()),
@@ -176,6 +179,11 @@ impl Background {
         &self.0.backlog
     }
 
+    /// Whether this process is a fork of the one that has the thread. A fork copies no other thread.
+    pub(crate) fn is_lost_by_fork(&self) -> bool {
+        self.0.mode == KeeperMode::Thread && self.0.process != std::process::id()
+    }
+
     /// Continues on the current runtime if the one of the background task has ended.
     pub(crate) fn ensure_running(&self) {
         self.0.ensure_running();
@@ -204,7 +212,8 @@ fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
         match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = built.send(Ok(()));
-                runtime.block_on(shared.run());
+                // On the heap: a forked process still wakes this future, and reuses this thread's stack.
+                runtime.block_on(Box::pin(shared.run()));
             }
             Err(error) => drop(built.send(Err(error))),
         }

@@ -9,6 +9,8 @@ use tokio::time::timeout;
 
 /// Slow tasks that run in addition. Each needs about 3 KB, so all need 24 MB.
 const MAX_SLOW: usize = 8_192;
+/// From this number of slow tasks on, further ones may soon have to wait.
+pub(super) const CONGESTED: usize = MAX_SLOW / 2;
 
 /// Tasks whose number is limited by the caller, except for slow ones.
 ///
@@ -67,7 +69,7 @@ impl<T: Send + 'static> TaskSet<T> {
 
     /// Whether so many tasks are slow that they may soon delay others.
     pub(super) fn is_congested(&self) -> bool {
-        self.slow.len() >= MAX_SLOW / 2
+        self.slow.len() >= CONGESTED
     }
 
     /// Tasks that are not slow.

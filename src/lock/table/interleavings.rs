@@ -11,7 +11,7 @@ use shuttle::thread;
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::store::Holder;
+use crate::store::{Holder, OwnerToken};
 
 const ITERATIONS: usize = 3_000;
 const NOW: Moment = Moment(1);
@@ -29,26 +29,23 @@ fn chance(probability: f64) -> bool {
 
 impl Model {
     /// What a claim does when it ends.
-    fn leave(&self, id: &ClaimId, token: &OwnerToken, presence: Presence) {
-        if let Left::Abandoned(abandoned) = self.table.leave(id, presence, None, NOW) {
-            self.clean_up(&abandoned.id, &abandoned.token);
-        }
-        if presence != Presence::Gone {
-            self.clean_up(id, token);
-        }
+    fn leave(&self, id: &ClaimId) {
+        self.clean_up(self.table.end_claim(id, None, NOW));
     }
 
-    fn clean_up(&self, id: &ClaimId, token: &OwnerToken) {
+    fn clean_up(&self, left: Left) {
+        let Some(Abandoned { id, record, .. }) = left.abandoned else { return };
         thread::yield_now();
-        self.store.lock().take_if(|holder| holder == token);
-        self.table.leave(id, Presence::Gone, None, NOW);
+        self.store.lock().take_if(|holder| *holder == record.token);
+        self.table.report(&id, Presence::Gone, NOW);
     }
 
     fn request(&self) {
         let (token, waits, hour) = (OwnerToken::random(), chance(0.8), Duration::from_secs(3600));
         let options = AcquireOptions {
             lock: "model",
-            began: NOW,
+            arrived: NOW,
+            restarts: 0,
             since: NOW,
             give_up: if waits { NOW + hour } else { NOW },
             unless_held: false,
@@ -57,55 +54,48 @@ impl Model {
             command_timeout: hour,
             max_waiters: 100,
         };
-        let Entered { id, mut next, .. } = self.table.enter(
-            LockKey::new("k").expect("valid"),
-            &token,
-            &options,
-            TaskTracker::new().token(),
-            NOW,
-        );
-        let mut presence = Presence::Gone;
+        let record = TokenRecord::new(token.clone(), TaskTracker::new().token());
+        let Entered { id, mut next, .. } =
+            self.table.enter(LockKey::new("k").expect("valid"), Arc::clone(&record), &options, NOW);
         loop {
             match next.step {
                 Step::Ask => {
+                    record.begin_attempt().expect("no claim is overdue");
                     let holder = self.store.lock().get_or_insert(token.clone()).clone();
                     if holder == token {
+                        record.end_attempt(AttemptEnd::Granted { until: NOW + hour });
                         break;
                     }
+                    record.end_attempt(AttemptEnd::Refused { is_queued: false });
                     let error = AcquireError::Contended(Holder::new(holder, None));
-                    next = self.table.refused(
-                        &id,
-                        Refusal { error, is_last: !waits, may_have_lock: false },
-                        NOW,
-                    );
+                    next = self.table.refused(&id, Refusal { error, is_last: !waits }, NOW);
                     continue;
                 }
                 Step::Take { .. } => break,
-                Step::MayHaveLock { .. } => presence = Presence::Leaving,
                 Step::Wait { .. } if chance(0.2) => {
                     thread::yield_now();
-                    return self.leave(&id, &token, presence);
+                    return self.leave(&id);
                 }
                 // Each holder is a claim of this table, so no wait needs a timer.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
-                Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id, &token, presence),
+                Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
                 Step::TakenBack => panic!("no claim is overdue"),
             }
             next = self.table.step(&id, NOW);
         }
         assert!(self.table.hold(&id, Weak::new(), None, Grant { sent: NOW, answered: NOW }));
         *self.turns.lock() += 1;
-        self.release(&id, &token);
+        self.release(&id, &record);
     }
 
-    fn release(&self, id: &ClaimId, token: &OwnerToken) {
+    fn release(&self, id: &ClaimId, record: &TokenRecord) {
         if chance(0.5) {
             self.table.detach(id, NOW);
         }
         let (_, receiver) = self.table.release(id, true, NOW);
         let (is_executed, is_answered) = (chance(0.8), chance(0.7));
         let mut store = self.store.lock();
-        assert_eq!(store.as_ref(), Some(token), "the holder in the store");
+        assert_eq!(store.as_ref(), Some(&record.token), "the holder in the store");
         if is_executed || is_answered {
             *store = receiver.as_ref().filter(|_| is_executed).map(|receiver| receiver.token.clone());
         }
@@ -115,12 +105,13 @@ impl Model {
             (true, true) => HandOver::Done { sent: NOW },
             (true, false) => HandOver::Refused,
         };
-        if let Some(abandoned) =
-            receiver.and_then(|receiver| self.table.handed_over(&receiver.id, result, NOW))
-        {
-            self.clean_up(&abandoned.id, &abandoned.token);
+        if let Some(receiver) = receiver {
+            self.clean_up(self.table.handed_over(&receiver.id, result, NOW));
         }
-        self.leave(id, token, if is_answered { Presence::Gone } else { Presence::Leaving });
+        if is_answered {
+            record.not_stored();
+        }
+        self.leave(id);
     }
 }
 

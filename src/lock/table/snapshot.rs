@@ -5,7 +5,8 @@ use std::sync::Weak;
 
 use super::Table;
 use super::key::TableKey;
-use super::state::{AcquireOptions, Phase, Places};
+use super::options::AcquireOptions;
+use super::state::{Phase, Places};
 use crate::key::LockKey;
 use crate::store::OwnerToken;
 
@@ -28,7 +29,7 @@ impl<H> Table<H> {
         // The name of a place, as an inspection returns it, does not lead to its key.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
-        queues.flat_map(|queue| &queue.claims).find(|claim| claim.token == *token)?.holder.clone()
+        queues.flat_map(|queue| &queue.claims).find(|claim| claim.record.token == *token)?.holder.clone()
     }
 
     /// All holds whose claim has not left, also the lost ones.
@@ -69,7 +70,7 @@ impl<H> Table<H> {
                     position = *waiters.entry(claim.wants).and_modify(|count| *count += 1).or_insert(1);
                 }
                 let key = match claim.wants {
-                    Places::Only(place @ 2..) => key.whole().place(place),
+                    Places::Only(place) if place != 1 => key.whole().place(place),
                     _ => key.whole().clone(),
                 };
                 waiting.push(WaitingSnapshot {

@@ -3,49 +3,46 @@
 use std::num::NonZeroU8;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use super::options::{AcquireOptions, GRACE};
+use super::record::TokenRecord;
 use super::{Sequence, Update};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::background::WakeUps;
-use crate::store::{Holder, OwnerToken};
-
-/// A claim whose next step is so late is *overdue*: its future is no longer polled. A busy runtime
-/// is rarely as late, and other requests still get the lock within two seconds.
-pub(crate) const GRACE: Duration = Duration::from_secs(1);
+use crate::store::Holder;
 
 pub(super) struct ClaimState<H> {
-    pub(super) arrived_at: Sequence,
+    /// Identifies the claim within its key.
+    pub(super) number: Sequence,
     /// When the request ended, and left the removal of the token to the background.
     pub(super) detached_at: Option<Sequence>,
-    pub(super) token: OwnerToken,
+    pub(super) record: Arc<TokenRecord>,
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
     pub(super) wants: Places,
-    /// The place that the store has given it.
+    /// The place that the store has granted.
     pub(super) place: Option<u8>,
     pub(super) phase: Phase,
-    /// Until its acquisition ends. Boxed, because a held lock does not need it.
+    /// Set until the acquisition ends. Boxed, because a held lock does not need it.
     pub(super) wait: Option<Box<WaitState>>,
-    /// From the grant until the claim leaves, also after a loss.
+    /// Set from the grant until the claim leaves, also after a loss.
     pub(super) holder: Option<Weak<H>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It sends nothing.
+    /// Another claim is ahead, so this one sends nothing. The store has no trace of its token.
     Waiting,
-    /// A hand-over to it is under way.
+    /// A hand-over to the claim is under way.
     Receiving,
-    /// It makes attempts, or is about to take the lock that it has received.
+    /// The claim makes attempts, or is about to take the lock that it has received.
     Asking,
     Holding,
-    /// Its first release is due or under way. With `pauses`, other processes get their turn next.
+    /// The first release is due or under way. With `pauses`, other processes get their turn next.
     Releasing {
         pauses: bool,
     },
@@ -58,70 +55,37 @@ pub(super) enum Phase {
 /// The places that a claim accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
-    /// One place. That of a key without a limit is the first.
+    /// Exactly this place. A key without a limit is place 1.
     Only(u8),
     /// Any place within a limit.
     AtMost(NonZeroU8),
 }
 
-/// How a request waits for its lock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct AcquireOptions {
-    /// The lock's name in metrics.
-    pub(crate) lock: &'static str,
-    /// When the call began, which may acquire several keys.
-    pub(crate) began: Moment,
-    /// When it began to acquire this key.
-    pub(crate) since: Moment,
-    /// The end of `max_wait`.
-    pub(crate) give_up: Moment,
-    /// The request waits for a store that does not answer, but not for a holder.
-    pub(crate) unless_held: bool,
-    /// For how long beyond [`GRACE`] a lock is left to it. That is zero unless one was taken back from it
-    /// before: it is then polled, but rarely, and would starve otherwise.
-    pub(crate) extra_grace: Duration,
-    pub(crate) ttl: Duration,
-    pub(crate) command_timeout: Duration,
-    pub(crate) max_waiters: usize,
-}
-
 /// What the table knows about a claim that does not have the lock yet.
 pub(super) struct WaitState {
     pub(super) options: AcquireOptions,
-    /// It counts as one of `max_waiters`.
+    /// When the claim got its current token. Claims that were detached before are its predecessors.
+    pub(super) token_since: Sequence,
+    /// The claim counts as one of `max_waiters`.
     pub(super) is_admitted: bool,
-    /// See [`GRACE`]. While the claim is `Receiving`: when the hand-over counts as unanswered.
+    /// When the claim becomes overdue unless it takes a step, see [`GRACE`]. While the claim is
+    /// `Receiving`, this is when the hand-over counts as unanswered.
     pub(super) overdue_at: Moment,
     /// The last answer of the store, to this claim or to the one that has asked before it.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
     /// This process may have freed a place since the last attempt was sent.
     pub(super) is_refusal_outdated: bool,
-    /// An attempt or a hand-over may have given it the lock, or may still do so.
-    pub(super) may_have_lock: bool,
-    /// The token that hands the lock over, until that is answered.
-    pub(super) giver: Option<OwnerToken>,
-    /// The result of a hand-over, until the claim's next step.
-    pub(super) handed: Option<HandOver>,
-    /// Set while its task waits.
+    /// When the hand-over was sent that has given the claim the lock. Its next step takes this.
+    pub(super) handed_over_at: Option<Moment>,
+    /// Wakes the task of the request. Set while that task waits.
     pub(super) waker: Option<Arc<Notify>>,
-    /// Its task waits by rule 3, so each claim that leaves wakes it.
+    /// The request waits for a predecessor (rule 3), so each claim that leaves has to wake it.
     pub(super) awaits_predecessor: bool,
+    /// The claim has let overdue claims run since its last attempt, so it may pass them (rule 4).
+    pub(super) has_yielded: bool,
+    /// The watches of the claim that has asked before this one, so that they need not be opened again.
     pub(super) wake_ups: Option<WakeUps>,
-    /// A drain waits while this exists. It is here, because a request that is not polled cannot drop it.
-    pub(super) task: Option<TaskTrackerToken>,
-}
-
-/// The result of a hand-over.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HandOver {
-    Done {
-        sent: Moment,
-    },
-    /// The receiver does not have the lock: the giver had lost it, or another process is next.
-    Refused,
-    /// The command may have been executed, or may still be.
-    Unanswered,
 }
 
 impl Places {
@@ -149,46 +113,31 @@ impl Places {
     }
 }
 
-impl AcquireOptions {
-    /// Whether the request waits for a lock that is held.
-    pub(crate) fn waits(&self) -> bool {
-        !self.unless_held && self.since < self.give_up
-    }
-
-    /// How long a request may wait for other reasons than a holder or an outage: enough for a release
-    /// that times out, a second one, and an attempt.
-    pub(crate) fn overtime(&self) -> Duration {
-        self.command_timeout * 3
-    }
-}
-
 impl<H> ClaimState<H> {
     pub(super) fn new(
-        arrived_at: Sequence,
-        token: OwnerToken,
+        number: Sequence,
+        record: Arc<TokenRecord>,
         wants: Places,
         options: &AcquireOptions,
-        task: TaskTrackerToken,
     ) -> Self {
         let wait = WaitState {
             options: *options,
+            token_since: number,
             is_admitted: false,
             overdue_at: options.since,
             refusal: None,
             refusals: 0,
             is_refusal_outdated: false,
-            may_have_lock: false,
-            giver: None,
-            handed: None,
+            handed_over_at: None,
             waker: None,
             awaits_predecessor: false,
+            has_yielded: false,
             wake_ups: None,
-            task: Some(task),
         };
         Self {
-            arrived_at,
+            number,
             detached_at: None,
-            token,
+            record,
             lock: options.lock,
             wants,
             place: None,
@@ -198,20 +147,14 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// A claim whose request has ended, and whose token a clean-up is removing.
-    pub(super) fn leaving(
-        arrived_at: Sequence,
-        token: OwnerToken,
-        lock: &'static str,
-        wants: Places,
-    ) -> Self {
-        let detached_at = Some(arrived_at);
+    /// A further entry for the token of this claim, which stays until a clean-up has removed the token.
+    pub(super) fn leaving(&self, number: Sequence) -> Self {
         Self {
-            arrived_at,
-            detached_at,
-            token,
-            lock,
-            wants,
+            number,
+            detached_at: Some(number),
+            record: Arc::clone(&self.record),
+            lock: self.lock,
+            wants: self.wants,
             place: None,
             phase: Phase::Leaving,
             wait: None,
@@ -219,7 +162,7 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// The place that it has, or those that it wants.
+    /// The place that the claim has, or the places that it wants.
     pub(super) fn places(&self) -> Places {
         self.place.map_or(self.wants, Places::Only)
     }
@@ -230,7 +173,7 @@ impl<H> ClaimState<H> {
         own.start() <= other.end() && other.start() <= own.end()
     }
 
-    /// Whether it holds the lock, or sends its first release.
+    /// Whether the claim holds the lock, or sends its first release.
     pub(super) fn has_lock(&self) -> bool {
         matches!(self.phase, Phase::Holding | Phase::Releasing { .. })
     }
@@ -239,17 +182,17 @@ impl<H> ClaimState<H> {
         self.phase == Phase::Waiting && self.wants == places
     }
 
-    /// Whether its acquisition has not ended, and is not overdue.
+    /// Whether the acquisition has not ended, and is not overdue.
     pub(super) fn is_polled(&self, now: Moment) -> bool {
         self.wait.as_ref().is_some_and(|wait| now < wait.overdue_at)
     }
 
-    /// Whether a hand-over to it is under way, or it has not seen the result yet.
-    pub(super) fn is_receiver(&self) -> bool {
-        self.wait.as_ref().is_some_and(|wait| self.phase == Phase::Receiving || wait.handed.is_some())
+    /// Whether the acquisition has not ended, and its future is no longer polled.
+    pub(super) fn is_overdue(&self, now: Moment) -> bool {
+        self.wait.is_some() && self.phase != Phase::Receiving && !self.is_polled(now)
     }
 
-    /// Whether the waiters for `places` stay behind it, by rule 1.
+    /// Whether claims that want the same `places` have to stay behind this one (rule 1).
     pub(super) fn blocks(&self, places: Places, now: Moment) -> bool {
         self.wants == places
             && match self.phase {
@@ -260,11 +203,21 @@ impl<H> ClaimState<H> {
             }
     }
 
-    /// Lets it ask, or take the lock that it has received.
+    /// Whether the claim asks for one of `places`, and may well get it: the store has not refused the
+    /// claim since this process has freed a place that it wants.
+    pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {
+        self.phase == Phase::Asking
+            && self.competes_for(places)
+            && self.is_polled(now)
+            && self.wait.as_ref().is_some_and(|wait| wait.current_refusal().is_none())
+    }
+
+    /// Lets the claim ask, or take the lock that it has received.
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // Not later than before, so that several claims that are not polled are passed together.
+            // The time is not extended. Otherwise each claim in a row of unpolled ones would get its
+            // own second, one after the other.
             wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
             wait.wake(update);
         }
@@ -286,19 +239,14 @@ impl WaitState {
 
     pub(super) fn wake(&mut self, update: &mut Update<'_>) {
         if let Some(waker) = self.waker.take() {
-            update.deferred.get_or_insert_default().to_wake.push(waker);
+            update.deferred().to_wake.push(waker);
         }
     }
 
-    /// A drain no longer waits for this acquisition.
-    pub(super) fn end_task(&mut self, update: &mut Update<'_>) {
-        update.deferred.get_or_insert_default().tasks.extend(self.task.take());
-    }
-
     pub(super) fn set_refusal(&mut self, refusal: Option<AcquireError>, update: &mut Update<'_>) {
-        // The source of a store's error is a value of other code.
+        // The error of a custom store can have any source, whose destructor must not run in the mutex.
         if let Some(earlier @ AcquireError::Store(_)) = std::mem::replace(&mut self.refusal, refusal) {
-            update.deferred.get_or_insert_default().to_drop.push(earlier);
+            update.deferred().errors.push(earlier);
         }
     }
 
@@ -310,7 +258,7 @@ impl WaitState {
     }
 }
 
-/// Another request of this process holds the lock, or is about to.
+/// The refusal for a lock that another request of this process holds, or is about to hold.
 pub(super) fn held_in_this_process() -> AcquireError {
     AcquireError::Contended(Holder::from_value(&[], None).in_this_process(true))
 }

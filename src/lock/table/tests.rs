@@ -6,7 +6,7 @@ use tokio_util::task::TaskTracker;
 
 use super::step::MAX_WAITERS;
 use super::*;
-use crate::store::{Holder, StoreError, StoreErrorKind};
+use crate::store::{Holder, OwnerToken, StoreError, StoreErrorKind};
 
 const SECOND: Duration = Duration::from_secs(1);
 const NOW: Moment = Moment(1_000_000_000);
@@ -27,7 +27,8 @@ impl Rig {
     ) -> (ClaimId, Step<()>) {
         let options = AcquireOptions {
             lock: "orders",
-            began: now,
+            arrived: now,
+            restarts: 0,
             extra_grace: Duration::ZERO,
             since: now,
             give_up: now + max_wait,
@@ -36,13 +37,9 @@ impl Rig {
             command_timeout: SECOND,
             max_waiters,
         };
-        let Entered { id, next, .. } = self.0.enter(
-            LockKey::new(name).expect("valid"),
-            &OwnerToken::random(),
-            &options,
-            TaskTracker::new().token(),
-            now,
-        );
+        let record = TokenRecord::new(OwnerToken::random(), TaskTracker::new().token());
+        let Entered { id, next, .. } =
+            self.0.enter(LockKey::new(name).expect("valid"), record, &options, now);
         (id, next.step)
     }
 
@@ -62,7 +59,7 @@ impl Rig {
     }
 
     fn leave(&self, id: &ClaimId) {
-        assert!(matches!(self.0.leave(id, Presence::Gone, None, NOW), Left::Done));
+        assert!(self.0.end_claim(id, None, NOW).abandoned.is_none());
     }
 
     /// A holder that has begun to hand its lock over to a waiter.
@@ -128,7 +125,9 @@ fn claims_that_take_no_step_are_passed_by_the_first_waiter_that_does() {
     let [stuck, _parked, first, second] = [(); 4].map(|()| rig.enter("a").0);
     let late = NOW + SECOND * 2;
     assert!(!rig.asks(&first, NOW + SECOND));
-    assert_eq!([rig.asks(&second, late), rig.asks(&first, late)], [false, true]);
+    // The first waiter yields once before it passes the overdue claims.
+    let asks = [&second, &first, &first].map(|id| rig.asks(id, late));
+    assert_eq!(asks, [false, false, true]);
     rig.leave(&stuck);
     assert!(!rig.asks(&second, late));
 }
@@ -141,11 +140,11 @@ fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_r
         let rig = Rig::new();
         let (giver, receiver) = rig.hand_over();
         rig.leave(&receiver);
-        let abandoned = rig.0.handed_over(&receiver, result, NOW);
+        let abandoned = rig.0.handed_over(&receiver, result, NOW).abandoned;
         assert_eq!(abandoned.is_some(), has_lock, "{result:?}");
         if let Some(abandoned) = abandoned {
-            assert_eq!(abandoned.giver.is_some(), result == HandOver::Unanswered);
-            rig.leave(&abandoned.id);
+            assert_eq!(abandoned.record.traces().giver.is_some(), result == HandOver::Unanswered);
+            rig.0.report(&abandoned.id, Presence::Gone, NOW);
         }
         rig.leave(&giver);
         rig.check_empty();
@@ -156,7 +155,7 @@ fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_r
 fn lock_that_is_not_taken_in_time_is_taken_back_and_cannot_be_taken_afterwards() {
     let rig = Rig::new();
     let (giver, receiver) = rig.hand_over();
-    assert!(rig.0.handed_over(&receiver, HandOver::Done { sent: NOW }, NOW).is_none());
+    assert!(rig.0.handed_over(&receiver, HandOver::Done { sent: NOW }, NOW).abandoned.is_none());
     rig.leave(&giver);
     let (abandoned, next) = rig.0.take_back(NOW + GRACE / 2, false);
     assert_eq!((abandoned.len(), next), (0, Some(NOW + GRACE)));
@@ -164,7 +163,8 @@ fn lock_that_is_not_taken_in_time_is_taken_back_and_cannot_be_taken_afterwards()
     let (abandoned, _) = rig.0.take_back(late, false);
     assert!(matches!(rig.0.step(&receiver, late).step, Step::TakenBack));
     assert!(!rig.0.hold(&receiver, Weak::new(), None, Grant { sent: NOW, answered: late }));
-    rig.leave(&abandoned[0].id);
+    rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
+    rig.leave(&receiver);
     rig.check_empty();
     assert_eq!(rig.0.take_back(late, false).1, None);
 }
@@ -181,9 +181,9 @@ fn request_that_does_not_wait_asks_unless_the_lock_is_known_to_be_held() {
     let rig = Rig::new();
     let (first, _) = rig.enter("a");
     assert!(matches!(rig.try_once(), Step::Ask));
-    rig.0.refused(&first, Refusal { error: contended(), is_last: false, may_have_lock: false }, NOW);
+    rig.0.refused(&first, Refusal { error: contended(), is_last: false }, NOW);
     assert!(matches!(rig.try_once(), Step::Refuse(AcquireError::Contended(_))));
-    rig.0.refused(&first, Refusal { error: down(), is_last: false, may_have_lock: false }, NOW);
+    rig.0.refused(&first, Refusal { error: down(), is_last: false }, NOW);
     assert!(matches!(rig.try_once(), Step::Ask));
 }
 
@@ -192,7 +192,7 @@ fn waiter_that_gives_up_reports_the_last_answer_to_its_line() {
     let rig = Rig::new();
     let [first, _second] = [(); 2].map(|()| rig.enter("a").0);
     let (third, _) = rig.enter_at("a", SECOND / 2, 3, NOW);
-    rig.0.refused(&first, Refusal { error: down(), is_last: true, may_have_lock: false }, NOW);
+    rig.0.refused(&first, Refusal { error: down(), is_last: true }, NOW);
     rig.leave(&first);
     assert!(matches!(rig.0.step(&third, NOW + SECOND / 2).step, Step::Refuse(AcquireError::Store(_))));
 }
@@ -204,9 +204,7 @@ fn snapshot_shows_position_and_refusals() {
     let (first, _) = rig.enter("a");
     let (beside, _) = rig.enter_at("a", Duration::ZERO, 3, NOW);
     let _waiters = [rig.enter("a"), rig.enter("a")];
-    (0..2).for_each(|_| {
-        drop(rig.0.refused(&first, Refusal { error: contended(), is_last: false, may_have_lock: false }, NOW))
-    });
+    (0..2).for_each(|_| drop(rig.0.refused(&first, Refusal { error: contended(), is_last: false }, NOW)));
     assert_eq!(seen(), [(0, 2), (0, 0), (1, 0), (2, 0)]);
     [first, beside].iter().for_each(|id| rig.leave(id));
     assert_eq!(seen(), [(0, 0), (1, 0)]);

@@ -1,0 +1,224 @@
+//! Takes locks back from a call whose future is no longer polled.
+//!
+//! An application can stop polling a future without dropping it, for example in a stream whose
+//! consumer pauses. A lock that such a call has got would then be held without work.
+//!
+//! **Until a call has returned, all its locks are taken back when its future is [`GRACE`] (a second)
+//! late.** A future that waits wakes itself every [`STEP_EVERY`], and one that has sent an attempt is
+//! due after one `command_timeout`. With the defaults, a lock is thus taken back 1.5 s after the last
+//! poll, and a second after a hand-over. If the call is polled again, it keeps its rank, acquires its
+//! locks with new tokens, and gets more time. [`AcquireOptions::restart`] lets it do so three times.
+//!
+//! The background task applies this rule to both kinds of locks that a call can have:
+//!
+//! | lock | found by | removed by |
+//! |---|---|---|
+//! | an attempt or a hand-over may have stored the token | the [`Supervisor`], in the table | a clean-up |
+//! | granted, while the call waits for further keys or the start delay | its [`Unreturned`] | a release |
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+
+use super::End;
+use super::clean_up::CleanUp;
+use crate::clock::Moment;
+use crate::key::LockKey;
+use crate::lock::background::{ScheduleSlot, Scheduled};
+use crate::lock::engine::{Engine, LockContext};
+use crate::lock::hold::KeptLock;
+use crate::lock::outage::MeteredStore;
+use crate::lock::table::{AcquireOptions, GRACE, Interruption, STEP_EVERY};
+use crate::telemetry::LockMetrics;
+
+fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
+    metrics.log().turn(key, format_args!("lock taken back: the future that acquires it is not polled"));
+}
+
+/// Searches the table for overdue claims, as long as any request is acquiring a lock. One timer for
+/// all claims costs a free lock nothing.
+struct Supervisor {
+    engine: Weak<Engine>,
+    /// The metrics of any locker of the engine. Each clean-up renames them.
+    metrics: LockMetrics,
+    slot: ScheduleSlot,
+    due_at: Mutex<Option<Moment>>,
+}
+
+#[cold]
+pub(super) fn supervise(context: &LockContext, now: Moment) {
+    context.engine.background.schedule(&Arc::new(Supervisor {
+        engine: Arc::downgrade(&context.engine),
+        metrics: context.metrics.clone(),
+        slot: ScheduleSlot::default(),
+        due_at: Mutex::new(Some(now + GRACE)),
+    }));
+}
+
+impl Scheduled for Supervisor {
+    fn slot(&self) -> &ScheduleSlot {
+        &self.slot
+    }
+
+    fn due_at(&self) -> Option<Moment> {
+        *self.due_at.lock()
+    }
+
+    fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
+        let engine = self.engine.upgrade()?;
+        let (taken_back, next) = engine.table.take_back(now, engine.shutdown.tasks.is_closed());
+        *self.due_at.lock() = next;
+        // The next search is scheduled first, because a clean-up can call a recorder that panics.
+        engine.background.schedule(&self);
+        for (abandoned, options) in taken_back {
+            let clean_up = CleanUp::new(&engine, &self.metrics, abandoned, &options, None);
+            log_take_back(clean_up.metrics(), clean_up.key());
+            clean_up.start(End::MaybeStored);
+        }
+        None
+    }
+}
+
+/// The locks that a call has got and not returned yet, by the index of their keys. Dropping this
+/// releases them in the background.
+pub(crate) struct Unreturned(Arc<Shared>);
+
+struct Shared {
+    engine: Arc<Engine>,
+    /// For how long after its last poll the call keeps its locks.
+    patience: Duration,
+    slot: ScheduleSlot,
+    state: Mutex<State>,
+}
+
+struct State {
+    locks: Vec<Option<KeptLock>>,
+    polled_at: Moment,
+    /// The background task has an entry for these locks in its schedule.
+    is_scheduled: bool,
+    is_taken_back: bool,
+}
+
+impl Unreturned {
+    pub(crate) fn new(context: &LockContext, keys: usize, options: &AcquireOptions) -> Self {
+        let locks = (0..keys).map(|_| None).collect();
+        let polled_at = context.engine.clock.now();
+        Self(Arc::new(Shared {
+            engine: Arc::clone(&context.engine),
+            patience: STEP_EVERY + GRACE + options.extra_grace,
+            slot: ScheduleSlot::default(),
+            state: Mutex::new(State { locks, polled_at, is_scheduled: false, is_taken_back: false }),
+        }))
+    }
+
+    pub(crate) fn put(&self, index: usize, lock: KeptLock) {
+        let mut state = self.0.state.lock();
+        debug_assert!(state.locks[index].is_none(), "a call acquires each key once");
+        state.locks[index] = Some(lock);
+        let was_scheduled = std::mem::replace(&mut state.is_scheduled, true);
+        drop(state);
+        if !was_scheduled {
+            self.0.engine.background.schedule(&self.0);
+        }
+    }
+
+    pub(crate) fn has(&self, index: usize) -> bool {
+        self.0.state.lock().locks[index].is_some()
+    }
+
+    /// Takes out the locks with these indexes, as far as the call has them.
+    pub(crate) fn take(&self, indexes: impl IntoIterator<Item = usize>) -> Vec<KeptLock> {
+        let mut state = self.0.state.lock();
+        indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()
+    }
+
+    /// Runs a part of the call, and notes each poll. The part is dropped if the locks were taken back.
+    pub(crate) async fn while_polled<F: Future>(&self, part: F) -> Result<F::Output, Interruption> {
+        let mut part = pin!(part);
+        // The part may sleep for longer, which would look like a future that is not polled.
+        let mut heartbeat = interval(STEP_EVERY);
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        poll_fn(|cx| {
+            self.note_poll()?;
+            if let Poll::Ready(output) = part.as_mut().poll(cx) {
+                return Poll::Ready(Ok(output));
+            }
+            while heartbeat.poll_tick(cx).is_ready() {}
+            Poll::Pending
+        })
+        .await
+    }
+
+    fn note_poll(&self) -> Result<(), Interruption> {
+        let now = self.0.engine.clock.now();
+        let mut state = self.0.state.lock();
+        if state.is_taken_back {
+            return Err(Interruption::TakenBack { polled_at: state.polled_at });
+        }
+        state.polled_at = now;
+        Ok(())
+    }
+
+    /// Returns the locks when the work may start. If Redis may just have been replaced, that is after the
+    /// start delay, in which earlier holders notice their loss. The new locks are renewed meanwhile.
+    pub(crate) async fn into_locks(self) -> Result<Vec<KeptLock>, Interruption> {
+        let (count, starts_at) = {
+            let state = self.0.state.lock();
+            (state.locks.len(), state.locks.iter().flatten().map(|lock| lock.hold().starts_at()).max())
+        };
+        let delay = starts_at.unwrap_or_default().since(self.0.engine.clock.now());
+        if !delay.is_zero() {
+            self.while_polled(sleep(delay)).await?;
+        }
+        let locks = self.take(0..count);
+        // The locks cannot be taken back from here on. This finds out whether they were before.
+        self.note_poll()?;
+        let lost = locks.iter().find_map(|lock| lock.held().lost_reason()).filter(|_| !delay.is_zero());
+        lost.map_or(Ok(locks), |reason| Err(Interruption::Lost(reason)))
+    }
+}
+
+impl Drop for Unreturned {
+    fn drop(&mut self) {
+        let mut state = self.0.state.lock();
+        let locks = std::mem::take(&mut state.locks);
+        state.is_scheduled = false;
+        drop(state);
+        self.0.engine.background.unschedule(&self.0.slot);
+        drop(locks);
+    }
+}
+
+impl Scheduled for Shared {
+    fn slot(&self) -> &ScheduleSlot {
+        &self.slot
+    }
+
+    fn due_at(&self) -> Option<Moment> {
+        let state = self.state.lock();
+        state.is_scheduled.then(|| state.polled_at + self.patience)
+    }
+
+    fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
+        let mut state = self.state.lock();
+        if now < state.polled_at + self.patience {
+            drop(state);
+            self.engine.background.schedule(&self);
+            return None;
+        }
+        let locks: Vec<_> = state.locks.iter_mut().filter_map(Option::take).collect();
+        state.is_taken_back |= !locks.is_empty();
+        state.is_scheduled = false;
+        drop(state);
+        for lock in locks {
+            log_take_back(&lock.hold().context().metrics, lock.held().key());
+        }
+        None
+    }
+}

@@ -1,0 +1,237 @@
+//! Gives a token to a clean-up: when its claim ends, or when its request is no longer polled.
+//!
+//! **The token of an overdue claim is taken back if it may hold the lock.** The claim itself stays
+//! where it is, and so keeps its rank. If its request is polled again, the next step is
+//! [`Step::TakenBack`](super::Step::TakenBack), and the request continues with a new token, because
+//! the clean-up could remove the old one under its work.
+//!
+//! `claim/take_back.rs` calls this at the right times, and has the whole rule.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::fairness::ReleaseAnswer;
+use super::hand_over::HandOver;
+use super::key::TableKey;
+use super::key_queue::{KeyQueue, Presence};
+use super::options::{AcquireOptions, GRACE};
+use super::record::{Disposal, TokenRecord};
+use super::state::{ClaimState, Phase};
+use super::step::{Next, Step};
+use super::{ClaimId, State, Table, Update};
+use crate::clock::Moment;
+
+/// Each search reads all keys, so claims that become overdue within this time are found together.
+const SEARCH_PAUSE: Duration = Duration::from_millis(100);
+
+/// A token that the store may have, and that no request uses. The caller has to start its clean-up.
+pub(crate) struct Abandoned {
+    /// The entry that stays in the table until the clean-up has ended.
+    pub(crate) id: ClaimId,
+    pub(crate) record: Arc<TokenRecord>,
+    /// The request has asked for any place of a limit, and not for one place by its name.
+    pub(crate) wants_any_place: bool,
+}
+
+/// What is left to do outside the mutex when a request has given its token up.
+#[derive(Default)]
+#[must_use]
+pub(crate) struct Left {
+    pub(crate) abandoned: Option<Abandoned>,
+    /// The drain's count of a token that needs no clean-up. Dropping it can wake the drain.
+    task: Option<TaskTrackerToken>,
+}
+
+/// How a hold has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HoldEnd {
+    /// The lock is to stay in the store beyond its work, and a clean-up has to see to that.
+    pub(crate) is_kept: bool,
+    /// The answer to the first release, if one was sent.
+    pub(crate) answer: Option<ReleaseAnswer>,
+}
+
+impl<H> Table<H> {
+    /// Ends a claim: that of a hold, or with `None` one whose acquisition has failed or was dropped.
+    pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
+        let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+            if queue.claims[index].phase == Phase::Receiving {
+                // A release now could overtake the hand-over, so `handed_over` ends the claim.
+                queue.detach(index, update);
+                return Left::default();
+            }
+            queue.end_claim(index, id, hold, update)
+        };
+        let left = self.update(id, now, end);
+        debug_assert!(left.is_some(), "a claim stays in the table until it ends, and ends once");
+        left.unwrap_or_default()
+    }
+
+    /// Gives a claim that was taken back a new token, and returns its next step.
+    pub(crate) fn restart(
+        &self,
+        id: &ClaimId,
+        record: Arc<TokenRecord>,
+        options: &AcquireOptions,
+    ) -> (Next<H>, Left) {
+        let restart = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+            let left = queue.retire_token(index, &id.key, update);
+            let claim = &mut queue.claims[index];
+            claim.record = record;
+            if let Some(wait) = &mut claim.wait {
+                debug_assert_eq!(wait.options.arrived, options.arrived, "a request keeps its rank");
+                wait.options = *options;
+                // The old token becomes a predecessor. Otherwise the store could refuse the request
+                // because of that token.
+                wait.token_since = update.counts.next_sequence();
+                wait.handed_over_at = None;
+                wait.set_refusal(None, update);
+            }
+            (queue.step(index, update), left)
+        };
+        self.update(id, options.since, restart)
+            .unwrap_or_else(|| (Next::of(Step::TakenBack), Left::default()))
+    }
+
+    /// Takes back the tokens of overdue claims, and lets others pass these claims. Also returns when to
+    /// call this again, or `None` if no request is acquiring a lock.
+    ///
+    /// If the locker `is_draining`, the drain stops waiting for overdue claims that cannot have a lock.
+    pub(crate) fn take_back(
+        &self,
+        now: Moment,
+        is_draining: bool,
+    ) -> (Vec<(Abandoned, AcquireOptions)>, Option<Moment>) {
+        // Declared first, so that it is dropped after the mutex is unlocked.
+        let mut deferred = None;
+        let State { queues, counts, is_supervised, .. } = &mut *self.state.lock();
+        if counts.acquiring == 0 {
+            *is_supervised = false;
+            return (Vec::new(), None);
+        }
+        let mut update = Update { now, counts, deferred: &mut deferred };
+        let mut taken_back = Vec::new();
+        // A claim that takes a step from now on is not overdue before this time.
+        let mut next = now + GRACE;
+        for (key, queue) in queues {
+            // Backwards, because a claim can be removed, and entries for clean-ups are added at the end.
+            for index in (0..queue.claims.len()).rev() {
+                let claim = &queue.claims[index];
+                let Some(wait) = &claim.wait else { continue };
+                let options = wait.options;
+                if now < wait.overdue_at {
+                    if claim.phase != Phase::Waiting {
+                        next = next.min(wait.overdue_at);
+                    }
+                    continue;
+                }
+                let left = queue.take_back(index, key, is_draining, &mut update);
+                taken_back.extend(left.abandoned.map(|abandoned| (abandoned, options)));
+                update.deferred().tasks.extend(left.task);
+            }
+            queue.advance(&mut update);
+        }
+        (taken_back, Some(next.max(now + SEARCH_PAUSE)))
+    }
+}
+
+impl<H> KeyQueue<H> {
+    pub(super) fn end_claim(
+        &mut self,
+        index: usize,
+        id: &ClaimId,
+        hold: Option<HoldEnd>,
+        update: &mut Update<'_>,
+    ) -> Left {
+        let HoldEnd { is_kept, answer } = hold.unwrap_or(HoldEnd { is_kept: false, answer: None });
+        let claim = &self.claims[index];
+        let (presence, left) = match claim.record.abandon(is_kept) {
+            Disposal::Nothing(task) => (Presence::Gone, Left { abandoned: None, task: task }),
+            Disposal::StartCleanUp => {
+                let abandoned = claim.abandoned(id.clone());
+                let presence = if is_kept { Presence::Lingering } else { Presence::Leaving };
+                (presence, Left { abandoned: Some(abandoned), task: None })
+            }
+            Disposal::CleanUpRuns => {
+                self.await_clean_up_again(index);
+                (Presence::Gone, Left::default())
+            }
+        };
+        self.leave(index, presence, answer, update);
+        left
+    }
+
+    /// Handles the claim at `index`, whose `overdue_at` has passed.
+    fn take_back(
+        &mut self,
+        index: usize,
+        key: &TableKey,
+        is_draining: bool,
+        update: &mut Update<'_>,
+    ) -> Left {
+        let claim = &self.claims[index];
+        let Some(wait) = claim.wait.as_ref().filter(|_| !claim.record.is_abandoned()) else {
+            return Left::default();
+        };
+        if claim.phase == Phase::Receiving {
+            // The giver is no longer polled, and the receiver has not noticed that itself.
+            let id = claim.id(key);
+            self.receive(index, HandOver::Unanswered, update);
+            let request_was_dropped = self.claims[index].detached_at.is_some();
+            return if request_was_dropped {
+                self.end_claim(index, &id, None, update)
+            } else {
+                Left::default()
+            };
+        }
+        if !claim.record.traces().may_hold_lock() {
+            return Left { abandoned: None, task: is_draining.then(|| claim.record.take_task()).flatten() };
+        }
+        if update.now < wait.overdue_at + wait.options.extra_grace {
+            return Left::default();
+        }
+        debug_assert_eq!(claim.phase, Phase::Asking, "the store has no trace of a waiting claim");
+        self.retire_token(index, key, update)
+    }
+
+    /// Leaves the token of the claim at `index` to a clean-up, if it needs one. The claim stays.
+    fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> Left {
+        match self.claims[index].record.abandon(false) {
+            Disposal::Nothing(task) => Left { abandoned: None, task: task },
+            Disposal::StartCleanUp => {
+                let entry = self.claims[index].leaving(update.counts.next_sequence());
+                let abandoned = entry.abandoned(entry.id(key));
+                self.claims.push(entry);
+                Left { abandoned: Some(abandoned), task: None }
+            }
+            Disposal::CleanUpRuns => {
+                self.await_clean_up_again(index);
+                Left::default()
+            }
+        }
+    }
+
+    /// The request of a claim that was taken back has returned, and its last attempt may only now have
+    /// stored the token. So the next request waits until the clean-up has sent one more release.
+    fn await_clean_up_again(&mut self, index: usize) {
+        let record = Arc::clone(&self.claims[index].record);
+        for entry in &mut self.claims {
+            if entry.phase == Phase::Lingering && Arc::ptr_eq(&entry.record, &record) {
+                entry.phase = Phase::Leaving;
+            }
+        }
+    }
+}
+
+impl<H> ClaimState<H> {
+    fn abandoned(&self, id: ClaimId) -> Abandoned {
+        Abandoned { id, record: Arc::clone(&self.record), wants_any_place: self.wants.has_limit() }
+    }
+
+    /// The id of this claim of `key`, which does not hold a place.
+    fn id(&self, key: &TableKey) -> ClaimId {
+        ClaimId { key: TableKey { hash: key.hash, key: self.wants.key(&key.key) }, number: self.number }
+    }
+}
