@@ -7,7 +7,8 @@
 #![allow(clippy::disallowed_methods, reason = "other modules read clocks through this one")]
 
 use std::ops::Add;
-use std::time::Duration;
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 /// The clock that lock deadlines use.
 #[derive(Clone, Debug)]
@@ -26,8 +27,8 @@ impl Clock {
         Self(Source::System)
     }
 
-    /// Tokio's clock, for tests that pause and advance time. Do not use it in production: it stops while the machine
-    /// is suspended.
+    /// Tokio's clock, for tests that pause and advance time. A [`Schedule`](crate::Schedule) then follows
+    /// that time too. Do not use it in production: it stops while the machine is suspended.
     pub fn tokio() -> Self {
         Self(Source::Tokio(tokio::time::Instant::now()))
     }
@@ -38,6 +39,24 @@ impl Clock {
             Source::System => Moment(0) + uptime(),
             Source::Tokio(origin) => Moment(0) + origin.elapsed(),
         }
+    }
+
+    /// The date and time, for schedules. With tokio's clock, it advances as that clock does.
+    pub(crate) fn wall_time(&self) -> WallTime {
+        // One reading for the whole process, so that all lockers of a test agree on the time.
+        static ORIGIN: LazyLock<(WallTime, Instant)> = LazyLock::new(|| (wall_time(), Instant::now()));
+        if self.can_be_set() {
+            return wall_time();
+        }
+        let (wall, instant) = *ORIGIN;
+        let now = tokio::time::Instant::now().into_std();
+        // A paused clock can be behind the first reading.
+        wall + now.saturating_duration_since(instant) - instant.saturating_duration_since(now)
+    }
+
+    /// Whether [`wall_time`](Self::wall_time) can jump.
+    pub(crate) fn can_be_set(&self) -> bool {
+        matches!(self.0, Source::System)
     }
 }
 
@@ -51,14 +70,11 @@ fn uptime() -> Duration {
 /// "long ago", is well before the first reading.
 #[cfg(any(not(target_os = "linux"), tower_lock_portable_clock))]
 fn uptime() -> Duration {
-    use std::sync::LazyLock;
-    use std::time::Instant;
-
     static FIRST_READING: LazyLock<Instant> = LazyLock::new(Instant::now);
     Duration::from_secs(24 * 60 * 60) + FIRST_READING.elapsed()
 }
 
-/// A time of the wall clock, which can jump. For display only, never for deadlines.
+/// A time of the wall clock, which can jump. It is for display and schedules, never for deadlines.
 pub(crate) type WallTime = std::time::SystemTime;
 
 pub(crate) fn wall_time() -> WallTime {
@@ -68,6 +84,11 @@ pub(crate) fn wall_time() -> WallTime {
 /// Time since 1970; zero if it is earlier.
 pub(crate) fn since_1970(time: WallTime) -> Duration {
     time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
+}
+
+/// The time at this distance from 1970, if the system can express it.
+pub(crate) fn from_1970(elapsed: Duration) -> Option<WallTime> {
+    std::time::UNIX_EPOCH.checked_add(elapsed)
 }
 
 /// Microseconds since 1970 by the wall clock, for numbers that should also increase across restarts of the process.

@@ -95,6 +95,12 @@ events! {
     // Jobs, leaders and fills. Their callers can overlook a result, or may be gone.
     JobFailed: WARN, FiveIn10s, "job returned an error: the next call of run_once runs it again";
     JobCanRepeat: ERROR, FiveIn10s, "job took longer than at_least: the next call of run_once runs it again";
+    RunFailed: ERROR, FiveIn10s, "job failed: it is repeated after a pause, until start_within has passed";
+    RunStopped: WARN, FiveIn10s, "job stopped: an instance runs it again, unless start_within has passed";
+    TicksMissed: WARN, FiveInAMinute, "job missed a tick";
+    ClockSet: WARN, FiveInAMinute, "job's clock was set: ticks can be missed, and none runs a second time";
+    ScheduleBroken: ERROR, OneIn10s, "job's schedule is faulty";
+    ScheduleEnded: INFO, Unlimited, "job ended: its schedule has no further tick";
     Leading: INFO, FiveInAMinute, "leader started";
     Resigned: WARN, Unlimited,
         "leader's work returned: this instance does not stand by until it calls run_as_leader again";

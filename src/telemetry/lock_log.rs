@@ -81,7 +81,7 @@ impl LockLog {
         log::write(move || tracing::debug!(lock, key = %key.fingerprint(), "{text}"));
     }
 
-    /// Logs why a request is refused.
+    /// Logs an event whose only detail is its reason, such as why a request is refused.
     pub(crate) fn refused(&self, event: Event, reason: &dyn Display) {
         self.write(event, Details { reason: Some(reason), ..Details::default() });
     }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::names::{JOB_MISSED_TICKS, JOB_RUNS};
 use super::recorder::OncePerRecorder;
-use super::registration::{register_leader, register_lock};
+use super::registration::{register_job_counter, register_leader, register_lock};
 use super::registry::{self, HasSeries};
 use super::store_metrics::StoreMetrics;
 use super::throttle::contain_panic;
@@ -29,6 +30,8 @@ struct Name {
     /// A locker with these settings was used, so one that is only built does not replace them.
     is_used: bool,
     elects_leader: bool,
+    runs_jobs: bool,
+    has_schedule: bool,
 }
 
 impl Name {
@@ -36,6 +39,12 @@ impl Name {
         register_lock(lock, self.ttl, self.max_wait);
         if self.elects_leader {
             register_leader(lock);
+        }
+        if self.runs_jobs {
+            register_job_counter(lock, JOB_RUNS);
+        }
+        if self.has_schedule {
+            register_job_counter(lock, JOB_MISSED_TICKS);
         }
     }
 }
@@ -63,6 +72,14 @@ impl LockNames {
 
     pub(crate) fn elects_leader(&self, lock: &'static str) {
         self.change(lock, |name| Name { elects_leader: true, ..name });
+    }
+
+    pub(crate) fn runs_jobs(&self, lock: &'static str) {
+        self.change(lock, |name| Name { runs_jobs: true, ..name });
+    }
+
+    pub(super) fn has_schedule(&self, lock: &'static str) {
+        self.change(lock, |name| Name { runs_jobs: true, has_schedule: true, ..name });
     }
 
     fn change(&self, lock: &'static str, change: impl FnOnce(Name) -> Name) {

@@ -86,6 +86,16 @@ catalogue! {
         "Calls of force_release.";
     LEADER = "tower_lock_leader", Gauge(lock),
         "1 while this process leads, otherwise 0. Exists from the first call of run_as_leader.";
+    JOB_RUNS = "tower_lock_job_runs_total", Counter(lock, outcome: RunOutcome),
+        "Runs of run_on_schedule and run_once in this process. stopped: by a loss or a shutdown. Only for jobs.";
+    JOB_MISSED_TICKS = "tower_lock_job_missed_ticks_total", Counter(lock),
+        "Ticks whose time to start has passed without a success. Each instance counts them. Only for schedules.";
+    JOB_LAST_SUCCESS = "tower_lock_job_last_success_timestamp_seconds", Gauge(lock),
+        "The newest tick that this process has seen succeed, on any instance; 0 before the first. Only for schedules.";
+    JOB_DEADLINE = "tower_lock_job_deadline_timestamp_seconds", Gauge(lock),
+        "By when the first tick after that success, or after the start of this process, has to start. Only for schedules.";
+    JOB_PERIOD = "tower_lock_job_period_seconds", Gauge(lock),
+        "Time from that tick to the next one. Only for schedules.";
     BYPASSED = "tower_lock_bypassed_total", Counter(lock, reason: BypassReason),
         "Requests that ran without a lock.";
     REJECTIONS = "tower_lock_rejections_total", Counter(lock, status: RejectionStatus),
@@ -100,6 +110,8 @@ catalogue! {
         "Duration of one store operation.";
     STORE_RECONNECTS = "tower_lock_store_reconnects_total", Counter(store),
         "Connections that replaced a broken one, or one to a former master.";
+    STORE_DELAYED = "tower_lock_store_delayed_acquisitions_total", Counter(store),
+        "Acquisitions whose work waited up to 0.5 s, because the server may have been restarted or replaced.";
     WATCH_UP = "tower_lock_watch_up", Gauge(store),
         "1 while the store pushes changes of keys, 0 while it is polled, NaN before the first watch.";
     BUILD_INFO = "tower_lock_build_info", Gauge(version),

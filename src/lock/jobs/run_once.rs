@@ -9,10 +9,11 @@ use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::hold::HeldLock;
 use crate::lock::locker::Locker;
-use crate::telemetry::{Details, Event};
+use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 impl Locker {
     /// Runs `work` unless another instance runs it or has run it less than `at_least` ago. Call it on every instance.
+    /// For a periodic job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
     /// **Use a key that nothing else locks.** If a request holds the lock, the job is skipped too, and the result is `None`. A job
     /// that must not run beside the requests for an order locks the order in `work`, with [`with_lock`](Self::with_lock).
@@ -46,14 +47,12 @@ impl Locker {
     ///
     /// Longer than the job takes. Otherwise every instance can run it, one after the other, and an error is logged.
     ///
-    /// - If all instances start the job at the same time: half the period. With the whole period, the lock could expire just after
-    ///   the next run was skipped.
-    /// - If they start it at different times, or if a failed or killed run has to be repeated: more than the period. Make the
-    ///   scheduled time a part of the key, such as `["invoices", "2026-12"]`, and call this often, as `examples/worker.rs` does.
-    ///   Runs with different keys can overlap: the [guide](crate::guide::jobs#runs-that-must-not-overlap) shows how to prevent that.
+    /// For a job that another scheduler starts on all instances at the same time, use half the period: 12 hours for
+    /// a nightly job. Clocks may then differ by up to 12 hours. With the whole period, the lock could expire just
+    /// after the next run was skipped.
     ///
-    /// For a nightly job with one key, set `at_least` to 12 hours; clocks may then differ by up to 12 hours. For an
-    /// hourly job with the hour in its key, set it to 2 hours; clocks may then differ by up to an hour.
+    /// If the instances start the job at different times, make the scheduled time a part of the key, such as
+    /// `["invoices", "2026-12"]`, and use more than the period. Runs with different keys can overlap.
     ///
     /// The job can run again if Redis loses its data, or if this instance cannot reach Redis after the work until the lock has
     /// expired. If that costs money, also record in the database that it has run.
@@ -75,12 +74,15 @@ impl Locker {
     where
         F: Future<Output = Result<T, E>>,
     {
+        self.context.engine.names.runs_jobs(self.metrics().name());
         let guard = match self.acquire_unless_held(key).await {
             Err(error) if error.is_busy() => return Ok(None),
             guard => guard?,
         };
+        let mut counted = CountedRun::new(self.metrics());
         let work = work(guard.held().clone());
         let result = guard.held().run_as_set(work).await.map_err(AcquireError::Lost)?;
+        counted.ended(if result.is_ok() { RunOutcome::Succeeded } else { RunOutcome::Failed });
         match result {
             Ok(_) => {
                 guard.held().hold_at_least(at_least);

@@ -21,8 +21,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 const TO_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Lets the work that has begun end, and leaves no lock behind. Call it when the process is to end; the
-    /// [guide](crate::guide::layers#shut-down) has the code for a server.
+    /// Lets the work that has begun end, and leaves no lock behind. Call it when the process is to end.
+    /// For a server, [`serve_until`](Self::serve_until) does so at the right moment.
     ///
     /// 1. New work gets [`ShuttingDown`](crate::AcquireError::ShuttingDown), also if it waits for its first lock
     ///    already. A [leader](Self::run_as_leader) is asked to return.

@@ -1,0 +1,234 @@
+//! When a job is due: [`Schedule`]. This file only calculates; it reads no clock and sends nothing.
+
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::clock::{WallTime, from_1970, since_1970};
+use crate::store::ConfigError;
+
+const MILLISECOND: Duration = Duration::from_millis(1);
+const DAY: Duration = Duration::from_secs(24 * 3600);
+/// A yearly job fits, and Redis remembers a run for at most 400 days.
+const LONGEST_PERIOD: Duration = DAY.saturating_mul(366);
+const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
+/// A timer is always a little late, so with less time even a punctual run would count as missed.
+const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
+/// How many ticks one search reads. After a long pause, a short period can have billions.
+const MAX_STEPS: usize = 10_000;
+
+type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
+
+/// The times at which a job of [`Locker::run_on_schedule`](crate::Locker::run_on_schedule) is due. Each
+/// such time is called a *tick*.
+///
+/// ```
+/// use std::time::Duration;
+/// use tower_redis_lock::Schedule;
+///
+/// const HOUR: Duration = Duration::from_secs(3600);
+///
+/// let often = Schedule::every(Duration::from_secs(5))?;
+/// let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
+/// // 1 January 1970 was a Thursday. Not after 06:00, because customers are awake then.
+/// let on_mondays = Schedule::every(7 * 24 * HOUR)?.offset(4 * 24 * HOUR).start_within(6 * HOUR);
+/// # Ok::<_, tower_redis_lock::ConfigError>(())
+/// ```
+#[derive(Clone)]
+pub struct Schedule {
+    next_after: Arc<NextAfter>,
+    offset: Duration,
+    start_within: Duration,
+}
+
+/// Why a schedule has no further tick.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NoTick {
+    /// The function has returned `None`.
+    Ended,
+    /// The function does not give a usable time now. The text says why.
+    Broken(&'static str),
+}
+
+/// One time at which the job is due.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Tick {
+    pub(super) due: WallTime,
+    /// For how long after `due` a run may start.
+    pub(super) window: Duration,
+    /// The time until the next tick, if one is known.
+    pub(super) period: Option<Duration>,
+}
+
+impl Tick {
+    /// For how long a run may still start. Before the tick, this is the whole window.
+    pub(super) fn time_left(&self, now: WallTime) -> Duration {
+        self.window.saturating_sub(now.duration_since(self.due).unwrap_or_default())
+    }
+}
+
+impl Schedule {
+    /// A tick at each multiple of `period`, counted from the Unix epoch. So a period of an hour is due at
+    /// each full hour, and one of a day at midnight UTC.
+    ///
+    /// # Errors
+    ///
+    /// If `period` is shorter than 1 ms, or longer than 366 days.
+    pub fn every(period: Duration) -> Result<Self, ConfigError> {
+        if !(MILLISECOND..=LONGEST_PERIOD).contains(&period) {
+            return Err(ConfigError::new("period", "must be 1 ms to 366 days"));
+        }
+        Ok(Self::from_fn(move |time| {
+            let elapsed = since_1970(time);
+            let into_period = u64::try_from(elapsed.as_nanos() % period.as_nanos()).ok()?;
+            from_1970(elapsed - Duration::from_nanos(into_period) + period)
+        }))
+    }
+
+    /// Ticks from a function that returns the first tick after the given time, or `None` if there is
+    /// no further one. Use it for cron expressions and time zones, as in the
+    /// [guide](crate::guide::jobs#a-time-of-day).
+    ///
+    /// The function is called often, also with times in the past. It has to give the same ticks on all
+    /// instances, whichever time it is asked for: `|time| Some(time + HOUR)` does not, and is logged as
+    /// an error. So is a function that panics, or returns no later time; it is asked again each second.
+    pub fn from_fn(next_after: impl Fn(WallTime) -> Option<WallTime> + Send + Sync + 'static) -> Self {
+        Self { next_after: Arc::new(next_after), offset: Duration::ZERO, start_within: DEFAULT_START_WITHIN }
+    }
+
+    /// Moves all ticks later by `offset`. Default: zero.
+    #[must_use]
+    pub fn offset(self, offset: Duration) -> Self {
+        Self { offset, ..self }
+    }
+
+    /// For how long after its tick a run may start, or be repeated after a failure. Default: an hour.
+    ///
+    /// The time always ends with the next tick. A value below 0.1 s counts as 0.1 s.
+    #[must_use]
+    pub fn start_within(self, start_within: Duration) -> Self {
+        Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
+    }
+
+    /// A process that starts `now` is responsible for the ticks after the returned time.
+    pub(super) fn earliest(&self, now: WallTime) -> WallTime {
+        now.checked_sub(self.start_within).unwrap_or(now)
+    }
+
+    /// The first tick after `time`.
+    pub(super) fn after(&self, time: WallTime) -> Result<WallTime, NoTick> {
+        let out_of_range = NoTick::Broken("its offset or its ticks are out of range");
+        let time = time.checked_sub(self.offset).ok_or(out_of_range)?;
+        // Some cron functions return the given time if that is a tick, or cut fractions of a second off.
+        for nudge in [Duration::ZERO, MILLISECOND, Duration::from_secs(1)] {
+            let asked = time.checked_add(nudge).ok_or(out_of_range)?;
+            let answer = catch_unwind(AssertUnwindSafe(|| (self.next_after)(asked)));
+            let tick =
+                answer.map_err(|_| NoTick::Broken("its function has panicked"))?.ok_or(NoTick::Ended)?;
+            if tick > asked {
+                return tick.checked_add(self.offset).ok_or(out_of_range);
+            }
+        }
+        Err(NoTick::Broken("its function stands still: it must return a time after the given one"))
+    }
+
+    /// The tick after `handled` that the job has to turn to: the newest one that may still start `now`,
+    /// or else the first one in the future.
+    pub(super) fn current(&self, handled: WallTime, now: WallTime) -> Result<Tick, NoTick> {
+        let earliest = handled.max(self.earliest(now));
+        // The search goes back in growing steps, because the whole window can have millions of ticks.
+        let mut span = MILLISECOND;
+        let mut due = loop {
+            let from = now.checked_sub(span).unwrap_or(earliest).max(earliest);
+            match self.after(from) {
+                Ok(tick) if tick <= now => break tick,
+                result if from == earliest => break result?,
+                _ => span *= 2,
+            }
+        };
+        let mut next = self.after(due).ok();
+        for _ in 0..MAX_STEPS {
+            let Some(later) = next.filter(|later| *later <= now) else { break };
+            due = later;
+            next = self.after(due).ok();
+        }
+        let period = next.and_then(|next| next.duration_since(due).ok());
+        Ok(Tick { due, period, window: self.start_within.min(period.unwrap_or(Duration::MAX)) })
+    }
+
+    /// The number of ticks after `start` and before `end`, up to [`MAX_STEPS`].
+    pub(super) fn count_between(&self, start: WallTime, end: WallTime) -> usize {
+        let ticks = std::iter::successors(self.after(start).ok(), |tick| self.after(*tick).ok());
+        ticks.take(MAX_STEPS).take_while(|tick| *tick < end).count()
+    }
+
+    /// Whether an instance that asks at another time between `now` and `tick` gets the same tick.
+    pub(super) fn is_stable(&self, now: WallTime, tick: WallTime) -> bool {
+        let half = tick.duration_since(now).unwrap_or_default() / 2;
+        half.is_zero() || self.after(now + half).is_ok_and(|other| other == tick)
+    }
+}
+
+impl fmt::Debug for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Schedule")
+            .field("offset", &self.offset)
+            .field("start_within", &self.start_within)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    fn at(minutes: u64) -> WallTime {
+        from_1970(DAY * 20_000 + Duration::from_secs(minutes * 60)).expect("a time")
+    }
+
+    #[test]
+    fn period_that_is_zero_or_absurd_is_refused() {
+        for period in [Duration::ZERO, Duration::from_nanos(1), DAY * 367, Duration::MAX] {
+            assert_eq!(Schedule::every(period).expect_err("refused").field(), "period");
+        }
+    }
+
+    #[test]
+    fn late_tick_is_current_within_its_window_and_the_next_one_afterwards() {
+        let nightly = Schedule::every(DAY).expect("valid").offset(2 * HOUR);
+        let due = |now| nightly.current(at(0), at(now)).expect("a tick").due;
+        assert_eq!([119, 120, 179, 180].map(due), [120, 120, 120, 120 + 1440].map(at));
+    }
+
+    #[test]
+    fn newest_of_millions_of_missed_ticks_is_current() {
+        let often = Schedule::every(MILLISECOND).expect("valid");
+        let tick = often.current(at(0), at(600)).expect("a tick");
+        assert_eq!((tick.due, tick.window), (at(600), MILLISECOND));
+        assert_eq!(often.count_between(at(0), at(600)), MAX_STEPS);
+    }
+
+    #[test]
+    fn last_tick_of_a_schedule_is_still_run_late() {
+        let once = Schedule::from_fn(|time| Some(at(10)).filter(|tick| *tick > time));
+        assert_eq!(once.current(at(0), at(30)), Ok(Tick { due: at(10), window: HOUR, period: None }));
+        assert_eq!(once.current(at(10), at(30)), Err(NoTick::Ended));
+    }
+
+    #[test]
+    fn function_that_includes_the_given_time_advances_and_one_that_repeats_it_does_not() {
+        let hourly = Schedule::every(HOUR).expect("valid");
+        let inclusive = Schedule::from_fn(move |time| hourly.after(time - Duration::from_nanos(1)).ok());
+        assert_eq!(inclusive.after(at(60)), Ok(at(120)));
+        assert!(matches!(Schedule::from_fn(Some).after(at(60)), Err(NoTick::Broken(_))));
+    }
+
+    #[test]
+    fn function_that_counts_from_the_given_time_is_not_stable() {
+        assert!(!Schedule::from_fn(|time| Some(time + HOUR)).is_stable(at(0), at(60)));
+        assert!(Schedule::every(HOUR).expect("valid").is_stable(at(0), at(60)));
+    }
+}

@@ -1,0 +1,116 @@
+//! Sleeps until the next tick of a [`Schedule`], by the wall clock, which can be set at any time.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::schedule::{NoTick, Schedule, Tick};
+use crate::clock::{Clock, Moment, WallTime};
+use crate::telemetry::{Event, JobMetrics};
+
+/// A timer ignores changes of the wall clock and a suspended machine, so the clock is read this often.
+const READ_EVERY: Duration = Duration::from_secs(1);
+/// The wall clock counts as set if it has moved this much more or less than the monotonic clock.
+const SET_BY: Duration = Duration::from_secs(1);
+/// After the clock was set back, no tick runs a second time, so the job pauses until the clock has
+/// caught up. If that would take longer than this, the earlier date was wrong, and is forgotten.
+const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
+
+pub(super) struct Ticker {
+    schedule: Schedule,
+    clock: Clock,
+    metrics: JobMetrics,
+    /// This process is done with all ticks up to this time. It does not ask Redis about them again,
+    /// so a Redis that has lost its data repeats none of them.
+    handled: WallTime,
+    /// Ticks up to this time are not counted as missed: earlier processes may have run them.
+    started: WallTime,
+    /// The last reading of both clocks.
+    read: (WallTime, Moment),
+}
+
+impl Ticker {
+    pub(super) fn new(schedule: Schedule, clock: Clock, metrics: JobMetrics) -> Self {
+        let now = clock.wall_time();
+        Self {
+            handled: schedule.earliest(now),
+            started: now,
+            read: (now, clock.now()),
+            schedule,
+            clock,
+            metrics,
+        }
+    }
+
+    /// Reads the wall clock, and logs it if that was set since the last call.
+    pub(super) fn now(&mut self) -> WallTime {
+        let (wall, monotonic) = (self.clock.wall_time(), self.clock.now());
+        let expected = self.read.0 + monotonic.since(self.read.1);
+        self.read = (wall, monotonic);
+        let (direction, distance) = match wall.duration_since(expected) {
+            Ok(ahead) => ("forward", ahead),
+            Err(behind) => ("back", behind.duration()),
+        };
+        if distance >= SET_BY {
+            self.metrics.log(Event::ClockSet, &format_args!("{direction} by {distance:.1?}"));
+        }
+        if self.handled.duration_since(wall).is_ok_and(|ahead| ahead > LONGEST_CATCH_UP) {
+            self.handled = wall;
+        }
+        wall
+    }
+
+    /// Returns the next tick when it is due, or `None` if the schedule has ended. Cancel safe.
+    pub(super) async fn next(&mut self) -> Option<Tick> {
+        loop {
+            let now = self.now();
+            match self.schedule.current(self.handled, now) {
+                Ok(tick) => {
+                    self.metrics.awaits(tick.due, tick.window, tick.period);
+                    if tick.due <= now {
+                        self.count_missed_before(tick.due);
+                        self.handled = tick.due;
+                        return Some(tick);
+                    }
+                    self.count_missed_before(now);
+                    if !self.schedule.is_stable(now.max(self.handled), tick.due) {
+                        let reason =
+                            "its ticks depend on the time that is given, so each instance runs its own";
+                        self.metrics.log(Event::ScheduleBroken, &reason);
+                    }
+                    self.sleep_until(tick.due).await;
+                }
+                Err(NoTick::Ended) => return None,
+                Err(NoTick::Broken(reason)) => {
+                    self.metrics.log(Event::ScheduleBroken, &reason);
+                    self.metrics.has_no_tick(now);
+                    sleep(READ_EVERY).await;
+                }
+            }
+        }
+    }
+
+    /// Counts the ticks that have passed while this process was in a run or paused.
+    fn count_missed_before(&mut self, end: WallTime) {
+        let missed = self.schedule.count_between(self.handled.max(self.started), end);
+        if missed > 0 {
+            self.metrics.missed(missed, "an earlier run, a pause or a change of the clock took their time");
+            self.started = end;
+        }
+    }
+
+    /// Returns at `due`, or earlier if the clock was set back, which can make an earlier tick the next.
+    async fn sleep_until(&mut self, due: WallTime) {
+        let slice = if self.clock.can_be_set() { READ_EVERY } else { Duration::MAX };
+        let mut longest = Duration::MAX;
+        while let Ok(rest) = due.duration_since(self.now())
+            && !rest.is_zero()
+            && rest <= longest
+        {
+            longest = rest;
+            // A recorder that was installed meanwhile gets the gauges too.
+            self.metrics.publish();
+            sleep(rest.min(slice)).await;
+        }
+    }
+}

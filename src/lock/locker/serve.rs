@@ -1,0 +1,97 @@
+//! Runs a server until a signal, and shuts it down in the right order: [`Locker::serve_until`].
+
+use std::future::{Future, IntoFuture};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures_util::future::maybe_done;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::{Locker, ShutdownReport};
+
+impl Locker {
+    /// Runs a server until `signal` resolves, and then ends it and [drains](Self::drain) this locker. The
+    /// [guide](crate::guide::layers#shut-down) shows it with SIGTERM.
+    ///
+    /// `server` gets a future that resolves when it has to stop accepting connections. It returns the
+    /// running server, which should end when its last response is sent.
+    ///
+    /// ```no_run
+    /// use std::time::Duration;
+    /// # use tower_redis_lock::{Locker, MemoryStore};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let (locker, app) = (Locker::new(MemoryStore::new(), "shop:")?, axum::Router::new());
+    /// let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
+    /// let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    /// let report = locker.serve_until(tokio::signal::ctrl_c(), Duration::from_secs(20), server).await?;
+    /// println!("{} locks are left to expire", report.unfinished());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// After the signal, each step ends as soon as nothing is left to wait for:
+    ///
+    /// 1. For a tenth of `limit`, the server ends its requests. Those that wait for a lock can still get it.
+    /// 2. Until `limit`, the locker drains: new work is refused, and work that has begun continues, also
+    ///    that of jobs. Then the rest is stopped, such as an open stream, and its locks are released.
+    /// 3. For another tenth of `limit`, the server sends its last responses.
+    ///
+    /// So this returns at most 22 s after the signal if `limit` is 20 s. With a short `limit`, it can take
+    /// 0.5 s and two `command_timeout`s longer than that limit. A server that has not ended is dropped.
+    ///
+    /// # Errors
+    ///
+    /// The error of the server. If the server ends before the signal, this drains too, and then returns.
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future drops the server. If the drain has begun, new work stays refused.
+    pub async fn serve_until<S, E>(
+        &self,
+        signal: impl Future,
+        limit: Duration,
+        server: impl FnOnce(StopSignal) -> S,
+    ) -> Result<ShutdownReport, E>
+    where
+        S: IntoFuture<Output = Result<(), E>>,
+    {
+        let (is_serving, stop) = oneshot::channel();
+        let mut server = pin!(maybe_done(server(StopSignal(Some(stop))).into_future()));
+        tokio::select! {
+            _ = signal => {}
+            () = &mut server => {}
+        }
+        drop(is_serving);
+        let clock = &self.context.engine.clock;
+        let signalled = clock.now();
+        let tenth = limit / 10;
+        let _ = timeout(tenth, &mut server).await;
+        let rest = limit.saturating_sub(clock.now().since(signalled));
+        // The server is polled during the drain, because some servers run their requests in their own future.
+        let (report, _) = tokio::join!(self.drain(rest), timeout(rest.saturating_add(tenth), &mut server));
+        server.take_output().unwrap_or(Ok(()))?;
+        Ok(report)
+    }
+}
+
+/// A future that resolves when the server of [`Locker::serve_until`] has to stop accepting connections.
+#[derive(Debug)]
+#[must_use = "a server that ignores this keeps accepting requests until the limit"]
+pub struct StopSignal(Option<oneshot::Receiver<()>>);
+
+impl Future for StopSignal {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        // A loop with `select!` may poll this again after it has resolved, which the receiver forbids.
+        if self.0.as_mut().is_some_and(|stop| Pin::new(stop).poll(cx).is_pending()) {
+            return Poll::Pending;
+        }
+        self.0 = None;
+        Poll::Ready(())
+    }
+}

@@ -1,0 +1,126 @@
+//! The metrics and log lines of jobs. Only a name that has a job gets these series.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::labels::RunOutcome;
+use super::lock_names::LockNames;
+use super::names::*;
+use super::series_key::{counter, gauge};
+use super::throttle::contain_panic;
+use super::{Event, LockMetrics};
+use crate::clock::{WallTime, since_1970};
+
+/// Counts one run when it is dropped: as stopped, or as panicked, unless it has ended before.
+pub(crate) struct CountedRun {
+    lock: &'static str,
+    is_counted: bool,
+}
+
+impl CountedRun {
+    pub(crate) fn new(metrics: &LockMetrics) -> Self {
+        Self { lock: metrics.name(), is_counted: false }
+    }
+
+    pub(crate) fn ended(&mut self, outcome: RunOutcome) {
+        if !std::mem::replace(&mut self.is_counted, true) {
+            contain_panic(|| {
+                counter(JOB_RUNS, &[("lock", self.lock), ("outcome", outcome.as_str())]).increment(1)
+            });
+        }
+    }
+}
+
+impl Drop for CountedRun {
+    fn drop(&mut self) {
+        self.ended(if std::thread::panicking() { RunOutcome::Panicked } else { RunOutcome::Stopped });
+    }
+}
+
+/// What one process knows about a job with a schedule. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct JobMetrics {
+    metrics: LockMetrics,
+    gauges: Arc<Mutex<Gauges>>,
+}
+
+/// In seconds.
+#[derive(Clone, Copy, Default)]
+struct Gauges {
+    last_success: f64,
+    /// It moves on only after a success, so an alert sees a job that fails, hangs or cannot start.
+    /// `None` until the next tick is known.
+    deadline: Option<f64>,
+    period: f64,
+}
+
+impl JobMetrics {
+    pub(crate) fn new(metrics: &LockMetrics, names: &LockNames) -> Self {
+        names.has_schedule(metrics.name());
+        Self { metrics: metrics.clone(), gauges: Arc::default() }
+    }
+
+    pub(crate) fn run_started(&self) -> CountedRun {
+        CountedRun::new(&self.metrics)
+    }
+
+    /// The job turns to the tick at `due`, whose run may start within `window`.
+    pub(crate) fn awaits(&self, due: WallTime, window: Duration, period: Option<Duration>) {
+        self.change(|gauges| {
+            if gauges.deadline.is_none() {
+                gauges.deadline = Some(since_1970(due).as_secs_f64() + window.as_secs_f64());
+                gauges.period = period.unwrap_or(window).as_secs_f64();
+            }
+        });
+    }
+
+    /// The schedule gives no tick. Unless it recovers, the job is overdue from `now` on.
+    pub(crate) fn has_no_tick(&self, now: WallTime) {
+        self.awaits(now, Duration::ZERO, None);
+    }
+
+    /// This process has seen that the tick at `due` has run, here or on another instance.
+    pub(crate) fn succeeded(&self, due: WallTime) {
+        self.change(|gauges| {
+            gauges.last_success = since_1970(due).as_secs_f64();
+            gauges.deadline = None;
+        });
+    }
+
+    /// No further run is expected, so the job can never be overdue.
+    pub(crate) fn schedule_ended(&self) {
+        self.change(|gauges| gauges.deadline = Some(f64::INFINITY));
+        self.metrics.log().write(Event::ScheduleEnded, Default::default());
+    }
+
+    pub(crate) fn missed(&self, ticks: usize, reason: &str) {
+        let labels = [("lock", self.metrics.name())];
+        contain_panic(|| counter(JOB_MISSED_TICKS, &labels).increment(ticks as u64));
+        self.log(Event::TicksMissed, &format_args!("{ticks} missed: {reason}"));
+    }
+
+    pub(crate) fn log(&self, event: Event, reason: &dyn Display) {
+        self.metrics.log().refused(event, reason);
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Gauges)) {
+        change(&mut self.gauges.lock());
+        self.publish();
+    }
+
+    /// Sets the gauges in the current recorder.
+    pub(crate) fn publish(&self) {
+        let Gauges { last_success, deadline, period } = *self.gauges.lock();
+        let labels = [("lock", self.metrics.name())];
+        contain_panic(|| {
+            gauge(JOB_LAST_SUCCESS, &labels).set(last_success);
+            if let Some(deadline) = deadline {
+                gauge(JOB_DEADLINE, &labels).set(deadline);
+                gauge(JOB_PERIOD, &labels).set(period);
+            }
+        });
+    }
+}
