@@ -10,7 +10,7 @@ install_programs_for() { # STEP...
   for step in "$@"; do
     case $step in
       tests | versions | portable-clock)
-        programs+=("${redis[@]}" curl=curl nutcracker=nutcracker lua5.4=lua5.4)
+        programs+=("${redis[@]}" curl=curl nutcracker=nutcracker haproxy=haproxy lua5.4=lua5.4)
         [ "$(uname)" != Linux ] || programs+=(faketime=faketime)
         ;;
       chaos) programs+=("${redis[@]}") ;;
@@ -63,6 +63,12 @@ step_versions() {
       store::redis_resp3 store::cluster store::demoted store::versions stored_format \
       store::proxies::hash store::proxies::job store::proxies::check_with || status=1
   done
+  # Kvrocks has no watch and no users.
+  folder=$(from_conda_forge kvrocks=2.14)
+  export REDIS_SERVER=$folder/kvrocks
+  "$REDIS_SERVER" --version
+  run_tests "$integration_tests" --skip=a_watch_returns_the_owner \
+    store::redis_resp3 store::fencing stored_format lock::order::offer || status=1
   return "$status"
 }
 

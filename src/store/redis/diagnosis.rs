@@ -1,16 +1,19 @@
 //! What a check has found out about a server.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
 use super::connection::connector::{Connector, ON_REPLICA};
+use super::routing::router::Router;
 use crate::log;
 use crate::store::{StoreError, prefix_problem};
 
 pub(super) const WATCH: &str = "watch";
 const ROLE: &str = "role";
+pub(super) const SEVERAL_SERVERS: &str = "the address leads to several servers";
 
 /// The result of [`RedisStore::diagnose`](crate::RedisStore::diagnose). `Display` prints a report.
 #[derive(Clone, Debug)]
@@ -54,11 +57,16 @@ fn advice(error: &StoreError) -> &'static str {
     let says = |words| error.to_string().contains(words);
     match error.kind() {
         _ if says("max number of clients") => "Increase maxclients, or close other connections.",
+        _ if says(SEVERAL_SERVERS) => {
+            "Check the load balancer or proxy: it must send a key to the same master on every connection."
+        }
         _ if says("unknown command") => {
             "Check the scheme: redis+sentinel:// is for the addresses of sentinels, and only for those."
         }
         NoReplicas if says("MISCONF") => "Redis cannot write to its disk: its log says why.",
-        NoReplicas => "Start the replicas, or lower min-replicas-to-write.",
+        NoReplicas => {
+            "Start the replicas, or lower min-replicas-to-write: after a fail-over, a master has one replica less."
+        }
         ReadOnly if says("sentinels") => "Wait for the fail-over, or start one with SENTINEL FAILOVER.",
         Server => "Check the scheme, the database and the master name of the URL.",
         Connect | Timeout | Protocol => {
@@ -117,6 +125,16 @@ pub(super) fn tls(connector: &Connector) -> Finding {
         Some(_) => Finding::good("TLS", "off"),
         None => Finding::good("TLS", "as in the pool"),
     }
+}
+
+/// The store follows the majority of the addresses in its URL. With one address, it believes
+/// whichever sentinel answers there, so an outdated one gives some processes another master.
+pub(super) fn sentinels(router: &Router) -> Option<Finding> {
+    let Router::Master(sentinels) = router else { return None };
+    let names: BTreeSet<_> = sentinels.names().map(|name| name.to_ascii_lowercase()).collect();
+    let advice = "If one sentinel names an outdated master, a lock can have two holders: \
+        list each sentinel by its own address, as in redis+sentinel://host1,host2,host3/mymaster.";
+    (names.len() == 1).then(|| Finding::weak("sentinels", "the URL names a single sentinel", advice))
 }
 
 pub(super) fn role(connector: &Connector) -> Option<Finding> {

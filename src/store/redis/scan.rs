@@ -8,7 +8,6 @@ use redis::{Value, from_redis_value};
 use super::check::Examination;
 use super::protocol::request::{Command, Request};
 use super::protocol::topology::shard;
-use super::routing::router::Router;
 use super::store::RedisStore;
 use crate::key::LockKey;
 use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
@@ -17,6 +16,8 @@ use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
 const LIMIT: Duration = Duration::from_secs(5);
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
+const JOINED: &str =
+    "a proxy such as Envoy joins the replies of its shards: use the URL of each server behind it";
 
 impl RedisStore {
     /// The sorted keys that start with `prefix`, on all masters. They include the prefix, so pass
@@ -28,7 +29,7 @@ impl RedisStore {
     /// # Errors
     ///
     /// If a master cannot be used, if the user may not send `SCAN`, as that of a service, or if a
-    /// proxy does not pass it on.
+    /// proxy does not pass it on to exactly one server.
     ///
     /// # Cancel safety
     ///
@@ -46,8 +47,8 @@ impl RedisStore {
                 let reply =
                     self.router.run(&of_master, LIMIT, &Request::new(Command::Questions(&[&scan]))).await;
                 let reply = reply.map_err(|error| self.scan_error(error))?;
-                let (next, found): (String, Vec<Vec<u8>>) =
-                    from_redis_value(reply.value.clone()).map_err(|_| reply.unexpected("a reply"))?;
+                let (next, found): (String, Vec<Vec<u8>>) = from_redis_value(reply.value.clone())
+                    .map_err(|_| self.scan_error(reply.unexpected("a reply")))?;
                 keys.extend(found.into_iter().filter_map(LockKey::stored));
                 cursor = next;
                 if cursor == "0" {
@@ -63,7 +64,7 @@ impl RedisStore {
         let check = Check::new(prefix.as_bytes());
         let examination = Examination { store: self, router: &self.router, check };
         let (mut topology, mut keys) = examination.topology().await?;
-        if self.is_one_address() && self.finds_cluster(&keys[0]).await {
+        if self.router.is_one_address() && self.finds_cluster(&keys[0]).await {
             (topology, keys) = examination.topology().await?;
         }
         if topology.advice().is_some() {
@@ -86,22 +87,23 @@ impl RedisStore {
         self.router.cluster().is_some()
     }
 
-    /// Whether the URL leads to one server or a proxy, as far as the store knows.
-    fn is_one_address(&self) -> bool {
-        matches!(self.router, Router::One(..)) && self.router.cluster().is_none()
-    }
-
     /// The server has just answered other commands. twemproxy closes the connection for a command
-    /// that it does not know, and other proxies refuse it.
+    /// that it does not know, and other proxies refuse it. Envoy sends `SCAN` to all shards, and
+    /// returns a cursor for each. The next `SCAN` takes only one, so the list cannot be continued.
     fn scan_error(&self, error: StoreError) -> StoreError {
         let advice = match error.kind() {
             _ if error.to_string().contains("no permission") => "use an administrator's account",
-            StoreErrorKind::Connect if self.is_one_address() => {
+            StoreErrorKind::Connect if self.router.is_one_address() => {
                 // Its text names the reply to an earlier command, which is not the cause.
                 let closed = StoreError::new(error.kind(), "SCAN failed: the connection was closed");
                 return closed.with_advice(Some(NO_SCAN)).with_source(error);
             }
-            StoreErrorKind::NoPermission | StoreErrorKind::Server if self.is_one_address() => NO_SCAN,
+            StoreErrorKind::Protocol if self.router.is_one_address() => {
+                let joined =
+                    StoreError::new(error.kind(), "SCAN failed: the reply is not that of one server");
+                return joined.with_advice(Some(JOINED)).with_source(error);
+            }
+            StoreErrorKind::NoPermission | StoreErrorKind::Server if self.router.is_one_address() => NO_SCAN,
             _ => return error,
         };
         error.in_step("SCAN").with_advice(Some(advice))

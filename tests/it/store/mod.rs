@@ -17,6 +17,7 @@ mod proxies;
 mod replaced;
 mod replies;
 mod sentinels;
+mod set_ups;
 mod stalls;
 mod tls;
 mod trust;

@@ -17,13 +17,17 @@ pub(crate) struct Twemproxy {
 
 impl Twemproxy {
     pub(crate) async fn start(has_hash_tags: bool) -> Self {
+        Self::start_with(if has_hash_tags { "  hash_tag: \"{}\"\n" } else { "" }).await
+    }
+
+    /// With more lines in the configuration of the pool.
+    pub(crate) async fn start_with(lines: &str) -> Self {
         let (shards, port) = (join_all((0..3).map(|_| RedisServer::start())).await, free_port());
-        let tags = if has_hash_tags { "  hash_tag: \"{}\"\n" } else { "" };
         let servers: String = shards.iter().map(|shard| format!("   - {}:1\n", shard.addr())).collect();
         let file = std::env::temp_dir().join(format!("tower-redis-lock-{}.yml", uuid::Uuid::new_v4()));
         std::fs::write(
             &file,
-            format!("locks:\n  listen: 127.0.0.1:{port}\n  redis: true\n{tags}  servers:\n{servers}"),
+            format!("locks:\n  listen: 127.0.0.1:{port}\n  redis: true\n{lines}  servers:\n{servers}"),
         )
         .unwrap();
         let mut command = Command::new("nutcracker");

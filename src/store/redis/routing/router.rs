@@ -70,6 +70,11 @@ impl Router {
         }
     }
 
+    /// Whether the URL leads to one server or a proxy, as far as the store knows.
+    pub(crate) fn is_one_address(&self) -> bool {
+        matches!(self, Self::One(..)) && self.cluster().is_none()
+    }
+
     /// Looks for servers that were replaced, as long as it is polled.
     pub(crate) async fn follow(self) {
         for round in 1_u64.. {

@@ -129,6 +129,11 @@ impl Sentinels {
         })
     }
 
+    /// The addresses of the sentinels, as the URL lists them.
+    pub(crate) fn names(&self) -> impl Iterator<Item = String> {
+        self.sentinels.iter().map(|sentinel| sentinel.server.connector().name(Stage::Greeting))
+    }
+
     pub(crate) fn ended(&self, owned: Owned<'_>, kept: Option<(&OwnerToken, Duration)>) {
         self.ended.add(self.clock.now(), owned, kept);
     }
