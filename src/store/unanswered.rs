@@ -1,6 +1,7 @@
 use std::any::Any;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
@@ -11,43 +12,58 @@ use parking_lot::Mutex;
 /// that connection again, so that it cannot overtake the attempt. Dropping the list drops the connections. An empty
 /// list allocates nothing.
 #[derive(Default)]
-pub struct Unanswered(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
+pub struct Unanswered {
+    connections: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+    /// See [`has_reached_redis`](Self::has_reached_redis).
+    has_reached_redis: AtomicBool,
+}
 
 impl Unanswered {
     /// An empty list.
     pub const fn new() -> Self {
-        Self(Mutex::new(Vec::new()))
+        Self { connections: Mutex::new(Vec::new()), has_reached_redis: AtomicBool::new(false) }
     }
 
     /// Adds a connection that may still deliver an attempt.
     pub fn add(&self, connection: Arc<dyn Any + Send + Sync>) {
-        self.0.lock().push(connection);
+        self.connections.lock().push(connection);
     }
 
     /// Whether each attempt has a definite answer.
     pub fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
+        self.connections.lock().is_empty()
     }
 
     /// The connections, oldest first.
     pub fn connections(&self) -> Vec<Arc<dyn Any + Send + Sync>> {
-        self.0.lock().clone()
+        self.connections.lock().clone()
     }
 
     /// Removes connections that can no longer deliver an attempt.
     pub fn retain(&self, may_deliver: impl Fn(&(dyn Any + Send + Sync)) -> bool) {
-        self.0.lock().retain(|connection| may_deliver(&**connection));
+        self.connections.lock().retain(|connection| may_deliver(&**connection));
     }
 
     /// Moves the contents out and leaves this empty.
     #[must_use]
     pub fn take(&self) -> Self {
-        Self(Mutex::new(std::mem::take(&mut *self.0.lock())))
+        let connections = Mutex::new(std::mem::take(&mut *self.connections.lock()));
+        Self { connections, has_reached_redis: self.has_reached_redis().into() }
+    }
+
+    /// Whether a `RedisStore` has got the answer to an attempt. The acquisition may not have seen that
+    /// answer, if it was dropped inside a store that wraps the `RedisStore`.
+    pub(crate) fn has_reached_redis(&self) -> bool {
+        self.has_reached_redis.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn note_answer(&self) {
+        self.has_reached_redis.store(true, Ordering::Relaxed);
     }
 }
 
 impl fmt::Debug for Unanswered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Unanswered").field(&self.0.lock().len()).finish()
+        f.debug_tuple("Unanswered").field(&self.connections.lock().len()).finish()
     }
 }

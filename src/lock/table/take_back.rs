@@ -59,8 +59,9 @@ impl<H> Table<H> {
         let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
                 // A release now could overtake the hand-over, so `handed_over` ends the claim.
+                // Until then, a drain waits for the giver, and must not count the lock twice.
                 queue.detach(index, update);
-                return Left::default();
+                return Left { abandoned: None, task: queue.claims[index].record.take_task() };
             }
             queue.end_claim(index, id, hold, update)
         };
