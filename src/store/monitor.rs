@@ -12,17 +12,17 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct ServerMonitor {
     pub(super) server: Arc<dyn Monitored>,
-    /// Counts how often all locks have to be looked at.
+    /// Counts how often all held locks have to be renewed at once.
     pub(super) changes: watch::Receiver<u64>,
     pub(super) seen: u64,
 }
 
 /// Which held locks the engine has to renew at once, to find out whether they are still there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Look {
+pub(crate) enum Recheck {
     /// The server may have been replaced.
     All,
-    /// One whose renewal has failed, because the server was not ready. All would flood it.
+    /// Retry only one failed renewal: retrying all of them would flood a server that is still loading.
     OneThatFails,
 }
 
@@ -42,11 +42,11 @@ impl ServerMonitor {
         self.server.follow()
     }
 
-    /// Returns when the held locks have to be looked at. Cancel safe.
-    pub(crate) async fn changed(&mut self) -> Look {
+    /// Returns when held locks have to be renewed at once. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Recheck {
         // The sender lives as long as `server`.
         let _ = self.changes.changed().await;
-        let looks = *self.changes.borrow_and_update();
-        if std::mem::replace(&mut self.seen, looks) == looks { Look::OneThatFails } else { Look::All }
+        let count = *self.changes.borrow_and_update();
+        if std::mem::replace(&mut self.seen, count) == count { Recheck::OneThatFails } else { Recheck::All }
     }
 }

@@ -8,6 +8,7 @@
 //! recorder or a log subscriber, ends only the piece of work in which it happens.
 
 mod backlog;
+mod observer;
 mod release_tasks;
 mod schedule;
 mod task_set;
@@ -29,16 +30,16 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::backlog::{Backlog, SLOW_AFTER};
+pub(crate) use self::observer::{Observer, Pace};
 pub(crate) use self::release_tasks::ReleaseTasks;
 use self::schedule::{EntryId, Schedule};
 use self::task_set::TaskSet;
 pub(crate) use self::wake_ups::WakeUps;
-pub(crate) use self::watch::Observer;
 use self::watch::Watch;
 use crate::clock::{Clock, Moment};
 use crate::lock::outage::MeteredStore;
 use crate::log;
-use crate::store::{Look, ServerMonitor};
+use crate::store::{Recheck, ServerMonitor};
 use crate::telemetry::StoreMetrics;
 
 /// Where background work runs.
@@ -61,8 +62,8 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     /// Does what is due without waiting, and returns the rest, which then runs as a task.
     fn run_due(self: Arc<Self>, now: Moment, store: &Arc<dyn MeteredStore>)
     -> Option<BoxFuture<'static, ()>>;
-    /// The server may not have the same locks any more. Returns whether this work looks at its lock.
-    fn look(self: Arc<Self>, _now: Moment, _which: Look) -> bool {
+    /// The server may not have the same locks any more. Returns whether this work now renews its lock.
+    fn renew_now(self: Arc<Self>, _now: Moment, _which: Recheck) -> bool {
         false
     }
 }
@@ -272,7 +273,7 @@ impl Shared {
                 Some(which) = OptionFuture::from(monitor.as_mut().map(ServerMonitor::changed)) => {
                     let scheduled = self.schedule.lock().all();
                     for work in scheduled {
-                        if work.look(self.clock.now(), which) && which == Look::OneThatFails {
+                        if work.renew_now(self.clock.now(), which) && which == Recheck::OneThatFails {
                             break;
                         }
                     }

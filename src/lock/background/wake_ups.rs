@@ -1,4 +1,4 @@
-//! Tells a claim that the store has refused what happens to the places of its key.
+//! Wakes a waiting request when one of its keys changes in the store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -7,9 +7,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Background, Observer};
+use super::{Background, Observer, Pace};
 use crate::key::LockKey;
 use crate::store::{Owned, OwnerToken, Ownership};
+
+/// A release and the next grant cause two reports, and a renewal one. If more than this many come for
+/// each place while the holder stays the same, the server reports changes that are none.
+const FREE_REPORTS: u32 = 4;
 
 /// The places are watched as long as this exists.
 pub(crate) struct WakeUps {
@@ -23,7 +27,10 @@ struct Signals {
     token: Mutex<OwnerToken>,
     free: Notify,
     reported: Notify,
+    /// The reports since the request's last attempt.
     reports: AtomicU32,
+    /// How many more reports are followed by a look at once, unless the request finds another holder.
+    free_reports: AtomicU32,
     is_offered: AtomicBool,
 }
 
@@ -47,18 +54,20 @@ enum Known {
 
 impl WakeUps {
     pub(crate) fn new(key: &LockKey, token: &OwnerToken, timeout: Duration) -> Self {
+        let places = key.places();
         let signals = Arc::new(Signals {
             token: Mutex::new(token.clone()),
             free: Notify::new(),
             reported: Notify::new(),
             reports: AtomicU32::new(0),
+            free_reports: AtomicU32::new(FREE_REPORTS * u32::from(key.limit().map_or(1, Into::<u8>::into))),
             is_offered: AtomicBool::new(false),
         });
         let place = |key| {
             let state = Mutex::new(Known::Unwatched);
             Arc::new(Place { key, token: token.clone(), timeout, state, signals: Arc::clone(&signals) })
         };
-        Self { places: key.places().into_iter().map(place).collect(), signals }
+        Self { places: places.into_iter().map(place).collect(), signals }
     }
 
     /// The same watches for another claim.
@@ -101,6 +110,17 @@ impl WakeUps {
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
+    /// To be called with whether the last two answers of the store have named different holders. While
+    /// they do, the reports are real, however many there are.
+    pub(crate) fn note_holder(&self, has_changed: bool) {
+        let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
+        if has_changed {
+            self.signals.free_reports.store(u32::MAX, Ordering::Relaxed);
+        } else {
+            self.signals.free_reports.fetch_min(few, Ordering::Relaxed);
+        }
+    }
+
     pub(crate) fn is_any_free(&self) -> bool {
         self.places.iter().any(|place| *place.state.lock() == Known::Free)
     }
@@ -124,10 +144,14 @@ impl Observer for Place {
         true
     }
 
-    fn asks_after_report(&self) -> bool {
-        self.signals.reports.fetch_add(1, Ordering::AcqRel);
-        self.signals.reported.notify_one();
-        true
+    fn reported(&self) -> Pace {
+        let Signals { reports, reported, free_reports, .. } = &*self.signals;
+        reports.fetch_add(1, Ordering::AcqRel);
+        reported.notify_one();
+        match free_reports.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)) {
+            Ok(_) => Pace::AtOnce,
+            Err(_) => Pace::Paced,
+        }
     }
 
     fn found(&self, ownership: Ownership) {

@@ -13,6 +13,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::observer::{Observer, Pace, PacedLooks, interested};
 use super::task_set::TaskSet;
 use crate::clock::{Clock, Moment};
 use crate::key::LockKey;
@@ -20,8 +21,7 @@ use crate::lock::backoff::Backoff;
 use crate::lock::outage::MeteredStore;
 use crate::log;
 use crate::store::{
-    Change, ChangeSink, Evidence, KeyWatch, OpenedWatch, Owned, OwnerToken, Ownership, StoreError,
-    StoreErrorKind,
+    Change, ChangeSink, Evidence, KeyWatch, OpenedWatch, Ownership, StoreError, StoreErrorKind,
 };
 use crate::telemetry::StoreMetrics;
 
@@ -41,26 +41,6 @@ const MIN_SWEEP: usize = 256;
 const MAX_LOOKS: usize = 32;
 /// See [`TaskSet`]. A look at a dead node delays those at other nodes by at most this.
 const SLOW_AFTER: Duration = Duration::from_millis(20);
-
-/// Wants to know who owns a key.
-pub(crate) trait Observer: Send + Sync + 'static {
-    /// The lock that the store is asked about.
-    fn owned(&self) -> Owned<'_>;
-    /// Replaces the token of [`owned`](Self::owned), for an observer whose token changes.
-    fn token(&self) -> Option<OwnerToken> {
-        None
-    }
-    /// Whether it still wants to know.
-    fn is_interested(&self) -> bool;
-    /// Whether to ask the store after it has reported a change of the key.
-    fn asks_after_report(&self) -> bool {
-        true
-    }
-    /// The answer of the store.
-    fn found(&self, ownership: Ownership);
-    /// Its key is no longer watched.
-    fn unwatched(&self) {}
-}
 
 pub(super) struct Watch {
     store: Arc<dyn MeteredStore>,
@@ -82,11 +62,21 @@ pub(super) struct Watch {
     paused: HashSet<usize>,
     looks: TaskSet<Looked>,
     /// Looks that wait until fewer are under way: those after a report, and those of new observers.
-    urgent: VecDeque<Arc<dyn Observer>>,
+    urgent: VecDeque<(Arc<dyn Observer>, Cause)>,
+    paced: PacedLooks,
     /// All other looks that wait. There can be many, so they come after the urgent ones.
     checks: VecDeque<Arc<dyn Observer>>,
     /// All keys may have changed since the waiting checks began.
     check_all_again: bool,
+}
+
+/// Why the watch looks at a key.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// The store has reported a change of this key.
+    Report,
+    /// The observer is new, or the watch makes sure that it has missed nothing.
+    Check,
 }
 
 /// What the store has answered about the key of an observer.
@@ -138,6 +128,7 @@ impl Watch {
             paused: HashSet::new(),
             looks: TaskSet::new(SLOW_AFTER),
             urgent: VecDeque::new(),
+            paced: PacedLooks::default(),
             checks: VecDeque::new(),
             check_all_again: false,
         }
@@ -145,14 +136,18 @@ impl Watch {
 
     /// Handles the next event. Cancel safe.
     pub(super) async fn turn(&mut self) {
-        let pause = self.due_at().map(|at| at.since(self.clock.now()));
+        let now = self.clock.now();
+        let pause = self.due_at().map(|at| at.since(now));
+        let paced = self.paced.due_at().map(|at| at.since(now));
         tokio::select! {
             Some((number, change)) = self.changes.recv() => self.changed(number, change),
             Some(Ok(finished)) = self.tasks.join_next() => match finished {
                 Finished::Opened(result) => self.opened(result),
                 Finished::Paused(observer) => {
                     self.paused.remove(&observer.as_ptr().addr());
-                    interested(&observer).into_iter().for_each(|observer| self.check(observer));
+                    if let Some(observer) = interested(&observer) {
+                        self.check(observer);
+                    }
                 }
             },
             looked = self.looks.next(), if !self.looks.is_empty() => {
@@ -160,9 +155,16 @@ impl Watch {
                 if self.checks.is_empty() && std::mem::take(&mut self.check_all_again) {
                     self.check_all();
                 }
-                looked.into_iter().for_each(|looked| self.looked(looked));
+                if let Some(looked) = looked {
+                    self.looked(looked);
+                }
             }
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => self.maintain(),
+            () = sleep(paced.unwrap_or_default()), if paced.is_some() => {
+                if let Some(observer) = self.paced.take(self.clock.now()) {
+                    self.look(observer, Cause::Report);
+                }
+            }
         }
     }
 
@@ -177,7 +179,7 @@ impl Watch {
         }
         let address = Arc::as_ptr(&observer).addr();
         self.observers.insert((observer.owned().key.clone(), address), Arc::downgrade(&observer));
-        self.look(observer);
+        self.look(observer, Cause::Check);
     }
 
     /// When the watch has to be opened, checked or closed.
@@ -196,8 +198,8 @@ impl Watch {
         }
     }
 
-    fn look(&mut self, observer: Arc<dyn Observer>) {
-        self.urgent.push_back(observer);
+    fn look(&mut self, observer: Arc<dyn Observer>, cause: Cause) {
+        self.urgent.push_back((observer, cause));
         self.start_looks();
     }
 
@@ -268,8 +270,10 @@ impl Watch {
                     of_key.map(|(id, observer)| (id.clone(), interested(observer))).collect();
                 for (id, observer) in of_key {
                     match observer {
-                        Some(observer) if observer.asks_after_report() => self.look(observer),
-                        Some(_) => {}
+                        Some(observer) => match observer.reported() {
+                            Pace::AtOnce => self.look(observer, Cause::Report),
+                            Pace::Paced => self.paced.add(&observer),
+                        },
                         None => drop(self.observers.remove(&id)),
                     }
                 }
@@ -345,7 +349,8 @@ impl Watch {
             return self.checks.clear();
         };
         while self.looks.quick() < MAX_LOOKS
-            && let Some(observer) = self.urgent.pop_front().or_else(|| self.checks.pop_front())
+            && let Some((observer, cause)) =
+                self.urgent.pop_front().or_else(|| Some((self.checks.pop_front()?, Cause::Check)))
         {
             let watch = Arc::clone(watch);
             let number = self.number;
@@ -353,6 +358,7 @@ impl Watch {
                 let token = observer.token();
                 let mut owned = observer.owned();
                 owned.token = token.as_ref().unwrap_or(owned.token);
+                owned.is_after_report = cause == Cause::Report;
                 let result = caught(watch.look(owned)).await;
                 Looked { observer, result, number }
             }));
@@ -364,10 +370,6 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.metrics.set_watch_up(None);
     }
-}
-
-fn interested(observer: &Weak<dyn Observer>) -> Option<Arc<dyn Observer>> {
-    observer.upgrade().filter(|observer| observer.is_interested())
 }
 
 /// A panic, for example of a metrics recorder, counts as an error. The command is repeated later.

@@ -27,9 +27,9 @@ use tokio::time::{Sleep, sleep};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::silence::{AnswerCount, Silence};
 use super::task::spawn;
 use super::tracking::Tracking;
-use crate::clock::{Clock, Moment};
 use crate::store::redis::protocol::parser::Parser;
 
 /// Bytes that are reserved for replies: enough for those to a few hundred commands in one read.
@@ -57,6 +57,7 @@ pub(crate) struct Pipe {
 struct Shared {
     queue: Mutex<Queue>,
     driver: AtomicWaker,
+    answered: AnswerCount,
 }
 
 #[derive(Default)]
@@ -69,8 +70,8 @@ struct Queue {
     unanswered: usize,
     /// Why the connection was closed.
     closed: Option<RedisError>,
-    /// When that was, unless only a command has found it out.
-    closed_at: Option<Moment>,
+    /// How many requests were accepted so far.
+    sent: u64,
 }
 
 /// A task that waits for replies.
@@ -121,9 +122,11 @@ impl Pipe {
         self.shared.queue.lock().closed.clone()
     }
 
-    /// When it was closed, if no command was under way. Otherwise that may have been long before.
-    pub(crate) fn closed_at(&self) -> Option<Moment> {
-        self.shared.queue.lock().closed_at
+    /// The silence from now on. `None` if no request waits for its reply.
+    pub(super) fn silence(&self) -> Option<Silence> {
+        let sent = self.shared.queue.lock().sent;
+        let answered = self.shared.answered.get();
+        (answered < sent).then(|| Silence::new(&self.shared.answered, answered))
     }
 
     /// Sends the commands that `write` appends, in one write. It returns how many there are. The future returns the reply, or an
@@ -164,6 +167,7 @@ impl Queue {
             return false;
         }
         let wakes = self.commands.is_empty();
+        self.sent += 1;
         let missing = write(&mut self.commands);
         self.waiting.push_back(PendingReply { missing, is_asking, first: None, answer });
         wakes
@@ -238,7 +242,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         self.waker.get_or_insert_with(|| cx.waker().clone());
         let reason = ready!(self.poll(cx));
         self.waker = None;
-        self.shared.queue.lock().closed_at = self.waiting.is_empty().then(|| Clock::system().now());
         for waiting in self.waiting.drain(..) {
             let _ = waiting.answer.send(Err(reason.clone()));
         }
@@ -368,6 +371,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                 continue;
             }
             if let Some(PendingReply { first, answer, .. }) = self.waiting.pop_front() {
+                self.shared.answered.add_one();
                 let _ = answer.send(Ok(match first {
                     Some(first) => Value::Array(vec![first, reply]),
                     None => reply,

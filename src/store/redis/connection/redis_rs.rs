@@ -17,6 +17,7 @@ use redis::{
 use tokio::net::lookup_host;
 
 use super::settings::Options;
+use super::silence::{AnswerCount, Silence};
 use super::tracking::Tracking;
 use crate::store::StoreError;
 use crate::store::redis::protocol::classify::store_error;
@@ -26,13 +27,13 @@ const QUEUE: usize = 1 << 20;
 
 pub(crate) type Pool = bb8::Pool<RedisConnectionManager>;
 
-pub(crate) struct Multiplexed(MultiplexedConnection);
+pub(crate) struct Multiplexed(MultiplexedConnection, AnswerCount);
 
 impl Multiplexed {
     pub(super) async fn from_pool(pool: &Pool) -> RedisResult<Self> {
         let mut connection = pool.dedicated_connection().await?;
         connection.set_response_timeout(Duration::MAX);
-        Ok(Self(connection))
+        Ok(Self(connection, AnswerCount::default()))
     }
 
     /// Connects and logs in.
@@ -73,7 +74,14 @@ impl Multiplexed {
             }
             info => Client::open(info),
         };
-        client?.get_multiplexed_async_connection_with_config(&config).await.map(Self)
+        let connection = client?.get_multiplexed_async_connection_with_config(&config).await?;
+        Ok(Self(connection, AnswerCount::default()))
+    }
+
+    /// The silence from now on. The `redis` crate does not show replies to commands that were cancelled,
+    /// so a connection that is only slow can count as silent.
+    pub(super) fn silence(&self) -> Silence {
+        Silence::new(&self.1, self.1.get())
     }
 
     /// Starts a harmless command and cancels it, because the `redis` crate has no way to ask.
@@ -92,6 +100,7 @@ impl Multiplexed {
             Some(replies) => replies.map_err(|error| store_error(&error).never_sent())?,
             None => sending.await.map_err(|error| store_error(&error))?,
         };
+        self.1.add_one();
         let asking = usize::from(is_asking);
         let mut replies: Vec<_> = replies.into_iter().skip(asking).step_by(1 + asking).collect();
         Ok(if replies.len() == 1 { replies.remove(0) } else { Value::Array(replies) })

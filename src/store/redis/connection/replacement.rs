@@ -1,18 +1,16 @@
-//! The event "the server may have been replaced", for one address, Sentinel and clusters.
+//! When new work is delayed, because the server may have been restarted or replaced.
 //!
-//! After a restart or fail-over, the server may lack locks whose work still runs. So the event makes this
-//! process look at its held locks, and delays new work until other processes have done the same.
+//! After a restart or fail-over, the server may lack locks whose work still runs. Each process then
+//! renews its held locks at once, and delays new work until the other processes have done the same.
 //!
-//! The documented permissions allow no `INFO`, and a marker key would survive in snapshots and replicas.
-//! But a replacement needs a new connection. Many providers close idle ones, so a server is *suspected*
-//! only with evidence:
+//! **The delay belongs to the connection that grants a lock.** A connection that was open before the
+//! event still leads to the same server, so its grants are never delayed. A newer one may lead to a
+//! successor. Its grants are delayed if there was [`Evidence`] before it was opened, **from the first
+//! lock command that such a connection has executed, for 0.5 s.** Before that command, the server may
+//! still load its data, and holders cannot notice their loss.
 //!
-//! - it has refused a connection or a write, or has closed a connection that was in use, or just now;
-//! - its name leads to other addresses, or its connection ids have started again;
-//! - the sentinels or the cluster name it instead of another master.
-//!
-//! The event is the first lock command that a suspected server executes on a newer connection. Before
-//! that, it may still load its data, and holders cannot notice their loss.
+//! The close of an idle connection is no evidence, because many providers close idle ones. The
+//! documented permissions allow no `INFO`, and a marker key would survive in snapshots and replicas.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,184 +24,219 @@ use tokio::sync::watch;
 use crate::clock::{Clock, Moment};
 use crate::log;
 
-/// Twice the time in which a holder learns of a new master. Its look and its stop need the rest.
+/// A holder needs up to 250 ms to find the new master, and as long again to check its lock and stop
+/// its handler.
 const START_DELAY: Duration = Duration::from_millis(500);
-/// Addresses of one name that are remembered. A load balancer has a few, and returns them by turns.
+/// How many addresses of one name are remembered. A load balancer has a few, and returns them by turns.
 const MAX_ADDRESSES: usize = 16;
+
+/// What suggests that newer connections may lead to another server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    /// The other end has closed a connection that was in use.
+    Closed,
+    /// A connection has left a command unanswered until its successor was open. That is all that a
+    /// host shows which dies without closing anything. A long stall looks the same.
+    Silent,
+    /// The server is a replica now, or loads its data.
+    RefusedWrite,
+    RefusedConnection,
+    /// A connection was closed, and its successor has no higher id. A server counts its connections
+    /// from its start, so this shows a restart to a process that was idle.
+    LowerId,
+    OtherAddress,
+    /// The sentinels or the cluster name this server instead of another one.
+    Promoted,
+}
+
+impl Evidence {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Closed => "a connection was closed",
+            Self::Silent => "a connection has stopped answering",
+            Self::RefusedWrite => "a write was refused",
+            Self::RefusedConnection => "a connection has failed",
+            Self::LowerId => "its connection ids have started again",
+            Self::OtherAddress => "its name has another address",
+            Self::Promoted => "another server has become the master",
+        }
+    }
+}
 
 /// What the connections of one store know about its servers.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
-    /// By name. A store meets few servers in its life.
+    /// The servers by their names. A store meets few in its life, so none is removed.
     servers: Mutex<HashMap<String, Arc<Server>>>,
-    event: Arc<Event>,
+    signals: Arc<Signals>,
 }
 
+/// What the engine reads, through a [`ServerMonitor`](crate::store::ServerMonitor).
 #[derive(Debug, Default)]
-struct Event {
-    /// The [`Moment`] from which work may start. Each grant reads it.
-    delayed_until: AtomicU64,
-    /// See [`ServerMonitor::changed`](crate::store::ServerMonitor::changed).
-    changes: watch::Sender<u64>,
+struct Signals {
+    /// The [`Moment`] from which work may start. Only an attempt on a delayed connection sets it, and
+    /// each grant reads it. So a lock that is handed over within the process inherits the delay.
+    work_starts_at: AtomicU64,
+    /// Counts how often all held locks have to be renewed at once.
+    rechecks: watch::Sender<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Server {
     name: String,
-    event: Arc<Event>,
-    /// Whether `state` has a suspicion. Each reply reads it.
-    is_suspected: AtomicBool,
+    signals: Arc<Signals>,
+    /// Whether `state` has a suspicion or a delay. Each reply reads this instead of locking the mutex.
+    is_in_doubt: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
+    /// Evidence after which no newer connection has executed a lock command yet.
     suspicion: Option<Suspicion>,
-    /// Connections from before this time led to the server that was replaced last. They all end, one
-    /// after the other, and that is no new evidence.
-    replaced_at: Moment,
-    /// The connection id of the last handshake.
-    last_id: Option<i64>,
+    delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
     has_connected: bool,
-    /// It has refused a command because it is not ready, since the last call of `look_again`.
+    /// The server has refused a command because it was not ready, and no renewal has tried it since.
     was_not_ready: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
-    /// Connections that were opened since may lead to the successor.
+    /// Connections that were opened from this time on may lead to a successor.
     since: Moment,
-    reason: &'static str,
+    evidence: Evidence,
+}
+
+/// Locks from connections that were opened `since` then may be used from `until` on.
+#[derive(Clone, Copy, Debug)]
+struct Delay {
+    since: Moment,
+    until: Moment,
+}
+
+/// What a lock command can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Executed {
+    /// The command may have granted a lock.
+    Attempt,
+    Other,
 }
 
 impl Replacements {
     pub(super) fn server(&self, name: String) -> Arc<Server> {
         let new = |name: &String| {
-            let event = Arc::clone(&self.event);
+            let signals = Arc::clone(&self.signals);
             Arc::new(Server {
                 name: name.clone(),
-                event,
-                is_suspected: false.into(),
+                signals,
+                is_in_doubt: false.into(),
                 state: Mutex::default(),
             })
         };
         Arc::clone(self.servers.lock().entry(name).or_insert_with_key(new))
     }
 
+    /// For how long the work of a lock that was just granted has to wait. Usually zero.
     pub(crate) fn start_delay(&self) -> Duration {
-        let until = Moment(self.event.delayed_until.load(Ordering::Acquire));
-        // Most processes never have the event, and need not read the clock.
+        let until = Moment(self.signals.work_starts_at.load(Ordering::Acquire));
+        // Most processes never have a delay, and need not read the clock.
         if until == Moment(0) { Duration::ZERO } else { until.since(Clock::system().now()) }
     }
 
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.event.changes.subscribe()
+        self.signals.rechecks.subscribe()
     }
 }
 
 impl Server {
+    /// Whether there is evidence, and no newer connection has executed a lock command yet.
     pub(crate) fn is_suspected(&self) -> bool {
-        self.is_suspected.load(Ordering::Acquire)
+        self.state.lock().suspicion.is_some()
     }
 
-    /// Whether any part of the store has had a connection to it.
+    /// Whether any part of the store has had a connection to this server.
     pub(crate) fn has_connected(&self) -> bool {
         self.state.lock().has_connected
     }
 
-    fn suspect(&self, state: &mut State, since: Moment, reason: &'static str) {
-        if state.suspicion.is_none_or(|earlier| since < earlier.since) {
-            state.suspicion = Some(Suspicion { since, reason });
-            self.is_suspected.store(true, Ordering::Release);
-        }
+    pub(super) fn connected(&self) {
+        self.state.lock().has_connected = true;
     }
 
-    /// Notes evidence from a connection, or an attempt to connect, that began at `opened_at`.
-    fn suspect_since_now(&self, opened_at: Moment, reason: &'static str) {
+    /// Notes evidence that concerns the connections which are opened from `since` on.
+    pub(super) fn suspect(&self, since: Moment, evidence: Evidence) {
         let mut state = self.state.lock();
-        if opened_at >= state.replaced_at {
-            self.suspect(&mut state, Clock::system().now(), reason);
+        if state.suspicion.is_none_or(|earlier| since < earlier.since) {
+            state.suspicion = Some(Suspicion { since, evidence });
         }
+        self.is_in_doubt.store(true, Ordering::Release);
     }
 
-    pub(super) fn refused_connection(&self, began: Moment) {
-        self.suspect_since_now(began, "a connection has failed");
+    /// Notes evidence that concerns all connections which are not open yet.
+    pub(super) fn suspect_from_now(&self, evidence: Evidence) {
+        self.suspect(Clock::system().now(), evidence);
     }
 
-    pub(super) fn refused_write(&self, opened_at: Moment) {
-        self.suspect_since_now(opened_at, "a write was refused");
-    }
-
-    pub(super) fn closed(&self, opened_at: Moment, was_in_use: bool, closed_at: Option<Moment>) {
-        // An idle connection counts only as long as a holder may not have noticed the same.
-        if was_in_use || closed_at.is_some_and(|at| Clock::system().now() < at + START_DELAY) {
-            self.suspect_since_now(opened_at, "a connection was closed");
-        }
-    }
-
+    /// The server's name has been resolved to these addresses.
     pub(super) fn resolved(&self, addresses: &[SocketAddr]) {
         let mut state = self.state.lock();
-        if !state.addresses.is_empty() && !addresses.iter().any(|address| state.addresses.contains(address)) {
-            self.suspect(&mut state, Clock::system().now(), "its name has another address");
+        let known = &mut state.addresses;
+        let has_moved = !known.is_empty() && !addresses.iter().any(|address| known.contains(address));
+        known.retain(|known| !addresses.contains(known));
+        known.splice(..0, addresses.iter().copied());
+        known.truncate(MAX_ADDRESSES);
+        drop(state);
+        if has_moved {
+            self.suspect_from_now(Evidence::OtherAddress);
         }
-        state.addresses.retain(|known| !addresses.contains(known));
-        state.addresses.splice(..0, addresses.iter().copied());
-        state.addresses.truncate(MAX_ADDRESSES);
-    }
-
-    /// To be read before a handshake, because handshakes can end in another order than they began.
-    pub(super) fn last_id(&self) -> Option<i64> {
-        self.state.lock().last_id
-    }
-
-    /// A handshake has ended. `id` is that of `HELLO`, and `last_id` that from before the handshake.
-    pub(super) fn connected(&self, opened_at: Moment, id: Option<i64>, last_id: Option<i64>) {
-        let mut state = self.state.lock();
-        if id.zip(last_id).is_some_and(|(id, last_id)| id <= last_id) {
-            self.suspect(&mut state, opened_at, "its connection ids have started again");
-        }
-        state.last_id = id.or(state.last_id);
-        state.has_connected = true;
     }
 
     /// The sentinels or the cluster name this server instead of another one.
     pub(crate) fn promoted(&self) {
-        // Any connection counts, because one may have been opened while the server was a replica.
-        self.suspect(&mut self.state.lock(), Moment(0), "another server has become the master");
-        self.look();
+        // All connections count, because one may have been opened while the server was a replica.
+        self.suspect(Moment(0), Evidence::Promoted);
+        self.request_recheck();
     }
 
-    /// It has executed a lock command on a connection that was opened then.
+    /// The server has executed a lock command on a connection that was opened at `opened_at`.
     #[inline]
-    pub(super) fn executed(&self, opened_at: Moment) {
-        if self.is_suspected() {
-            self.confirm(opened_at);
+    pub(super) fn executed(&self, opened_at: Moment, command: Executed) {
+        if self.is_in_doubt.load(Ordering::Acquire) {
+            self.apply_rule(opened_at, command);
         }
     }
 
+    /// The rule of this module.
     #[cold]
-    fn confirm(&self, opened_at: Moment) {
+    fn apply_rule(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
         let mut state = self.state.lock();
-        let Some(Suspicion { since, reason }) =
-            state.suspicion.take_if(|suspicion| opened_at >= suspicion.since)
-        else {
-            return;
+        let running = state.delay.filter(|delay| now < delay.until);
+        let confirmed = state.suspicion.take_if(|suspicion| opened_at >= suspicion.since);
+        state.delay = match confirmed {
+            Some(Suspicion { since, .. }) => {
+                let since = running.map_or(since, |running| running.since.min(since));
+                Some(Delay { since, until: now + START_DELAY })
+            }
+            None => running,
         };
-        state.replaced_at = state.replaced_at.max(since);
-        // Before the flag, so that a grant in another thread finds one of the two.
-        let earlier = Moment(self.event.delayed_until.fetch_max((now + START_DELAY).0, Ordering::AcqRel));
-        self.is_suspected.store(false, Ordering::Release);
+        if let Some(delay) =
+            state.delay.filter(|delay| opened_at >= delay.since && command == Executed::Attempt)
+        {
+            self.signals.work_starts_at.fetch_max(delay.until.0, Ordering::AcqRel);
+        }
+        self.is_in_doubt.store(state.suspicion.is_some() || state.delay.is_some(), Ordering::Release);
         drop(state);
-        self.look();
-        // One replacement can leave several kinds of evidence.
-        if now >= earlier {
+        let Some(Suspicion { evidence, .. }) = confirmed else { return };
+        self.request_recheck();
+        // One replacement leaves evidence on each connection, and is logged once.
+        if running.is_none() {
             let server = self.name.clone();
             log::write(move || {
                 tracing::warn!(
                     server,
-                    reason,
+                    reason = evidence.as_str(),
                     delay = ?START_DELAY,
                     "lock store may have been replaced: held locks are checked, and new work waits"
                 )
@@ -211,21 +244,22 @@ impl Server {
         }
     }
 
-    /// Makes the engine look at its held locks. That alone delays no work.
-    pub(crate) fn look(&self) {
-        self.event.changes.send_modify(|looks| *looks += 1);
+    /// Makes the engine renew all its held locks at once. That alone delays no work, so it needs no evidence.
+    pub(crate) fn request_recheck(&self) {
+        self.signals.rechecks.send_modify(|count| *count += 1);
     }
 
-    /// It has refused a command, because it loads its data, or has not taken over its role yet.
-    pub(super) fn is_not_ready(&self) {
-        self.state.lock().was_not_ready = true;
+    /// The server has refused a command, because it loads its data or has not taken over its role yet.
+    pub(super) fn note_not_ready(&self) {
+        let mut state = self.state.lock();
+        state.was_not_ready |= state.suspicion.is_some();
     }
 
-    /// Makes the engine repeat one look that the server was not ready for, sooner than a failed renewal is
-    /// repeated. Its success is the event.
-    pub(crate) fn look_again(&self) {
+    /// If a suspected server was not ready, makes the engine repeat one failed renewal now. Its success
+    /// starts the delay and renews all other locks. Their own retries could come after the delay has ended.
+    pub(crate) fn retry_if_not_ready(&self) {
         if std::mem::take(&mut self.state.lock().was_not_ready) {
-            self.event.changes.send_modify(|_| ());
+            self.signals.rechecks.send_modify(|_| ());
         }
     }
 }

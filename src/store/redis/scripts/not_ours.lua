@@ -3,7 +3,7 @@
 --
 -- After a fail-over, this may be the old master, which keeps its connections although it is an
 -- outdated replica now, or has lost its replicas. Then it refuses every write. So all scripts but
--- holder.lua write before they answer, even if there is nothing to change. A master that refuses the
+-- holder.lua and a look after a report write before they answer, even if there is nothing to change. A master that refuses the
 -- write because it is full still knows the holder.
 local written
 if holder then

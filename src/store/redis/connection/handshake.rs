@@ -1,0 +1,248 @@
+//! Opens one connection: the socket, TLS, the login and the greeting.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{Fuse, FusedFuture};
+use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisResult};
+use tokio::time::{sleep, timeout};
+
+use super::connector::{Connector, ON_REPLICA, Source};
+use super::greeting::{Greeting, greet, log_in};
+use super::link::{Link, Transport};
+use super::pipe::Pipe;
+use super::redis_rs::Multiplexed;
+use super::replacement;
+use super::settings::Settings;
+use super::stage::{Progress, Stage};
+use super::tcp;
+use super::tracking::Tracking;
+use crate::clock::Clock;
+use crate::log;
+use crate::store::redis::protocol::classify::store_error;
+use crate::store::{Evidence, StoreError, StoreErrorKind};
+
+/// A handshake may never be answered although the server works. So a further one begins beside it, and is
+/// replaced after the first of these pauses. TCP would wait for longer and longer, and a holder would reconnect
+/// later than new work starts. Until the time of a handshake is known, the pauses double up to the second.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LAST_PAUSE: Duration = Duration::from_secs(1);
+
+impl Connector {
+    /// Refuses a replica that sentinels have named. For one in the URL, there is no other server.
+    fn accept_role(&self, is_replica: bool) -> Result<(), StoreError> {
+        if self.announced.is_some() && is_replica {
+            let message = "the server is a replica, although the sentinels name it as the master";
+            return Err(StoreError::new(StoreErrorKind::ReadOnly, message));
+        }
+        if !self.shared.is_replica.swap(is_replica, Ordering::Relaxed) && is_replica {
+            let server = self.name(Stage::Greeting);
+            log::write(move || tracing::warn!(server, advice = ON_REPLICA, "lock store is a replica"));
+        }
+        Ok(())
+    }
+
+    /// Opens a connection. The first of several handshakes to succeed or fail decides.
+    pub(crate) async fn open(&self, limit: Duration, progress: &Progress) -> Result<Arc<Link>, StoreError> {
+        let started = Clock::system().now();
+        let (first, further) = self.greetings();
+        let race = async {
+            let mut first_handshake = pin!(self.negotiate(first, progress).fuse());
+            let mut further_handshake = pin!(Fuse::terminated());
+            let mut greeting = first;
+            let mut pause = FIRST_PAUSE;
+            let mut has_room = true;
+            loop {
+                let result = tokio::select! {
+                    biased;
+                    result = &mut first_handshake => result,
+                    result = &mut further_handshake => result,
+                    () = sleep(pause.max(self.usual_handshake())), if has_room => {
+                        if self.usual_handshake().is_zero() {
+                            pause = (pause * 2).min(LAST_PAUSE);
+                        }
+                        further_handshake.set(self.negotiate(greeting, progress).fuse());
+                        greeting = further;
+                        continue;
+                    }
+                };
+                let has_other = !first_handshake.is_terminated() || !further_handshake.is_terminated();
+                match result {
+                    // The other handshake may have the last free connection.
+                    Err(error) if is_full(&error) && has_other => has_room = false,
+                    result => return result,
+                }
+            }
+        };
+        let timed_out =
+            |_| Err(StoreError::new(StoreErrorKind::Timeout, format!("no connection within {limit:?}")));
+        let link = timeout(limit, race).await.unwrap_or_else(timed_out);
+        // A server that is slow or full, or that refuses the login, is still the same.
+        if let Err(error) = &link
+            && error.kind() == StoreErrorKind::Connect
+            && error.evidence() == Evidence::StoreFailed
+            && !is_full(error)
+            // With TLS, a full server closes the connection without a word.
+            && !self.links().iter().any(|link| link.is_good() && link.is_in_use())
+        {
+            self.server().suspect_from_now(replacement::Evidence::RefusedConnection);
+        }
+        let link = Arc::new(link.map_err(|error| self.explain(error, progress.stage()).never_sent())?);
+        let took = Clock::system().now().since(started);
+        let mut fastest = self.shared.fastest_handshake.lock();
+        *fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
+        Ok(link)
+    }
+
+    /// Names the server and the likely cause in the error of a connection.
+    pub(crate) fn explain(&self, error: StoreError, stage: Stage) -> StoreError {
+        // After one connection has worked, the scheme is not the cause.
+        let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
+        let stage = if has_worked { Stage::Greeting } else { stage };
+        let advice = stage.advice(&error, self.announced.is_some());
+        error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
+    }
+
+    /// The greeting to try first, and the one for a server that stays silent after it.
+    fn greetings(&self) -> (Greeting, Greeting) {
+        let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
+            _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),
+            _ if !self.shared.hello.is_on() => Greeting::Minimal,
+            Some(ProtocolVersion::RESP3) => Greeting::Resp3,
+            _ => Greeting::Hello,
+        };
+        (first, Greeting::Minimal)
+    }
+
+    /// A handshake that does without the optional commands if they cost the connection.
+    async fn negotiate(&self, greeting: Greeting, progress: &Progress) -> Result<Link, StoreError> {
+        let has_callback = self.settings().is_some_and(|settings| settings.options.credentials.is_some());
+        let is_refusal = |error: &StoreError| {
+            use StoreErrorKind::{Connect, NoPermission, Protocol, Server};
+            greeting != Greeting::Minimal
+                && progress.stage() >= Stage::PlainGreeting
+                && matches!(error.kind(), Connect | Protocol | NoPermission | Server)
+                && !is_full(error)
+        };
+        let first = match self.handshake(greeting, progress).await {
+            // The password may have been replaced after it was given.
+            Err(error) if has_callback && error.kind() == StoreErrorKind::Auth => {
+                self.handshake(greeting, progress).await
+            }
+            result => result,
+        };
+        if !first.as_ref().is_err_and(is_refusal) {
+            return first;
+        }
+        let minimal = self.handshake(Greeting::Minimal, progress).await?;
+        // Once more, because the server may have been restarting.
+        let again = self.handshake(greeting, progress).await;
+        if again.as_ref().is_err_and(is_refusal)
+            && greeting != Greeting::Tracking
+            && self.shared.hello.turn_off()
+        {
+            log::write(|| tracing::info!("lock store closes connections after HELLO, so it is not sent"));
+        }
+        again.or(Ok(minimal))
+    }
+
+    async fn handshake(&self, greeting: Greeting, progress: &Progress) -> Result<Link, StoreError> {
+        let tracking = self.changes.clone().filter(|_| greeting == Greeting::Tracking).map(Tracking::new);
+        let failed = |error| store_error(&error);
+        let server = self.server();
+        let transport = match &self.source {
+            Source::Pool(pool) => {
+                let connection = Multiplexed::from_pool(pool).await.map_err(failed)?;
+                progress.reach(Stage::Greeting);
+                Transport::Multiplexed(connection)
+            }
+            Source::Settings(settings) => {
+                if settings.options.credentials.is_some() {
+                    progress.reach(Stage::Credentials);
+                }
+                let login = settings.login().await.map_err(failed)?;
+                let info =
+                    settings.info.clone().set_addr(settings.server(self.address())).set_redis_settings(login);
+                let transport =
+                    self.connect(settings, &info, tracking.clone(), progress).await.map_err(failed)?;
+                if let Transport::Pipe(_) = transport {
+                    log_in(&transport, info.redis_settings()).await?;
+                }
+                transport
+            }
+        };
+        let greeted = greet(&transport, greeting).await?;
+        greeted.hello.is_replica().map_or(Ok(()), |is_replica| self.accept_role(is_replica))?;
+        let mut link = Link::new(transport, Arc::clone(&server), greeted.round_trip);
+        server.connected();
+        link.connection_id = greeted.hello.connection_id();
+        link.role_question = greeted.role_question;
+        link.tracking = self.changes.as_ref().map(|_| {
+            let message = "the server does not accept HELLO 3 or CLIENT TRACKING";
+            let tracking = tracking.ok_or_else(|| StoreError::new(StoreErrorKind::NoPermission, message))?;
+            greeted.refusal.map_or(Ok(()), Err).inspect(|()| tracking.started())
+        });
+        Ok(link)
+    }
+
+    async fn connect(
+        &self,
+        settings: &Settings,
+        info: &ConnectionInfo,
+        tracking: Option<Arc<Tracking>>,
+        progress: &Progress,
+    ) -> RedisResult<Transport> {
+        let by_redis_rs = |tracking| Box::pin(Multiplexed::open(info.clone(), &settings.options, tracking));
+        let (transport, stage) = match info.addr() {
+            ConnectionAddr::Tcp(host, port) => {
+                let stream = tcp::connect(host, *port, info.tcp_settings(), &self.server(), progress).await?;
+                (Transport::Pipe(Pipe::new(stream, tracking)), Stage::PlainGreeting)
+            }
+            #[cfg(unix)]
+            ConnectionAddr::Unix(path) => {
+                let stream = tokio::net::UnixStream::connect(path).await?;
+                (Transport::Pipe(Pipe::new(stream, tracking)), Stage::Greeting)
+            }
+            #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+            ConnectionAddr::TcpTls { host, port, insecure, tls_params: None } => {
+                let certificates = settings.options.read_certificates()?;
+                let stream = tcp::connect(host, *port, info.tcp_settings(), &self.server(), progress).await?;
+                progress.reach(Stage::Tls);
+                let peer =
+                    super::tls::Peer { host, is_announced: self.announced.is_some(), is_insecure: *insecure };
+                let transport =
+                    match Box::pin(super::tls::connect(stream, peer, &settings.options, &certificates)).await
+                    {
+                        // The application may have given the `redis` crate other roots than the system's.
+                        Err(error)
+                            if certificates.authorities.is_none()
+                                && error.to_string().contains("UnknownIssuer") =>
+                        {
+                            let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
+                                // The second: `redis` is compiled without TLS.
+                                redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
+                                _ => other,
+                            });
+                            Transport::Multiplexed(other?)
+                        }
+                        stream => Transport::Pipe(Pipe::new(stream?, tracking)),
+                    };
+                (transport, Stage::Greeting)
+            }
+            _ => {
+                // The `redis` crate sends `HELLO 3` itself, and does not tell how far it has come.
+                progress.reach(Stage::Greeting);
+                (Transport::Multiplexed(by_redis_rs(tracking).await?), Stage::Greeting)
+            }
+        };
+        progress.reach(stage);
+        Ok(transport)
+    }
+}
+
+fn is_full(error: &StoreError) -> bool {
+    error.to_string().contains("max number of clients")
+}

@@ -1,0 +1,39 @@
+//! Tells whether a connection has answered anything since a certain moment.
+//!
+//! The commands that were waiting may have timed out long ago, so their futures cannot tell.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Counts the requests that a connection has answered.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AnswerCount(Arc<AtomicU64>);
+
+/// The count of a connection at one moment. It does not keep the connection open.
+#[derive(Debug)]
+pub(super) struct Silence {
+    count: AnswerCount,
+    began_at: u64,
+}
+
+impl AnswerCount {
+    pub(super) fn add_one(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Silence {
+    /// The silence of a connection that has answered `began_at` requests so far.
+    pub(super) fn new(count: &AnswerCount, began_at: u64) -> Self {
+        Self { count: count.clone(), began_at }
+    }
+
+    /// Whether the connection has answered nothing since.
+    pub(super) fn lasts(&self) -> bool {
+        self.count.get() == self.began_at
+    }
+}
