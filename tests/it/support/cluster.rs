@@ -6,7 +6,8 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::eventually::{eventually, secs, within};
+use super::eventually::{eventually, secs};
+use super::process::output_of;
 use super::redis_server::RedisServer;
 
 /// Slots 3300, 7365 and 15495: one key on each of the three masters.
@@ -55,19 +56,7 @@ impl Cluster {
         let servers = (0..nodes).map(|_| RedisServer::start_over(tls, &options));
         let nodes = futures_util::future::join_all(servers).await;
         let cluster = Self { nodes };
-        let mut command = Command::new("redis-cli");
-        if tls {
-            command.args(["--tls", "--cacert", &super::tls::Certificates::shared().path("ca.pem")]);
-        }
-        command
-            .args(["--cluster", "create"])
-            .args(cluster.nodes.iter().map(|node| node.announced().to_string()));
-        let replicas = (cluster.nodes.len() / 3 - 1).to_string();
-        command.args(["--cluster-replicas", &replicas, "--cluster-yes"]);
-        let output = within("redis-cli", secs(120), spawn_blocking(move || command.output())).await;
-        let output = output.expect("no panic");
-        let output = output.expect("redis-cli (apt-get install redis-tools)");
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        cluster.join_nodes(tls).await;
         for node in &cluster.nodes {
             eventually("the cluster to be up", secs(30), async || {
                 let state: String = node.command(&["CLUSTER", "INFO"]).await;
@@ -78,6 +67,41 @@ impl Cluster {
         }
         cluster.until_replicating().await;
         cluster
+    }
+
+    /// Introduces the nodes to each other, and gives them their slots and masters.
+    ///
+    /// A node gives up on a `CLUSTER MEET` after its node time-out, and `redis-cli` then waits
+    /// forever for that node. On a busy machine, a handshake can take over a second, above all with
+    /// TLS. So the nodes have a long time-out until they have met.
+    async fn join_nodes(&self, tls: bool) {
+        const TIMEOUT: &str = "cluster-node-timeout";
+        let (_name, configured): (String, String) = self.nodes[0].command(&["CONFIG", "GET", TIMEOUT]).await;
+        for node in &self.nodes {
+            node.config_set(TIMEOUT, "30000").await;
+        }
+        let mut command = Command::new("redis-cli");
+        if tls {
+            command.args(["--tls", "--cacert", &super::tls::Certificates::shared().path("ca.pem")]);
+        }
+        command
+            .args(["--cluster", "create"])
+            .args(self.nodes.iter().map(|node| node.announced().to_string()));
+        let replicas = (self.nodes.len() / 3 - 1).to_string();
+        command.args(["--cluster-replicas", &replicas, "--cluster-yes"]);
+        let output = spawn_blocking(move || output_of(&mut command)).await;
+        let output = output.expect("redis-cli (apt-get install redis-tools)");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+        for node in &self.nodes {
+            eventually("the end of all handshakes", secs(60), async || {
+                let known: String = node.command(&["CLUSTER", "NODES"]).await;
+                known.lines().count() == self.nodes.len() && !known.contains("handshake")
+            })
+            .await;
+        }
+        for node in &self.nodes {
+            node.config_set(TIMEOUT, &configured).await;
+        }
     }
 
     /// A replica whose link is up gets commands only after its next acknowledgement, up to a second later.

@@ -1,12 +1,45 @@
-//! A child process that is killed when it is dropped.
+//! Child processes, which are killed when they are dropped or take too long.
 
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::mpsc;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use super::eventually::eventually_some;
 use super::log_lines::LogLines;
+
+/// No program that a test runs to its end takes longer than this.
+const BOUND: Duration = Duration::from_secs(120);
+
+/// Like [`Command::output`], with a time limit. Blocks the thread.
+///
+/// # Panics
+///
+/// If the program is missing, or was killed because it hung. The message contains its output.
+pub(crate) fn output_of(command: &mut Command) -> Output {
+    output_within(command, BOUND)
+}
+
+fn output_within(command: &mut Command, bound: Duration) -> Output {
+    let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let child = child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));
+    let (pid, (ended, output)) = (Pid::from_child(&child), mpsc::channel());
+    std::thread::spawn(move || ended.send(child.wait_with_output()));
+    if let Ok(output) = output.recv_timeout(bound) {
+        return output.expect("the output of a child can be read");
+    }
+    let _gone_already = kill_process(pid, Signal::KILL);
+    // A child of the killed program can keep the output open.
+    let so_far = output.recv_timeout(Duration::from_secs(10));
+    panic!("{command:?} did not end within {bound:?}: {so_far:?}");
+}
+
+#[test]
+#[should_panic(expected = "did not end within")]
+fn program_that_hangs_fails_its_test() {
+    output_within(Command::new("sleep").arg("600"), Duration::from_millis(10));
+}
 
 /// A running program, whose output is collected line by line.
 #[derive(Debug)]

@@ -131,8 +131,7 @@ pub(crate) struct PttlSamples {
 impl PttlSamples {
     /// Reads `key` every `pause`, on one connection.
     pub(crate) async fn of(server: &RedisServer, key: &str, pause: Duration) -> Self {
-        let client = redis::Client::open(server.url()).expect("a valid URL");
-        let mut connection = client.get_multiplexed_async_connection().await.expect("redis-server listens");
+        let mut connection = server.connection().await;
         let seen = Arc::new(Mutex::new(Vec::new()));
         let record = Arc::clone(&seen);
         let mut command = redis::cmd("PTTL");

@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue, RedisResult};
 
 use super::eventually::{eventually, ms, secs};
@@ -153,6 +154,11 @@ impl RedisServer {
         panic!("redis-server did not come back on port {}", self.port);
     }
 
+    /// A connection that stays open, with time limits for a busy machine.
+    pub(crate) async fn connection(&self) -> MultiplexedConnection {
+        connect(self.url()).await.expect("redis-server listens")
+    }
+
     /// Runs one command on a new connection.
     ///
     /// # Panics
@@ -251,12 +257,17 @@ fn owned(words: &[&str]) -> Vec<String> {
     words.iter().map(ToString::to_string).collect()
 }
 
-async fn run<T: FromRedisValue>(url: String, words: Vec<String>) -> RedisResult<T> {
+/// The default time limits of `redis`, 1 s and 500 ms, are too short for a busy machine.
+pub(super) async fn connect(url: String) -> RedisResult<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(Some(secs(10)))
         .set_response_timeout(Some(secs(30)));
     let client = redis::Client::open(url)?;
-    let mut connection = client.get_multiplexed_async_connection_with_config(&config).await?;
+    client.get_multiplexed_async_connection_with_config(&config).await
+}
+
+async fn run<T: FromRedisValue>(url: String, words: Vec<String>) -> RedisResult<T> {
+    let mut connection = connect(url).await?;
     let mut command = redis::Cmd::new();
     command.arg(words).query_async(&mut connection).await
 }

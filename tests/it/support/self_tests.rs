@@ -14,14 +14,19 @@ use super::running::Running;
 
 async fn connect(url: &str) -> RedisResult<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(Some(secs(5)))
-        .set_response_timeout(Some(ms(300)));
+        .set_connection_timeout(Some(secs(30)))
+        .set_response_timeout(Some(secs(30)));
     let client = redis::Client::open(url)?;
     client.get_multiplexed_async_connection_with_config(&config).await
 }
 
 async fn set(connection: &mut MultiplexedConnection, key: &str) -> RedisResult<()> {
     redis::cmd("SET").arg(key).arg("v").query_async(connection).await
+}
+
+/// Sends a `SET`, and returns whether it has no answer after 300 ms.
+async fn is_unanswered(connection: &mut MultiplexedConnection, key: &str) -> bool {
+    tokio::time::timeout(ms(300), set(connection, key)).await.is_err()
 }
 
 async fn behind_a_proxy() -> (RedisServer, Proxy, MultiplexedConnection) {
@@ -42,7 +47,7 @@ async fn proxy_without_faults_forwards_everything() {
 async fn frozen_proxy_delivers_after_it_was_resumed() {
     let (redis, proxy, mut connection) = behind_a_proxy().await;
     proxy.freeze();
-    assert!(set(&mut connection, "k").await.unwrap_err().is_timeout());
+    assert!(is_unanswered(&mut connection, "k").await);
     assert_eq!(redis.get("k").await, None);
     proxy.unfreeze();
     redis.until_key("k").await;
@@ -60,12 +65,12 @@ async fn frozen_proxy_accepts_connections_and_does_not_answer() {
 #[tokio::test]
 async fn proxy_delays_commands_and_replies_separately() {
     let (redis, proxy, mut connection) = behind_a_proxy().await;
-    proxy.delay_replies(ms(600));
-    assert!(set(&mut connection, "slow-reply").await.unwrap_err().is_timeout());
-    assert_ne!(redis.pttl("slow-reply").await, -2, "the command was not delayed");
+    proxy.delay_replies(secs(60));
+    assert!(is_unanswered(&mut connection, "slow-reply").await);
+    redis.until_key("slow-reply").await;
     proxy.delay_replies(ms(0));
-    proxy.delay_commands(secs(2));
-    assert!(set(&mut connection, "slow-command").await.unwrap_err().is_timeout());
+    proxy.delay_commands(secs(5));
+    assert!(is_unanswered(&mut connection, "slow-command").await);
     assert_eq!(redis.pttl("slow-command").await, -2, "the command is delayed");
     redis.until_key("slow-command").await;
 }
@@ -76,15 +81,15 @@ async fn swallowed_reply_is_missing_although_its_command_ran() {
     proxy.swallow_replies_to("set", 1);
     let () = redis::cmd("PING").query_async(&mut connection).await.unwrap();
     assert!(!proxy.has_swallowed_all());
-    assert!(set(&mut connection, "k").await.unwrap_err().is_timeout());
-    assert!(proxy.has_swallowed_all());
+    assert!(is_unanswered(&mut connection, "k").await);
+    eventually("the swallowed reply", secs(20), async || proxy.has_swallowed_all()).await;
     assert_eq!(redis.get("k").await.as_deref(), Some("v"));
-    assert!(set(&mut connection, "k").await.unwrap_err().is_timeout(), "later replies are swallowed too");
+    assert!(is_unanswered(&mut connection, "k").await, "later replies are swallowed too");
 
     let mut connection = connect(&proxy.url()).await.unwrap();
     proxy.swallow(1);
-    assert!(set(&mut connection, "k2").await.unwrap_err().is_timeout());
-    assert_eq!(redis.get("k2").await.as_deref(), Some("v"));
+    assert!(is_unanswered(&mut connection, "k2").await);
+    redis.until_key("k2").await;
 }
 
 #[tokio::test]
@@ -115,7 +120,7 @@ async fn server_can_be_paused_killed_and_restarted_empty() {
     let mut redis = RedisServer::start().await;
     let mut connection = connect(&redis.url()).await.unwrap();
     redis.pause().await;
-    assert!(set(&mut connection, "k").await.unwrap_err().is_timeout());
+    assert!(is_unanswered(&mut connection, "k").await);
     redis.resume();
     redis.until_key("k").await;
     redis.kill();
@@ -153,9 +158,9 @@ async fn monitor_records_and_counts_commands() {
 async fn pttl_of_a_key_is_sampled() {
     let redis = RedisServer::start().await;
     let samples = PttlSamples::of(&redis, "k", ms(5)).await;
-    let () = redis.command(&["SET", "k", "v", "PX", "200"]).await;
+    let () = redis.command(&["SET", "k", "v", "PX", "2000"]).await;
     let mut seen = Vec::new();
-    eventually("the key to exist and to expire", secs(10), async || {
+    eventually("the key to exist and to expire", secs(20), async || {
         seen.extend(samples.take());
         seen.iter().any(|left| *left > 0) && seen.last() == Some(&-2)
     })

@@ -10,7 +10,7 @@ use redis::{FromRedisValue, RedisResult, Value};
 
 use super::eventually::{eventually, eventually_some, secs};
 use super::process::Process;
-use super::redis_server::{RedisServer, free_port};
+use super::redis_server::{RedisServer, connect, free_port};
 
 /// A sentinel for the group `m`. Dropping it ends the process.
 #[derive(Debug)]
@@ -62,8 +62,7 @@ impl Sentinel {
     }
 
     async fn command<T: FromRedisValue>(&self, words: &[&str]) -> RedisResult<T> {
-        let client = redis::Client::open(format!("redis://{}/", self.addr()))?;
-        let mut connection = client.get_multiplexed_async_connection().await?;
+        let mut connection = connect(format!("redis://{}/", self.addr())).await?;
         redis::Cmd::new().arg(words).query_async(&mut connection).await
     }
 }
@@ -107,14 +106,16 @@ impl Sentinels {
             .await;
         }
         let sentinels = join_all((0..3).map(|_| Sentinel::start_over(tls, master.announced()))).await;
-        let group = Self { master, replicas: servers, sentinels };
-        eventually("the sentinels to know each other and the replicas", secs(30), async || {
-            let agreed: RedisResult<String> = group.command(&["SENTINEL", "CKQUORUM", "m"]).await;
-            let known: RedisResult<Vec<Value>> = group.command(&["SENTINEL", "REPLICAS", "m"]).await;
-            agreed.is_ok_and(|text| text.contains("3 usable")) && known.is_ok_and(|all| all.len() == replicas)
-        })
-        .await;
-        group
+        for sentinel in &sentinels {
+            eventually("each sentinel to know the others and the replicas", secs(60), async || {
+                let agreed: RedisResult<String> = sentinel.command(&["SENTINEL", "CKQUORUM", "m"]).await;
+                let known: RedisResult<Vec<Value>> = sentinel.command(&["SENTINEL", "REPLICAS", "m"]).await;
+                agreed.is_ok_and(|text| text.contains("3 usable"))
+                    && known.is_ok_and(|all| all.len() == replicas)
+            })
+            .await;
+        }
+        Self { master, replicas: servers, sentinels }
     }
 
     /// Hosts and ports of the sentinels, as in a URL.
@@ -135,6 +136,25 @@ impl Sentinels {
             let set = ["SENTINEL", "SET", "m", "down-after-milliseconds", &millis];
             let () = sentinel.command(&set).await.expect("the sentinel accepts the setting");
         }
+    }
+
+    /// Leaves fail-overs to [`fail_over`](Self::fail_over). Otherwise, the sentinels replace a master
+    /// that a busy machine delays by 500 ms, and abort a fail-over that takes 3 s.
+    pub(crate) async fn without_automatic_failover(self) -> Self {
+        self.set_down_after(secs(60)).await;
+        for sentinel in &self.sentinels {
+            let set = ["SENTINEL", "SET", "m", "failover-timeout", "60000"];
+            let () = sentinel.command(&set).await.expect("the sentinel accepts the setting");
+        }
+        self
+    }
+
+    /// Starts a planned fail-over. A sentinel refuses it until a replica has answered recently.
+    pub(crate) async fn fail_over(&self) {
+        eventually("the sentinel to accept the fail-over", secs(30), async || {
+            self.command::<()>(&["SENTINEL", "FAILOVER", "m"]).await.is_ok()
+        })
+        .await;
     }
 
     /// Waits until a replica has become a master, and returns it.
