@@ -244,10 +244,10 @@ async fn handler_whose_lock_expired_before_the_disconnect_is_stopped_and_counted
 async fn handler_whose_lock_is_lost_during_call_does_not_run_in_the_background() {
     let ends = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&ends);
-    let settings = LockSettings::builder().ttl(ms(100)).without_renewal().build().unwrap();
+    let settings = LockSettings::builder().ttl(secs(1)).without_renewal().build().unwrap();
     let locker = Locker::builder(MemoryStore::new(), "lock:").settings(settings).build().unwrap();
     let service = to_the_end(locker).layer(service_fn(move |_: Request<TestBody>| {
-        std::thread::sleep(ms(150));
+        std::thread::sleep(ms(1100));
         let ends = Arc::clone(&counted);
         async move {
             tokio::time::sleep(ms(50)).await;

@@ -4,11 +4,13 @@ use std::num::NonZeroU8;
 
 use tower_redis_lock::store::{OwnerToken, Release, StoreErrorKind};
 use tower_redis_lock::telemetry::names::FORCED_RELEASES;
-use tower_redis_lock::{KeeperMode, Locker, RedisStore};
+use tower_redis_lock::{KeeperMode, LockSettings, Locker, RedisStore};
 
 use crate::doubles::key;
 use crate::doubles::recorded::Recorded;
+use crate::support::eventually::secs;
 use crate::support::http::Refusal;
+use crate::support::lockers::redis_locker;
 use crate::support::orders_process::{Orders, key_of};
 use crate::support::proxy::Proxy;
 use crate::support::redis_server::RedisServer;
@@ -111,7 +113,8 @@ async fn forced_release_that_is_sent_twice_reports_what_it_released() {
         [(OwnerToken::random(), Release::NotOwned, 3), (second, Release::Released, 2)]
     {
         let proxy = Proxy::to(redis.addr()).await;
-        let operator = Locker::new(RedisStore::new(&proxy.url()).unwrap(), "orders:").unwrap();
+        let operator =
+            redis_locker(&proxy.url(), "orders:", LockSettings::builder().command_timeout(secs(3)));
         // So that of all scripts, only that of the release has to be sent in full.
         let () = redis.command(&["SCRIPT", "FLUSH"]).await;
         operator.holder(&export).await.unwrap();

@@ -4,6 +4,7 @@ use std::process::Command;
 
 use crate::support::eventually::secs;
 use crate::support::orders_process::{Orders, example, key_of};
+use crate::support::process::output_of;
 use crate::support::redis_server::RedisServer;
 use crate::support::settled::check_no_orphans;
 
@@ -36,7 +37,7 @@ async fn every_command_of_the_runbook_works_and_names_the_holder() {
         shell.args(["-euo", "pipefail", "-c", block]).env("PATH", path.as_ref().unwrap());
         shell.env("REDIS_URL", &as_service).env("ADMIN_URL", redis.url());
         shell.env("LOCK_PREFIX", "orders:").env("INSTANCE", orders.addr.to_string());
-        let output = tokio::task::spawn_blocking(move || shell.output().unwrap()).await.unwrap();
+        let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let errors = String::from_utf8_lossy(&output.stderr);
         assert!(

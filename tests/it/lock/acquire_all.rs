@@ -4,7 +4,7 @@ use std::future::pending;
 
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::telemetry::names::LOST;
-use tower_redis_lock::{AcquireError, LockError, LockKey, Locker, LostReason, RedisStore};
+use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, LostReason};
 
 use crate::doubles::cancellation::drop_after;
 use crate::doubles::recorded::Recorded;
@@ -12,6 +12,7 @@ use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
 use crate::doubles::{Tune, key, locker, prefixed_locker_builder, quick};
 use crate::support::environment::load_factor;
 use crate::support::eventually::{eventually, ms, secs};
+use crate::support::lockers::redis_locker;
 use crate::support::redis_server::RedisServer;
 use crate::support::running::{Running, ends};
 
@@ -166,7 +167,8 @@ async fn second_command_without_an_answer_is_repeated_or_cleaned_up() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_of_many_keys_are_acquired_beside_clients_of_single_keys() {
     let redis = RedisServer::start().await;
-    let instances = [(); 2].map(|()| Locker::new(RedisStore::new(&redis.url()).unwrap(), "").unwrap());
+    let settings = || LockSettings::builder().command_timeout(secs(5));
+    let instances = [(); 2].map(|()| redis_locker(&redis.url(), "", settings()));
     let random_key = || key(&fastrand::usize(..40).to_string());
     let clients = (0..60).map(|number: usize| {
         let instance = instances[number % 2].clone();
@@ -177,22 +179,13 @@ async fn batches_of_many_keys_are_acquired_beside_clients_of_single_keys() {
         })
     });
     let _clients: Vec<_> = clients.collect();
-    let mut waits = Vec::new();
+    // A batch that tried to acquire all its keys at once would be refused even after this time.
+    let patient = instances[0].with_settings(settings().max_wait(secs(30)).build().unwrap());
     for _ in 0..25 * load_factor() {
         sleep(ms(200)).await;
         let batch: Vec<_> = (0..16).map(|_| random_key()).collect();
-        let start = Instant::now();
-        let locks = instances[0].acquire_all(&batch).await;
-        waits.push(locks.is_ok().then(|| start.elapsed()));
-        if let Ok(locks) = locks {
-            locks.release().await.unwrap();
-        }
+        patient.acquire_all(&batch).await.unwrap().release().await.unwrap();
     }
-    let refused = waits.iter().filter(|wait| wait.is_none()).count();
-    waits.sort_unstable();
-    eprintln!("batches: {refused} of {} refused, median {:?}", waits.len(), waits[waits.len() / 2]);
-    // On an idle machine, none is refused. All are refused if a batch tries to acquire all its keys at once.
-    assert!(refused * 4 <= waits.len() * 3, "{refused} of {} batches were refused", waits.len());
 }
 
 #[tokio::test(start_paused = true)]

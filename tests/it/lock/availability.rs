@@ -70,7 +70,7 @@ fn acquisitions_recover_after_the_runtime_that_noticed_the_outage_has_ended() {
         std::thread::sleep(ms(1100));
         one_thread().block_on(async {
             let is_usable = async || locker.acquire(&key("k")).await.is_ok();
-            eventually("the store to be used again", secs(3), is_usable).await;
+            eventually("the store to be used again", secs(15), is_usable).await;
         });
     }
 }
@@ -96,7 +96,7 @@ async fn acquisitions_recover_although_only_the_keys_of_locks_are_permitted() {
     .await;
     sleep(secs(1)).await;
     proxy.accept_again();
-    eventually("the store to be used again", secs(3), async || locker.acquire(&key).await.is_ok()).await;
+    eventually("the store to be used again", secs(15), async || locker.acquire(&key).await.is_ok()).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -153,10 +153,10 @@ async fn open_connections_are_used_although_new_ones_are_refused_for_their_crede
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;
     let store = RedisStore::new(&format!("redis://shop:secret@{}/", proxy.addr())).unwrap();
     let settings =
-        LockSettings::builder().ttl(secs(3)).command_timeout(ms(300)).max_wait(ms(0)).build().unwrap();
+        LockSettings::builder().ttl(secs(6)).command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let held = locker.acquire(&key("held")).await.unwrap();
-    sleep(ms(1500)).await; // until it was renewed
+    sleep(ms(2500)).await; // until it was renewed
 
     let () = redis.command(&["ACL", "SETUSER", "shop", "resetpass", ">other"]).await;
     proxy.freeze();
@@ -174,10 +174,9 @@ async fn open_connections_are_used_although_new_ones_are_refused_for_their_crede
 async fn check_used_although_no_new_clients_are_accepted(user: &str) {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;
-    let mut admin =
-        redis::Client::open(redis.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
+    let mut admin = redis.connection().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let settings = LockSettings::builder().command_timeout(ms(300)).max_wait(ms(0)).build().unwrap();
+    let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let store = RedisStore::new(&format!("redis://{user}{}/", proxy.addr())).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();

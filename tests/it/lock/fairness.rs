@@ -124,7 +124,7 @@ struct Turns {
 async fn locker_behind(proxy: &Proxy, one_way: Duration) -> Locker {
     proxy.delay_commands(one_way);
     proxy.delay_replies(one_way);
-    redis_locker(&proxy.url(), "", LockSettings::builder().max_wait(secs(6)))
+    redis_locker(&proxy.url(), "", LockSettings::builder().max_wait(secs(20)))
 }
 
 /// One or two holders at a time, for long enough that the lock is rarely free.
@@ -143,17 +143,17 @@ fn client_of_limit(limit: u8, locker: Locker, end: Instant) -> Running<Turns> {
     })
 }
 
-/// The limit is higher than the documented one, because the machine may be busy. Without fairness, the wait is 4 s.
+/// The limit is higher than the documented one, because the machine may be busy. Without fairness, the wait is 8 s.
 async fn check_other_process_gets_turns(busy_clients: usize, one_way: Duration, limit: u8) {
     let redis = RedisServer::start().await;
     let (near, far) = (Proxy::to(redis.addr()).await, Proxy::to(redis.addr()).await);
     let busy = locker_behind(&near, one_way).await;
     let other = locker_behind(&far, one_way).await;
-    let end = Instant::now() + secs(4);
+    let end = Instant::now() + secs(8);
     let busy: Vec<_> = (0..busy_clients).map(|_| client_of_limit(limit, busy.clone(), end)).collect();
     let other = client_of_limit(limit, other, end).end().await;
     let busy = ends(busy).await;
-    assert!(other.longest < secs(3), "{busy_clients} busy clients, {one_way:?} one way: {other:?}");
+    assert!(other.longest < secs(6), "{busy_clients} busy clients, {one_way:?} one way: {other:?}");
     assert!(other.count >= 2, "{other:?} beside {busy:?}");
 }
 

@@ -20,7 +20,7 @@ const HELD_HERE: &str = "lock held by this process";
 /// An instance of a service.
 fn instance(redis: &RedisServer, name: &str) -> Locker {
     let store = RedisStore::new(&redis.url()).unwrap();
-    let settings = LockSettings::builder().max_wait(ms(0)).watch_after(ms(0)).build().unwrap();
+    let settings = LockSettings::builder().ttl(secs(300)).max_wait(ms(0)).watch_after(ms(0)).build().unwrap();
     Locker::builder(store, "").settings(settings).owner(owner(name)).build().unwrap()
 }
 
@@ -115,7 +115,7 @@ async fn loss_of_a_labelled_lock_is_noticed_by_the_watch() {
     let _first = locker.acquire(&key("a")).await.unwrap();
     let guard = locker.acquire(&key("k")).await.unwrap();
     let read = async |times: usize| {
-        eventually("the background task to read the key", secs(3), async || {
+        eventually("the background task to read the key", secs(15), async || {
             monitor.commands_on("GET", "k").len() >= times
         })
         .await;
@@ -126,7 +126,7 @@ async fn loss_of_a_labelled_lock_is_noticed_by_the_watch() {
     read(3).await;
     assert!(guard.held().is_held());
     let () = redis.command(&["DEL", "k"]).await;
-    let reason = within("the loss", secs(3), guard.held().lost()).await;
+    let reason = within("the loss", secs(15), guard.held().lost()).await;
     assert_eq!(reason, LostReason::Deleted);
 }
 

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
-use tower_redis_lock::{LockKey, LockSettings, Locker, LostReason, RedisStore};
+use tower_redis_lock::{LockKey, LockSettings, Locker, LostReason};
 
 use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
 use crate::doubles::{key, locker};
 use crate::support::eventually::{eventually, secs};
+use crate::support::lockers::redis_locker;
 use crate::support::proxy::{Connection, Proxy};
 use crate::support::redis_server::RedisServer;
 
@@ -16,9 +17,9 @@ const LATE: Duration = secs(2);
 /// The promised 2 s with room for a busy machine. The ttl is 30 s.
 const FREE_WITHIN: Duration = secs(5);
 
-/// A locker with the default settings, whose connection is open and whose scripts Redis knows.
+/// A locker with the default time limit of commands, whose connection is open and whose scripts Redis knows.
 async fn warm_locker(proxy: &Proxy) -> Locker {
-    let locker = Locker::new(RedisStore::new(&proxy.url()).unwrap(), "p:").unwrap();
+    let locker = redis_locker(&proxy.url(), "p:", LockSettings::builder().max_wait(secs(10)));
     for key in [key("warm"), key("warm"), with_limit("warm")] {
         locker.with_lock(&key, async |_| ()).await.unwrap();
     }

@@ -98,7 +98,7 @@ async fn requests_run_in_order_without_a_watch() {
 #[tokio::test]
 async fn requests_run_in_order_in_a_cluster_with_sentinel_and_behind_twemproxy() {
     check_order_of_all_kinds(&Cluster::without_replicas().await.url()).await;
-    let group = Sentinels::start().await;
+    let group = Sentinels::start().await.without_automatic_failover().await;
     check_order(&format!("redis+sentinel://{}/m", group.hosts()), &[key("k")]).await;
     for has_hash_tags in [true, false] {
         check_order(&Twemproxy::start(has_hash_tags).await.url, &[key("k")]).await;
@@ -243,8 +243,7 @@ async fn waiters_exclude_each_other_while_their_slot_moves() {
 async fn lock_without_an_entry_gets_its_turn_beside_processes_that_always_wait() {
     let redis = RedisServer::start().await;
     let rival = async {
-        let mut connection =
-            redis::Client::open(redis.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
+        let mut connection = redis.connection().await;
         for _ in 0..3 {
             sleep(ms(200)).await;
             let (start, mut set) = (Instant::now(), redis::cmd("SET"));

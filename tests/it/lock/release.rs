@@ -311,7 +311,7 @@ async fn lock_held_for_too_long_is_released_although_its_first_attempt_got_no_an
     let guard = guard.unwrap();
     assert_eq!(guard.held().lost().await, LostReason::MaxHold);
     drop(guard);
-    redis.until_no_key("k", secs(3)).await;
+    redis.until_no_key("k", secs(10)).await;
 }
 
 #[tokio::test(start_paused = true)]

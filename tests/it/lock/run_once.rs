@@ -344,7 +344,7 @@ async fn lock_that_an_operator_has_released_is_not_kept_by_hold_at_least() {
 async fn job_runs_once_although_redis_is_cut_off_at_its_end() {
     let redis = RedisServer::start().await;
     let instance =
-        |url: &str| redis_locker(url, "", LockSettings::builder().ttl(secs(10)).command_timeout(ms(200)));
+        |url: &str| redis_locker(url, "", LockSettings::builder().ttl(secs(10)).command_timeout(secs(1)));
     let other = instance(&redis.url());
     for swallows in [true, false] {
         let proxy = Proxy::to(redis.addr()).await;

@@ -13,6 +13,7 @@ use crate::doubles::key;
 use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
 use crate::support::eventually::{eventually, ms, secs};
 use crate::support::lockers::{builder_on, redis_locker, ttl_and_wait};
+use crate::support::process::output_of;
 use crate::support::redis_server::RedisServer;
 
 const TTL: Duration = secs(3);
@@ -299,13 +300,13 @@ fn locker_without_a_background_thread_is_an_error() {
         writeln!(std::io::stdout(), "an error: {error}").unwrap();
         return;
     }
-    let output = std::process::Command::new(std::env::current_exe().unwrap())
+    let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
+    alone
         .args(["--exact", "lock::runtimes::locker_without_a_background_thread_is_an_error"])
         .args(["--nocapture", "--test-threads", "1"])
         .env(NO_THREADS, "1")
-        .env("RUST_MIN_STACK", "1000000000000000")
-        .output()
-        .unwrap();
+        .env("RUST_MIN_STACK", "1000000000000000");
+    let output = output_of(&mut alone);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && text.contains("an error: background thread"), "{output:?}");
 }

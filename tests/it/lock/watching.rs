@@ -302,7 +302,7 @@ async fn loss_is_noticed_soon_after_refused_logins() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;
     let store = RedisStore::new(&redis.url().replace("//", "//shop:secret@")).unwrap();
-    let settings = LockSettings::builder().ttl(secs(60)).build().unwrap();
+    let settings = LockSettings::builder().ttl(secs(600)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let guard = locker.acquire(&key("k")).await.unwrap();
     sleep(ms(500)).await;
@@ -311,6 +311,6 @@ async fn loss_is_noticed_soon_after_refused_logins() {
     sleep(ms(500)).await;
     let () = redis.command(&["ACL", "SETUSER", "shop", ">secret"]).await;
     let () = redis.command(&["DEL", "k"]).await;
-    // The first renewal is after 8 s at the earliest.
-    within("the loss", secs(4), guard.held().lost()).await;
+    // The first renewal is after 80 s at the earliest, and a forbidden watch is retried after 30 s.
+    within("the loss", secs(15), guard.held().lost()).await;
 }

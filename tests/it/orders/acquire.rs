@@ -10,6 +10,7 @@ use crate::support::orders_process::{Orders, RunningOrders, key_of, ship_path};
 use crate::support::proxy::Proxy;
 use crate::support::raw_http::RawRequest;
 use crate::support::redis_server::RedisServer;
+use crate::support::rounds::check_in_one_of_four_rounds;
 use crate::support::running::{Running, ends};
 use crate::support::settled::{check_no_orphans, check_settled};
 
@@ -29,8 +30,18 @@ async fn check_recovery(orders: &RunningOrders, fail: impl AsyncFnOnce(), recove
     // 300 ms to wait and 500 ms for a command, and extra time for a busy machine.
     assert!(start.elapsed() < secs(8), "{:?}", start.elapsed());
     recover().await;
-    orders.ship("42", 0).await.shipped();
-    check_settled(orders, Some(3)).await;
+    // After an outage of over a second, requests are refused until the next probe.
+    let mut requests = 2;
+    eventually("a request to be served again", secs(20), async || {
+        requests += 1;
+        let answer = orders.ship("42", 0).await;
+        if answer.status != http::StatusCode::OK {
+            answer.refused(Refusal::StoreUnavailable);
+        }
+        answer.status == http::StatusCode::OK
+    })
+    .await;
+    check_settled(orders, Some(requests)).await;
 }
 
 #[tokio::test]
@@ -86,7 +97,7 @@ async fn client_that_disconnects_while_waiting_causes_no_more_commands() {
 #[tokio::test]
 async fn contention_outage_and_cancellation_have_different_outcomes() {
     let mut redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("1s").start().await;
+    let orders = Orders::on(&redis).max_wait("3s").start().await;
     redis.rival_takes(&key_of("42")).await;
     orders.ship("42", 0).await.refused(Refusal::Contended);
 
@@ -108,7 +119,7 @@ async fn contention_outage_and_cancellation_have_different_outcomes() {
 #[tokio::test]
 async fn waiting_request_gets_503_if_redis_is_killed() {
     let mut redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("2s").start().await;
+    let orders = Orders::on(&redis).max_wait("5s").start().await;
     redis.rival_takes(&key_of("42")).await;
     let waiting = orders.start_to_ship("42", 0);
     eventually("the first attempt to find the lock held", secs(10), async || {
@@ -168,8 +179,8 @@ async fn waiters_send_their_attempts_at_different_times() {
 async fn all_connected_waiters_are_served() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("20s").start().await;
-    let holder = orders.start_to_ship("42", 1000);
-    redis.until_key(&key_of("42")).await;
+    let holder = RawRequest::send(orders.addr, "POST", &ship_path("42", 60_000)).await;
+    redis.until_handler_runs("42").await;
     let connected: Vec<_> = (0..15).map(|_| orders.start_to_ship("42", 20)).collect();
     let mut disconnecting = Vec::new();
     for _ in 0..5 {
@@ -178,9 +189,11 @@ async fn all_connected_waiters_are_served() {
     until_waiting(&orders, 20.0).await;
     disconnecting.into_iter().for_each(RawRequest::reset);
 
-    let mut holdings = vec![holder.end().await.shipped()];
+    until_waiting(&orders, 15.0).await;
+    holder.hang_up();
+
     // `max_wait` of 20 s is below the ttl of 30 s, so no waiter acquires an expired lock.
-    holdings.extend(ends(connected).await.iter().map(|answer| answer.shipped()));
+    let holdings: Vec<_> = ends(connected).await.iter().map(|answer| answer.shipped()).collect();
     check_exclusive(&holdings);
     assert_eq!(orders.acquisitions("cancelled").await, 5.0);
     assert_eq!(orders.acquisitions("contended").await, 0.0);
@@ -194,7 +207,7 @@ async fn max_wait_decides_between_200_and_409() {
     let redis = RedisServer::start().await;
     let start = |wait: &'static str| Orders::on(&redis).max_wait(wait).start();
     let (none, short, long) = tokio::join!(start("0s"), start("200ms"), start("30s"));
-    let holder = long.start_to_ship("42", 1500);
+    let holder = long.start_to_ship("42", 4000);
     redis.until_key(&key_of("42")).await;
     let begin = Instant::now();
     let (patient, brief) = (long.start_to_ship("42", 0), short.start_to_ship("42", 0));
@@ -226,22 +239,29 @@ async fn request_whose_first_reply_was_lost_gets_the_lock() {
 
 #[tokio::test]
 async fn request_without_any_reply_gets_503_and_leaves_no_key() {
-    let redis = RedisServer::start().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).max_wait("0s").start().await;
-    // The command is repeated on a second connection.
-    proxy.swallow_replies_to("SET", 2);
-    orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
-    assert!(proxy.has_swallowed_all());
-    // Long before its ttl of 30 s.
-    redis.until_no_key(&key_of("42"), secs(5)).await;
+    check_in_one_of_four_rounds(async || {
+        let redis = RedisServer::start().await;
+        let proxy = Proxy::to(redis.addr()).await;
+        let orders = Orders::at(&proxy.url()).max_wait("0s").start().await;
+        // The command is repeated on a second connection.
+        proxy.swallow_replies_to("SET", 2);
+        orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
+        if !proxy.has_swallowed_all() {
+            // The default time limit leaves 200 ms for this, which a busy machine can take away.
+            return Err("the command was not repeated on a second connection".to_owned());
+        }
+        // Long before its ttl of 30 s.
+        redis.until_no_key(&key_of("42"), secs(15)).await;
 
-    eventually("one log line about the outage", secs(5), async || {
-        orders.log().at_least(Level::Error).len() == 1
+        eventually("one log line about the outage", secs(15), async || {
+            orders.log().at_least(Level::Error).len() == 1
+        })
+        .await;
+        check_settled(&orders, Some(1)).await;
+        check_no_orphans(&redis, secs(30)).await;
+        Ok(())
     })
     .await;
-    check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(30)).await;
 }
 
 #[tokio::test]

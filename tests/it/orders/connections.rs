@@ -40,6 +40,9 @@ async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
     }
     proxy.delay_replies(ms(0));
     leaving.end().await;
+    let before = orders.releases("released").await;
+    eventually("requests to be served", secs(60), async || orders.releases("released").await > before + 40.0)
+        .await;
     let answers = load.stop().await;
 
     let answered = answers.iter().map(|answer| answer.as_ref().expect("an answer"));

@@ -2,11 +2,11 @@
 
 use std::io::Write;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use http::StatusCode;
 
-use crate::support::eventually::{ms, secs};
+use crate::support::eventually::{eventually, secs};
 use crate::support::history::{History, Violation, now_us};
 use crate::support::http::{Answer, Refusal};
 use crate::support::orders_process::{Orders, RunningOrders, key_of, ship_path};
@@ -22,6 +22,8 @@ const LIMIT_US: u64 = 5_000_000;
 struct Service {
     instances: [RunningOrders; 2],
     stop: Arc<AtomicBool>,
+    /// When the latest request that has its response was sent, for each client.
+    last_sent: Arc<[AtomicU64; 2 * ORDERS]>,
     clients: Vec<Running<Vec<(u64, Answer)>>>,
 }
 
@@ -35,10 +37,12 @@ struct Seen {
 impl Service {
     async fn start(group: &Sentinels) -> Self {
         let url = format!("redis+sentinel://{}/m", group.hosts());
-        let start = || Orders::at(&url).ttl("10s").max_wait("1s").start();
+        let start = || Orders::at(&url).ttl("10s").max_wait("2s").start();
         let instances = tokio::join!(start(), start()).into();
         let stop = Arc::new(AtomicBool::new(false));
+        let last_sent = Arc::<[AtomicU64; 2 * ORDERS]>::default();
         let client = |number: usize| {
+            let last_sent = Arc::clone(&last_sent);
             let orders: &[RunningOrders; 2] = &instances;
             let (http, stop) = (orders[number % 2].http.clone(), Arc::clone(&stop));
             Running::start(async move {
@@ -47,12 +51,13 @@ impl Service {
                     let order = format!("o{}", (number / 2 + answers.len()) % ORDERS);
                     let sent = now_us();
                     answers.push((sent, http.post(&ship_path(&order, 20)).await));
+                    last_sent[number].store(sent, Ordering::Relaxed);
                 }
                 answers
             })
         };
         let clients = (0..2 * ORDERS).map(client).collect();
-        Self { instances, stop, clients }
+        Self { instances, stop, last_sent, clients }
     }
 
     /// Starts a request for each of these orders, half of them on each instance.
@@ -60,7 +65,7 @@ impl Service {
     /// Each returns the time of its response, and the response.
     fn ship(&self, orders: &[String]) -> Vec<Running<(u64, Answer)>> {
         let ship = |(number, order): (usize, &String)| {
-            let answer = self.instances[number % 2].start_to_ship(order, 30_000);
+            let answer = self.instances[number % 2].start_to_ship(order, 55_000);
             Running::start(async move {
                 let answer = answer.end().await;
                 (now_us(), answer)
@@ -69,7 +74,13 @@ impl Service {
         orders.iter().enumerate().map(ship).collect()
     }
 
-    async fn stop(&mut self) -> Seen {
+    /// Stops the clients when each has a response to a request from a second after the limit.
+    async fn stop(&mut self, announced: u64) -> Seen {
+        let end = announced + LIMIT_US + 1_000_000;
+        eventually("requests of all clients after the limit", secs(30), async || {
+            self.last_sent.iter().all(|sent| sent.load(Ordering::Relaxed) > end)
+        })
+        .await;
         self.stop.store(true, Ordering::Relaxed);
         let answers: Vec<_> = ends(std::mem::take(&mut self.clients)).await.into_iter().flatten().collect();
         let mut history = History::default();
@@ -96,8 +107,6 @@ impl Seen {
         }
         let late = refused.iter().find(|(sent, _)| *sent > announced + LIMIT_US);
         assert!(late.is_none(), "{what}: {late:?}");
-        let served = self.answers.iter().filter(|(sent, _)| *sent > announced + LIMIT_US);
-        assert!(served.count() > 20, "{what}: the clients stopped too early");
     }
 }
 
@@ -119,12 +128,13 @@ async fn until_replicated(group: &Sentinels, orders: &[String]) {
 }
 
 async fn check_planned(what: &str, group: Sentinels) {
+    let group = group.without_automatic_failover().await;
     let mut service = Service::start(&group).await;
     let kept = names("kept");
     let keeping = service.ship(&kept);
     until_replicated(&group, &kept).await;
     let requested = now_us();
-    let () = group.command(&["SENTINEL", "FAILOVER", "m"]).await.unwrap();
+    group.fail_over().await;
     let master = group.promoted().await;
     let promoted = now_us();
     // The old master may still grant these locks, and the new one does not know them.
@@ -132,9 +142,8 @@ async fn check_planned(what: &str, group: Sentinels) {
     let late_ones = service.ship(&late);
     group.announced().await;
     let announced = now_us();
-    tokio::time::sleep(ms(LIMIT_US / 1000) + secs(1)).await;
 
-    let seen = service.stop().await;
+    let seen = service.stop(announced).await;
     let keys = master.order_locks().await;
     let left = |order: &str| keys.iter().find(|(key, _)| *key == key_of(order)).map(|(_, left)| *left);
     for (order, request) in kept.iter().zip(&keeping) {
@@ -193,9 +202,8 @@ async fn requests_are_served_soon_after_the_master_was_killed_and_replicated_loc
     let killed = now_us();
     group.announced().await;
     let announced = now_us();
-    tokio::time::sleep(ms(LIMIT_US / 1000) + secs(1)).await;
 
-    let seen = service.stop().await;
+    let seen = service.stop(announced).await;
     say(&format!("killed: announced after {} ms", (announced - killed) / 1000));
     seen.check_served("killed", announced);
     assert_eq!(seen.violations, []);

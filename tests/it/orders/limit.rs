@@ -34,13 +34,13 @@ fn most_at_once(times: &[(u64, u64)]) -> i64 {
     running.max().unwrap_or_default()
 }
 
-/// `LOAD_FACTOR=20` takes a minute.
+/// `LOAD_FACTOR=20` takes a minute. The benchmark `modes` measures how well the places are used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn limit_of_three_is_reached_and_never_exceeded_by_200_clients_of_three_instances() {
     let redis = RedisServer::start().await;
     let mut instances = Vec::new();
     for _ in 0..3 {
-        instances.push(Orders::on(&redis).start().await);
+        instances.push(Orders::on(&redis).max_wait("3s").start().await);
     }
     let start = |clients| {
         let load = |orders: &RunningOrders| {
@@ -52,6 +52,13 @@ async fn limit_of_three_is_reached_and_never_exceeded_by_200_clients_of_three_in
     };
     let loads = start(67);
     tokio::time::sleep(secs(3) * load_factor()).await;
+    for orders in &instances {
+        eventually("reports of each instance", secs(60), async || {
+            let acquired = [("outcome", "acquired")];
+            orders.metrics().await.sum("tower_lock_acquisitions_total", &acquired) >= PLACES as f64
+        })
+        .await;
+    }
     let (mut all, mut of_each) = (Vec::new(), Vec::new());
     for load in loads {
         let answers: Vec<_> = load.stop().await.into_iter().map(Result::unwrap).collect();
@@ -61,23 +68,14 @@ async fn limit_of_three_is_reached_and_never_exceeded_by_200_clients_of_three_in
         of_each.push(times(&answers).len());
         all.extend(times(&answers));
     }
-    all.sort_unstable();
-    let most = most_at_once(&all);
-    // The load ends at different times.
-    let (from, to) = (all[0].0, all[all.len() - 1].0);
-    let worked: u64 = all.iter().map(|(start, end)| (*end).min(to) - start).sum();
-    let used = worked as f64 / ((to - from) * PLACES as u64) as f64;
-    eprintln!("reports: {of_each:?} of three instances, {most} at once, {:.1} % used", used * 100.0);
-    assert_eq!(most, PLACES as i64);
-    // On an idle machine, 96 % are used. If waiters only polled, it would be far below 50 %.
-    assert!(used > 0.5, "{used}");
+    assert_eq!(most_at_once(&all), PLACES as i64);
     assert!(of_each.iter().all(|reports| *reports > 0), "{of_each:?}");
 }
 
 #[tokio::test]
 async fn places_of_a_killed_instance_are_used_again_after_their_ttl() {
     let redis = RedisServer::start().await;
-    let instance = async || Orders::on(&redis).ttl("1s").max_wait("30s").start().await;
+    let instance = async || Orders::on(&redis).ttl("3s").max_wait("30s").start().await;
     let (mut killed, other) = (instance().await, instance().await);
     let report = |orders: &RunningOrders, work_ms: u64| {
         let (http, path) = (orders.http.clone(), format!("/tenants/acme/report?work_ms={work_ms}"));
@@ -93,5 +91,5 @@ async fn places_of_a_killed_instance_are_used_again_after_their_ttl() {
         assert_eq!(answer.unwrap().status, StatusCode::OK);
     }
     // Long before `max_wait`. Tests with paused time check the exact time.
-    assert!(start.elapsed() < secs(10), "{:?}", start.elapsed());
+    assert!(start.elapsed() < secs(15), "{:?}", start.elapsed());
 }

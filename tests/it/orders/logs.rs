@@ -61,7 +61,7 @@ async fn each_outage_logs_the_silent_server_and_its_end() {
         })
         .await;
         let server = redis.addr().to_string();
-        assert!(logged("lock store failed", &server), "{:#?}", orders.log().all());
+        eventually("the server to be logged", secs(20), async || logged("lock store failed", &server)).await;
         redis.resume();
         eventually("the end to be logged", secs(20), async || logged("lock store restored", "")).await;
     }
@@ -75,8 +75,9 @@ async fn outage_logs_less_than_ten_lines_for_all_requests() {
     redis.kill();
     let load = Load::start(&orders.http, 10, |client, round| ship_path(&format!("o{client}-{round}"), 0));
     tokio::time::sleep(secs(2)).await;
+    eventually("50 refusals", secs(30), async || orders.acquisitions("error").await > 50.0).await;
     let answers = load.stop().await;
-    assert!(answers.len() > 50, "only {} requests", answers.len());
+
     for answer in &answers {
         answer.as_ref().expect("an answer").refused(Refusal::StoreUnavailable);
     }
@@ -88,7 +89,7 @@ async fn outage_logs_less_than_ten_lines_for_all_requests() {
 #[tokio::test]
 async fn responses_and_logs_never_contain_the_token() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("0s").ttl("1s").start().await;
+    let orders = Orders::on(&redis).max_wait("0s").ttl("3s").start().await;
     let shipping = orders.start_to_ship("secret-42", 60_000);
     redis.until_handler_runs("secret-42").await;
     let token = redis.get(&key_of("secret-42")).await.expect("the key is held");
@@ -104,7 +105,7 @@ async fn responses_and_logs_never_contain_the_token() {
     }
     assert!(!orders.log().all().iter().any(|line| line.contains(&token)), "{:?}", orders.log().all());
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(1)).await;
+    check_no_orphans(&redis, secs(3)).await;
 }
 
 /// Ships an order with the request id `id`, and returns the whole response as text.

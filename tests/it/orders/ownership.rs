@@ -7,7 +7,7 @@ use crate::support::http::HttpClient;
 use crate::support::http::Version;
 use crate::support::log_lines::Level;
 use crate::support::orders_process::{Orders, key_of, ship_path};
-use crate::support::proxy::Proxy;
+
 use crate::support::redis_monitor::PttlSamples;
 use crate::support::redis_server::{RIVAL, RedisServer};
 use crate::support::running::{Running, ends};
@@ -18,9 +18,9 @@ use crate::support::wall_clock::WallClock;
 #[tokio::test]
 async fn handler_with_notify_finishes_and_leaves_the_new_owners_lock() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("1s").notify_on_lost().start().await;
+    let orders = Orders::on(&redis).ttl("3s").notify_on_lost().start().await;
     let key = key_of("42");
-    let shipping = orders.start_to_ship("42", 2000);
+    let shipping = orders.start_to_ship("42", 4000);
     redis.until_handler_runs("42").await;
     redis.rival_takes(&key).await;
 
@@ -35,14 +35,14 @@ async fn handler_with_notify_finishes_and_leaves_the_new_owners_lock() {
 #[tokio::test]
 async fn late_release_does_not_delete_the_new_owners_lock() {
     let redis = RedisServer::start().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).start().await;
+    // Without a watch or a renewal, the release is the first command that finds the new owner.
+    let orders = Orders::at(&redis.url_without_tracking().await).ttl("5m").start().await;
     let key = key_of("42");
     let http = orders.http.clone();
     // An export asks for no fencing token, so its release is the only command after the SET.
-    let export = Running::start(async move { http.get("/orders/42/export?chunks=1&chunk_ms=150").await });
+    let export = Running::start(async move { http.get("/orders/42/export?chunks=1&chunk_ms=3000").await });
     redis.until_key(&key).await;
-    proxy.delay_commands(ms(300));
+
     redis.rival_takes(&key).await;
 
     assert_eq!(export.end().await.status, http::StatusCode::OK);
@@ -58,15 +58,15 @@ async fn late_release_does_not_delete_the_new_owners_lock() {
 
 /// Deletes the lock of a handler that continues after the loss, and starts a second request.
 async fn check_that_a_deleted_lock_stays_deleted(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("1s").max_wait("0s").notify_on_lost().start().await;
+    let orders = Orders::at(url).ttl("3s").max_wait("0s").notify_on_lost().start().await;
     let key = key_of("42");
-    let first = orders.start_to_ship("42", 3000);
+    let first = orders.start_to_ship("42", 7000);
     redis.until_handler_runs("42").await;
     tokio::time::sleep(ms(200)).await;
     let () = redis.command(&["DEL", &key]).await;
     let samples = PttlSamples::of(redis, &key, ms(20)).await;
     check_lost(&orders, &["deleted"]).await;
-    tokio::time::sleep(ms(700)).await;
+    tokio::time::sleep(ms(2100)).await;
     let seen = samples.take();
     assert!(seen.iter().all(|left| *left == -2), "the key was created again: {seen:?}");
     let second = orders.ship("42", 0).await.shipped();
@@ -76,7 +76,7 @@ async fn check_that_a_deleted_lock_stays_deleted(redis: &RedisServer, url: &str)
     assert!(second.fencing_token > first.fencing_token, "{first:?} {second:?}");
     check_lost(&orders, &["deleted"]).await;
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(redis, secs(1)).await;
+    check_no_orphans(redis, secs(3)).await;
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use crate::support::settled::{check_lost, check_no_orphans, check_settled};
 #[tokio::test]
 async fn one_of_ten_simultaneous_requests_gets_200_and_nine_get_409() {
     let orders = Orders::in_memory().max_wait("0s").start().await;
-    let all = (0..10).map(|_| orders.start_to_ship("42", 1000)).collect();
+    let all = (0..10).map(|_| orders.start_to_ship("42", 3000)).collect();
     let answers = ends(all).await;
 
     assert_eq!(count(&answers, StatusCode::OK), 1, "{answers:?}");
@@ -108,7 +108,7 @@ async fn lock_is_renewed_while_the_handler_runs() {
 #[tokio::test]
 async fn handler_whose_lock_was_taken_over_is_stopped() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("1s").start().await;
+    let orders = Orders::on(&redis).ttl("3s").start().await;
     let key = key_of("42");
     let shipping = orders.start_to_ship("42", 60_000);
     redis.until_handler_runs("42").await;
@@ -239,7 +239,7 @@ async fn requests_run_unguarded_during_an_outage_only_with_proceed() {
     let mut redis = RedisServer::start().await;
     let orders = Orders::on(&redis).option("--on-store-error", "proceed").max_wait("0s");
     let orders = orders.start().await;
-    let shipping = orders.start_to_ship("42", 500);
+    let shipping = orders.start_to_ship("42", 3000);
     redis.until_handler_runs("42").await;
     orders.ship("42", 0).await.refused(Refusal::Contended);
     shipping.end().await.shipped();
@@ -294,19 +294,18 @@ async fn invalid_option_ends_the_program_with_an_error_that_names_it() {
 #[tokio::test]
 async fn ttl_is_sent_in_milliseconds_with_acquisition_and_renewal() {
     let redis = RedisServer::start().await;
-    for (number, (ttl, expected)) in [("500ms", 500), ("1500ms", 1500), ("1h", 3_600_000)].iter().enumerate()
-    {
+    for (number, (ttl, expected)) in [("2500ms", 2500), ("3s", 3000), ("1h", 3_600_000)].iter().enumerate() {
         let orders = Orders::on(&redis).env("LOCK_TTL", ttl).start().await;
         let order = number.to_string();
         let monitor = redis.monitor().await;
-        orders.ship(&order, if *expected < 2000 { expected / 2 } else { 0 }).await.shipped();
+        orders.ship(&order, if *expected <= 3000 { *expected } else { 0 }).await.shipped();
         monitor.catch_up(&redis).await;
         let set = monitor.commands_on("SET", &key_of(&order)).remove(0);
         assert!(set.words.contains(&expected.to_string()), "{set:?}");
         for renewal in monitor.commands_on("PEXPIRE", &key_of(&order)) {
             assert_eq!(renewal.words[2], expected.to_string(), "{renewal:?}");
         }
-        if *expected < 2000 {
+        if *expected <= 3000 {
             assert!(!monitor.commands_on("PEXPIRE", &key_of(&order)).is_empty(), "renewed");
         }
         check_settled(&orders, Some(1)).await;

@@ -17,7 +17,7 @@ async fn store_errors(orders: &RunningOrders, kind: &str) -> f64 {
 async fn flushed_scripts_fail_no_renewal_and_no_release() {
     const REQUESTS: usize = 100;
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").start().await;
+    let orders = Orders::on(&redis).ttl("3s").max_wait("30s").start().await;
     let all = (0..REQUESTS).map(|n| orders.start_to_ship(&format!("o{n}"), 3600)).collect();
     let flushing = async {
         loop {
@@ -43,7 +43,7 @@ async fn flushed_scripts_fail_no_renewal_and_no_release() {
 #[tokio::test]
 async fn lock_is_reported_lost_after_redis_restarts_empty() {
     let mut redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("1s").start().await;
+    let orders = Orders::on(&redis).ttl("6s").start().await;
     let shipping = orders.start_to_ship("42", 60_000);
     redis.until_handler_runs("42").await;
     redis.restart().await;
@@ -52,7 +52,7 @@ async fn lock_is_reported_lost_after_redis_restarts_empty() {
 
     orders.ship("42", 0).await.shipped();
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(1)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn lock_survives_a_short_refusal_of_writes() {
 #[tokio::test]
 async fn lock_is_lost_at_its_deadline_while_redis_refuses_writes() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("1s").start().await;
+    let orders = Orders::on(&redis).ttl("3s").start().await;
     let shipping = orders.start_to_ship("42", 60_000);
     redis.until_handler_runs("42").await;
     redis.config_set("min-replicas-to-write", "1").await;
@@ -90,7 +90,7 @@ async fn lock_is_lost_at_its_deadline_while_redis_refuses_writes() {
     }
     check_settled(&orders, Some(2)).await;
     redis.config_set("min-replicas-to-write", "0").await;
-    check_no_orphans(&redis, secs(1)).await;
+    check_no_orphans(&redis, secs(3)).await;
     eventually("the end of the outage to be noticed", secs(10), async || {
         orders.ship("42", 0).await.status == http::StatusCode::OK
     })

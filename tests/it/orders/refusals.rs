@@ -51,7 +51,8 @@ async fn check(refuse: &[&str], permit: &str) {
         run(&redis, command).await;
     }
     let is_up = async || orders.metrics().await.value("tower_lock_store_up", &[]) == 1.0;
-    eventually(&format!("{state}: the store to be reported as down"), secs(5), async || !is_up().await).await;
+    eventually(&format!("{state}: the store to be reported as down"), secs(15), async || !is_up().await)
+        .await;
     let (before, start) = (refusals(&redis).await, tokio::time::Instant::now());
     tokio::time::sleep(secs(4)).await;
     let rate = (refusals(&redis).await - before) as f64 / start.elapsed().as_secs_f64();
@@ -60,11 +61,11 @@ async fn check(refuse: &[&str], permit: &str) {
     assert!(lines.len() <= MOST_LOG_LINES, "{state}: {lines:#?}");
 
     run(&redis, permit).await;
-    eventually(&format!("{state}: requests to be served again"), secs(3), async || {
+    eventually(&format!("{state}: requests to be served again"), secs(15), async || {
         orders.ship("42", 0).await.status == http::StatusCode::OK
     })
     .await;
-    eventually("the store to be reported as usable", secs(3), is_up).await;
+    eventually("the store to be reported as usable", secs(15), is_up).await;
 }
 
 #[tokio::test]

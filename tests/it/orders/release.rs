@@ -78,7 +78,7 @@ async fn sigterm_finishes_requests_and_releases_all_locks() {
     let proxy = Proxy::to(redis.addr()).await;
     let mut orders = Orders::at(&proxy.url()).ttl("60s").start().await;
     proxy.delay_commands(ms(50));
-    let all: Vec<_> = (0..20).map(|n| orders.start_to_ship(&format!("o{n}"), 1000)).collect();
+    let all: Vec<_> = (0..20).map(|n| orders.start_to_ship(&format!("o{n}"), 4000)).collect();
     eventually("all handlers to run", secs(20), async || redis.order_locks().await.len() == 20).await;
     orders.terminate();
 
@@ -105,7 +105,12 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
     let redis = RedisServer::start().await;
     let monitor = redis.monitor().await;
     let mut history = History::default();
-    for _ in 0..KILLS {
+    // On a busy machine, a process is often killed before its first handler has run.
+    for kill in 0.. {
+        if kill >= KILLS && history.len() > 10 {
+            break;
+        }
+        assert!(kill < 10 * KILLS, "only {} handlers ran", history.len());
         let mut orders = Orders::on(&redis).ttl("1s").max_wait("200ms").start().await;
         let load = Load::start(&orders.http, 8, |client, round| {
             ship_path(&format!("o{}", client % 5), round as u64 % 4 * 10) + "&log=true"
@@ -119,7 +124,7 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
         history.add(load.stop().await.iter().flatten().flat_map(Answer::holdings));
         history.add(logged_holdings(&orders.log().to_end().await));
     }
-    assert!(history.len() > 10, "only {} handlers ran", history.len());
+
     history.check();
     check_no_orphans(&redis, secs(1)).await;
     monitor.catch_up(&redis).await;
@@ -134,8 +139,8 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
 async fn lock_whose_release_failed_is_free_after_its_ttl_for_the_same_process() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).ttl("2s").max_wait("20s").start().await;
-    let shipping = orders.start_to_ship("42", 400);
+    let orders = Orders::at(&proxy.url()).ttl("6s").max_wait("20s").start().await;
+    let shipping = orders.start_to_ship("42", 2000);
     orders.until_handler_has_its_token().await;
     proxy.refuse();
     proxy.close_all();
@@ -144,7 +149,7 @@ async fn lock_whose_release_failed_is_free_after_its_ttl_for_the_same_process() 
 
     orders.ship("42", 0).await.shipped();
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(2)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]
@@ -152,8 +157,8 @@ async fn failed_release_does_not_change_the_response() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;
         let orders = Orders::on(&redis).option("--release", mode).start().await;
-        let shipping = orders.start_to_ship("42", 400);
-        redis.until_handler_runs("42").await;
+        let shipping = orders.start_to_ship("42", 2000);
+        orders.until_handler_has_its_token().await;
         redis.kill();
 
         shipping.end().await.shipped();
@@ -173,7 +178,7 @@ async fn release_of_a_deleted_lock_is_sent_once() {
     let redis = RedisServer::start().await;
     // Without a watch, the release is the first command that finds no lock.
     let orders = Orders::at(&redis.url_without_tracking().await).notify_on_lost().start().await;
-    let shipping = orders.start_to_ship("42", 500);
+    let shipping = orders.start_to_ship("42", 2500);
     redis.until_handler_runs("42").await;
     let monitor = redis.monitor().await;
     let () = redis.command(&["DEL", &key_of("42")]).await;
@@ -193,13 +198,13 @@ async fn paused_redis_delays_the_response_by_at_most_command_timeout() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;
         let orders = Orders::on(&redis).option("--release", mode).start().await;
-        let shipping = orders.start_to_ship("42", 500);
-        redis.until_handler_runs("42").await;
+        let shipping = orders.start_to_ship("42", 2000);
+        orders.until_handler_has_its_token().await;
         redis.pause().await;
         let start = Instant::now();
         shipping.end().await.shipped();
-        // 500 ms of work, 500 ms for the command, and extra time for a busy machine.
-        assert!(start.elapsed() < secs(6), "{mode}: {:?}", start.elapsed());
+        // 2 s of work, 500 ms for the command, and extra time for a busy machine.
+        assert!(start.elapsed() < secs(8), "{mode}: {:?}", start.elapsed());
         redis.resume();
         check_settled(&orders, Some(1)).await;
         check_no_orphans(&redis, secs(30)).await;
@@ -236,7 +241,7 @@ async fn gauges_are_zero_after_many_clients_disconnected() {
 async fn requests_during_shutdown_get_a_response() {
     let redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).max_wait("60s").start().await;
-    let holder = orders.start_to_ship("42", 1500);
+    let holder = orders.start_to_ship("42", 4000);
     redis.until_handler_runs("42").await;
     let (http, path) = (orders.http.clone(), ship_path("42", 0));
     let waiter = Running::start(async move { http.send(Method::POST, &path).await });

@@ -10,14 +10,15 @@ use crate::support::redis_server::{RIVAL, RedisServer};
 use crate::support::running::{Running, ends};
 use crate::support::settled::{check_lost, check_no_orphans, check_settled};
 
-/// Runs a handler for 5 s with a ttl of 3 s, while Redis is unusable for about a second.
+/// Runs a handler for 8 s with a ttl of 6 s, while Redis is unusable for longer than the 2 s
+/// between two renewals.
 async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").start().await;
-    let shipping = orders.start_to_ship("42", 5000);
+    let orders = Orders::on(&redis).ttl("6s").start().await;
+    let shipping = orders.start_to_ship("42", 8000);
     redis.until_handler_runs("42").await;
-    // Just before the first renewal.
-    tokio::time::sleep(ms(800)).await;
+    // The first renewal is after 0.8 to 2 s.
+    tokio::time::sleep(ms(600)).await;
     fault(&redis).await;
 
     shipping.end().await.shipped();
@@ -25,7 +26,7 @@ async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
     assert!(orders.metric("tower_lock_renewals_total", &[("outcome", "renewed")]).await >= 1.0);
     assert_eq!(orders.releases("released").await, 1.0);
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]
@@ -33,7 +34,7 @@ async fn lock_survives_a_busy_redis() {
     check_kept_during(async |redis| {
         redis.config_set("busy-reply-threshold", "100").await;
         let script = redis.start_command(&["EVAL", "while true do end", "0"]);
-        tokio::time::sleep(ms(1200)).await;
+        tokio::time::sleep(ms(2200)).await;
         let () = redis.command(&["SCRIPT", "KILL"]).await;
         script.end().await.expect_err("the script was killed");
     })
@@ -43,7 +44,7 @@ async fn lock_survives_a_busy_redis() {
 #[tokio::test]
 async fn lock_survives_a_short_pause_of_redis() {
     check_kept_during(async |redis| {
-        let () = redis.command(&["CLIENT", "PAUSE", "1200", "ALL"]).await;
+        let () = redis.command(&["CLIENT", "PAUSE", "2200", "ALL"]).await;
     })
     .await;
 }
@@ -62,7 +63,7 @@ async fn renewal_reports_the_reason_of_a_loss_without_a_watch() {
 }
 
 async fn check_reasons(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("1s").start().await;
+    let orders = Orders::at(url).ttl("3s").start().await;
     let taken_over = key_of("c");
     let cases = [
         ("a", vec!["DEL", "orders:order:a"], "deleted"),
@@ -126,7 +127,7 @@ fn orders_warning(orders: &RunningOrders, word: &str) -> Option<String> {
 #[tokio::test]
 async fn process_paused_for_longer_than_its_ttl_leaves_the_new_owners_lock() {
     let redis = RedisServer::start().await;
-    let mut orders = Orders::on(&redis).ttl("1s").start().await;
+    let mut orders = Orders::on(&redis).ttl("3s").start().await;
     let key = key_of("42");
     let shipping = orders.start_to_ship("42", 60_000);
     redis.until_handler_runs("42").await;
@@ -149,8 +150,8 @@ async fn process_paused_for_longer_than_its_ttl_leaves_the_new_owners_lock() {
 #[tokio::test]
 async fn response_of_a_handler_paused_for_longer_than_its_ttl_is_500() {
     let redis = RedisServer::start().await;
-    let mut orders = Orders::on(&redis).ttl("1s").start().await;
-    let shipping = orders.start_to_ship("42", 500);
+    let mut orders = Orders::on(&redis).ttl("3s").start().await;
+    let shipping = orders.start_to_ship("42", 2000);
     redis.until_handler_runs("42").await;
     orders.pause().await;
     redis.until_no_key(&key_of("42"), secs(10)).await;
@@ -159,7 +160,7 @@ async fn response_of_a_handler_paused_for_longer_than_its_ttl_is_500() {
     // After the pause, the timer of the handler and the deadline are both due. The deadline must be checked first.
     shipping.end().await.refused(Refusal::LockLost);
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(1)).await;
+    check_no_orphans(&redis, secs(3)).await;
 }
 
 #[tokio::test]
@@ -214,13 +215,13 @@ async fn request_gets_503_and_leaves_no_key_if_its_grant_arrives_too_late() {
 #[tokio::test]
 async fn lock_of_a_stuck_handler_ends_after_max_hold() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("1s").option("--max-hold", "1500ms").start().await;
+    let orders = Orders::on(&redis).ttl("3s").option("--max-hold", "4s").start().await;
     orders.ship("42", 60_000).await.refused(Refusal::LockLost);
 
     redis.until_no_key(&key_of("42"), secs(5)).await;
     check_lost(&orders, &["max_hold"]).await;
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(1)).await;
+    check_no_orphans(&redis, secs(3)).await;
 }
 
 #[tokio::test]
@@ -228,13 +229,19 @@ async fn many_locks_are_renewed_at_different_times() {
     const LOCKS: usize = 400;
     const NEW_REQUESTS: usize = 100;
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").start().await;
+    let orders = Orders::on(&redis).ttl("6s").max_wait("30s").start().await;
     let monitor = redis.monitor().await;
-    let held = (0..LOCKS).map(|n| orders.start_to_ship(&format!("o{n}"), 6000)).collect();
-    eventually("all locks to be held", secs(30), async || {
-        orders.metrics().await.sum("tower_lock_held", &[]) == LOCKS as f64
-    })
-    .await;
+    let mut held = Vec::new();
+    while held.len() < LOCKS {
+        // On a busy machine, the commands of all requests at once would exceed their time limit.
+        for _ in 0..20 {
+            held.push(orders.start_to_ship(&format!("o{}", held.len()), 8000));
+        }
+        eventually("the locks to be acquired", secs(30), async || {
+            orders.acquisitions("acquired").await == held.len() as f64
+        })
+        .await;
+    }
     for n in 0..NEW_REQUESTS {
         orders.ship(&format!("new-{n}"), 0).await.shipped();
     }
@@ -242,21 +249,20 @@ async fn many_locks_are_renewed_at_different_times() {
         answer.shipped();
     }
     monitor.catch_up(&redis).await;
-    let renewals = monitor.all("PEXPIRE");
-    assert!(renewals.len() > 3 * LOCKS, "only {} renewals", renewals.len());
-    let mut in_50_ms = std::collections::BTreeMap::new();
-    for renewal in &renewals {
-        *in_50_ms.entry(renewal.at_us / 50_000).or_insert(0) += 1;
-    }
-    let mut counts: Vec<_> = in_50_ms.into_values().collect();
-    counts.sort_unstable();
-    // After a pause of the machine, many renewals are due at once. So the highest count can be an exception.
-    let many = counts[counts.len() - 2];
-    assert!(many < LOCKS * 2 / 3, "twice, {many} of {LOCKS} locks were renewed within 50 ms");
+    let renewals = monitor.all("PEXPIRE").len();
+    assert!(renewals > 3 * LOCKS, "only {renewals} renewals");
+    // The first renewal of each lock is 0.8 to 2 s after its own acquisition, so 58 % are within
+    // 1.5 s. If all locks had the same pause, all or none would be, however busy the machine is.
+    let is_early = |key: &String| {
+        let first = |name| monitor.commands_on(name, key)[0].at_us;
+        first("PEXPIRE") < first("SET") + 1_500_000
+    };
+    let early = (0..LOCKS).map(|n| key_of(&format!("o{n}"))).filter(is_early).count();
+    assert!((LOCKS / 10..LOCKS * 9 / 10).contains(&early), "{early} of {LOCKS} were renewed within 1.5 s");
 
     check_lost(&orders, &[]).await;
     check_settled(&orders, Some((LOCKS + NEW_REQUESTS) as u64)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]

@@ -51,7 +51,7 @@ async fn transfers_and_shipments_of_the_same_orders_never_overlap() {
 async fn transfer_of_an_order_that_is_shipped_gets_409_and_leaves_the_other_order_free() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("200ms").start().await;
-    let shipping = orders.start_to_ship("2", 2000);
+    let shipping = orders.start_to_ship("2", 5000);
     redis.until_handler_runs("2").await;
     for (from, to) in [(1, 2), (2, 1), (2, 2)] {
         orders.http.post(&transfer_path(from, to, 0)).await.refused(Refusal::Contended);

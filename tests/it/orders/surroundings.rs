@@ -8,6 +8,7 @@ use tokio::time::sleep;
 use crate::support::cluster::Cluster;
 use crate::support::eventually::{eventually, ms, secs};
 use crate::support::orders_process::{Orders, key_of};
+use crate::support::process::output_of;
 use crate::support::redis_server::RedisServer;
 use crate::support::sentinels::Sentinels;
 
@@ -18,6 +19,7 @@ async fn orders_are_shipped_over_tls_in_each_topology() {
         Sentinels::start_over(true, 1, &[]),
         Cluster::start_over(true, 3, &[])
     );
+    let group = group.without_automatic_failover().await;
     for url in [
         format!("rediss://localhost:{}", redis.announced().port()),
         format!("rediss+sentinel://localhost:{}/m", group.sentinels[0].announced.port()),
@@ -79,13 +81,9 @@ async fn service_starts_and_locks_with_a_slow_name_server() {
         }"#;
     let [source, library] = ["c", "so"].map(|end| format!("{}/slow-dns.{end}", env!("CARGO_TARGET_TMPDIR")));
     std::fs::write(&source, SOURCE).unwrap();
-    assert!(
-        std::process::Command::new("cc")
-            .args(["-shared", "-fPIC", "-o", &library, &source])
-            .status()
-            .unwrap()
-            .success()
-    );
+    let built =
+        output_of(std::process::Command::new("cc").args(["-shared", "-fPIC", "-o", &library, &source]));
+    assert!(built.status.success(), "{built:?}");
     let mut redis = RedisServer::start().await;
     let orders = Orders::at(&format!("redis://localhost:{}", redis.addr().port())).ttl("3s");
     let orders = orders.env("LD_PRELOAD", &library).start().await;

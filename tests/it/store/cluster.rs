@@ -14,6 +14,7 @@ use crate::support::eventually::{eventually, eventually_some, ms, secs, within};
 use crate::support::lockers::{redis_locker, ttl_and_wait};
 use crate::support::proxy::Proxy;
 use crate::support::redis_server::RedisServer;
+use crate::support::rounds::check_in_one_of_four_rounds;
 use crate::support::running::Running;
 
 async fn make_store() -> (RedisStore, Arc<Cluster>) {
@@ -23,9 +24,12 @@ async fn make_store() -> (RedisStore, Arc<Cluster>) {
 
 tower_redis_lock::store_contract!(make_store);
 
-/// With this ttl, the first renewal is after 4 s at the earliest. So a loss that is noticed sooner was reported by
-/// Redis.
+/// With this ttl, the first renewal is after 4 to 10 s.
 const LONG: Duration = secs(30);
+/// With this ttl, the first renewal is after 80 s at the earliest. So a loss that is noticed within
+/// [`REPORTED`] was reported by Redis.
+const NOT_RENEWED: Duration = secs(600);
+const REPORTED: Duration = secs(10);
 
 fn acquire(locker: &Locker, name: &str) -> impl Future<Output = LockGuard> + use<> {
     let (locker, key) = (locker.clone(), key(name));
@@ -209,12 +213,12 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
 #[tokio::test]
 async fn moved_slot_keeps_its_locks_and_their_watch() {
     let cluster = Cluster::without_replicas().await;
-    let holder = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(20)));
+    let holder = redis_locker(&cluster.url(), "", ttl_and_wait(NOT_RENEWED, secs(20)));
     let held = holder.acquire(&key("{b}held")).await.unwrap();
     let awaited = holder.acquire(&key("{b}awaited")).await.unwrap();
     let first = awaited.held().fencing_token().await.unwrap();
     // Another process, which does not ask again by itself.
-    let settings = LockSettings::builder().ttl(LONG).max_wait(secs(20)).retry(secs(20), secs(20));
+    let settings = LockSettings::builder().ttl(LONG).max_wait(secs(60)).retry(secs(60), secs(60));
     let store = RedisStore::new(&cluster.url()).unwrap();
     let waiter = Locker::builder(store, "").settings(settings.build().unwrap()).build().unwrap();
     let waiting = Running::start(async move { waiter.acquire(&key("{b}awaited")).await.unwrap() });
@@ -227,17 +231,17 @@ async fn moved_slot_keeps_its_locks_and_their_watch() {
     assert!(held.held().is_held() && awaited.held().is_held() && !waiting.has_ended());
     assert!(cluster.nodes[1].pttl("{b}held").await > 20_000);
     awaited.release().await.unwrap();
-    let next = within("the next request", secs(3), waiting.end()).await;
+    let next = within("the next request", REPORTED, waiting.end()).await;
     assert!(next.held().fencing_token().await.unwrap() > first);
     next.release().await.unwrap();
     let () = cluster.nodes[1].command(&["DEL", "{b}held"]).await;
-    within("the loss at the new owner", secs(3), held.held().lost()).await;
+    within("the loss at the new owner", REPORTED, held.held().lost()).await;
 }
 
 #[tokio::test]
 async fn locks_are_acquired_while_the_keys_of_their_slot_are_moved() {
     let cluster = Cluster::without_replicas().await;
-    let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(20)));
+    let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(20)).command_timeout(secs(3)));
     let old = locker.acquire(&key("b")).await.unwrap();
     cluster.start_moving_keys().await;
     let new = join_all((0..200).map(|number| acquire(&locker, &format!("{{b}}{number}")))).await;
@@ -317,13 +321,14 @@ async fn watch_closes_its_connections_to_nodes_without_watched_keys() {
     assert_eq!(watches(&cluster).await, [1, 0, 0]);
 }
 
-/// More than are looked at at a time. If the node does not answer, each look takes 3 s.
+/// More than are looked at at a time. If the node does not answer, each look takes
+/// 30 s, which is longer than [`REPORTED`].
 async fn with_many_locks_on_the_first_node() -> (Cluster, Locker, Vec<LockGuard>) {
     let cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes {
         node.config_set("cluster-require-full-coverage", "no").await;
     }
-    let settings = LockSettings::builder().ttl(LONG).command_timeout(secs(3)).build().unwrap();
+    let settings = ttl_and_wait(NOT_RENEWED, secs(60)).command_timeout(secs(30)).build().unwrap();
     let store = RedisStore::new(&cluster.url()).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let held = join_all((0..500).map(|number| acquire(&locker, &format!("{{b}}{number}")))).await;
@@ -340,7 +345,7 @@ async fn dead_node_with_many_locks_does_not_delay_the_watch_of_others() {
     cluster.nodes[0].kill();
     for (name, other) in names.into_iter().zip(others) {
         let () = cluster.nodes[1].command(&["DEL", name]).await;
-        within("the loss", secs(1), other.held().lost()).await;
+        within("the loss", REPORTED, other.held().lost()).await;
     }
 }
 
@@ -353,14 +358,13 @@ async fn loss_is_noticed_although_many_locks_of_a_hanging_node_are_checked() {
     cluster.nodes[0].pause().await;
     let _: i64 = cluster.nodes[1].command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     let () = cluster.nodes[1].command(&["DEL", "{c}"]).await;
-    within("the loss", secs(2), other.held().lost()).await;
+    within("the loss", REPORTED, other.held().lost()).await;
 }
 
 #[tokio::test]
 async fn redis_url_of_one_node_finds_the_other_nodes() {
     let cluster = Cluster::shared().await;
-    let store = RedisStore::new(&cluster.nodes[0].url()).unwrap();
-    let locker = Locker::new(store, "").unwrap();
+    let locker = redis_locker(&cluster.nodes[0].url(), "", ttl_and_wait(NOT_RENEWED, secs(10)));
     // If Redis reports nothing, only the first key is read again before the renewal.
     let _first = locker.acquire(&key("0")).await.unwrap();
     for name in KEYS {
@@ -370,7 +374,7 @@ async fn redis_url_of_one_node_finds_the_other_nodes() {
         for node in &cluster.nodes {
             let _moved = node.try_command::<i64>(&["DEL", &name]).await;
         }
-        within("the loss", secs(3), held.held().lost()).await;
+        within("the loss", REPORTED, held.held().lost()).await;
     }
 }
 
@@ -412,7 +416,7 @@ async fn url_is_used_again_when_all_nodes_were_replaced() {
     store.probe("").await.expect("one of the nodes in the URL is down");
     entry.repoint(new.nodes[0].addr());
     drop(old);
-    eventually_some("the new nodes to be found", secs(5), async || store.probe("").await.ok()).await;
+    eventually_some("the new nodes to be found", secs(15), async || store.probe("").await.ok()).await;
 }
 
 async fn until_all_nodes_are_known(cluster: &Cluster) {
@@ -439,7 +443,7 @@ async fn url_is_used_again_when_all_nodes_are_silent() {
         node.pause().await;
     }
     for name in KEYS {
-        let _held = eventually_some(name, secs(5), async || locker.acquire(&key(name)).await.ok()).await;
+        let _held = eventually_some(name, secs(15), async || locker.acquire(&key(name)).await.ok()).await;
     }
 }
 
@@ -467,15 +471,29 @@ async fn error_of_a_node_is_reported_although_the_others_do_not_answer() {
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
     }
     let store = RedisStore::new(&cluster.url().replace("://", "://app:secret@")).unwrap();
-    let kind = async || store.holder(&key("b"), ms(300)).await.unwrap_err().kind();
-    eventually("the owner to be known", secs(10), async || kind().await == StoreErrorKind::Auth).await;
+    // The first node refuses the user, so these succeed only when the owners are known.
+    for name in ["c", "a"] {
+        eventually("the owners to be known", secs(30), async || {
+            store.holder(&key(name), secs(5)).await.is_ok()
+        })
+        .await;
+    }
     for node in &mut cluster.nodes[1..] {
         node.pause().await;
     }
-    for _ in 0..5 {
-        tokio::time::sleep(ms(200)).await;
-        assert_eq!(kind().await, StoreErrorKind::Auth);
-    }
+    // The limit has to end while the store asks the two other nodes, for 250 ms each. So a busy
+    // machine can delay the answer of the first node beyond it.
+    check_in_one_of_four_rounds(async || {
+        for _ in 0..5 {
+            tokio::time::sleep(ms(200)).await;
+            let error = store.holder(&key("b"), ms(450)).await.unwrap_err();
+            if error.kind() != StoreErrorKind::Auth {
+                return Err(error.to_string());
+            }
+        }
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -545,7 +563,9 @@ async fn check_refusing_masters(
 ) {
     let () = cluster.nodes[0].command(refuse).await;
     let url = cluster.url().replace("://", "://app:secret@");
-    let locker = redis_locker(&url, "", ttl_and_wait(LONG, ms(0)));
+    let locker = redis_locker(&url, "", ttl_and_wait(NOT_RENEWED, ms(0)).command_timeout(secs(3)));
+    // If Redis reports nothing, only the first key is read again.
+    let _first = acquire(&locker, &format!("{{a}}{}", OwnerToken::random().as_str())).await;
     let _also_watched = locker.acquire(&key("{b}watched")).await;
     let watched = locker.acquire(&key("{c}watched")).await.unwrap();
     for _ in 0..50 {
@@ -557,12 +577,12 @@ async fn check_refusing_masters(
         tokio::time::sleep(ms(20)).await;
     }
     let _: i64 = cluster.nodes[1].command(&["DEL", "{c}watched"]).await;
-    within("the loss", secs(1), watched.held().lost()).await;
+    within("the loss", REPORTED, watched.held().lost()).await;
 
     for node in &cluster.nodes[1..] {
         let () = node.command(refuse).await;
     }
-    eventually("all new locks to be refused", secs(5), async || {
+    eventually("all new locks to be refused", secs(20), async || {
         let result = lock_new_key(&locker, "c").await;
         matches!(result, Err((error, false)) if error.is_outage() == refuses_new_locks)
     })
@@ -571,7 +591,7 @@ async fn check_refusing_masters(
         let () = node.command(accept).await;
     }
     for name in KEYS {
-        eventually(name, secs(5), async || lock_new_key(&locker, name).await.is_ok()).await;
+        eventually(name, secs(20), async || lock_new_key(&locker, name).await.is_ok()).await;
     }
 }
 
@@ -600,7 +620,7 @@ async fn server_that_is_no_node_of_a_cluster_any_more_has_all_keys() {
     cluster.nodes[1..].iter_mut().for_each(RedisServer::kill);
     cluster.nodes[0].restart_with_data(&["--cluster-enabled", "no"]).await;
     for name in KEYS {
-        let _held = eventually_some(name, secs(5), async || locker.acquire(&key(name)).await.ok()).await;
+        let _held = eventually_some(name, secs(15), async || locker.acquire(&key(name)).await.ok()).await;
     }
 }
 

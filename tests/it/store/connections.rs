@@ -229,7 +229,7 @@ async fn until_lost(guard: &LockGuard) {
 async fn connections_of_unanswered_attempts_are_closed_after_the_lock_was_lost() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let settings = ttl_and_wait(secs(30), secs(5)).command_timeout(ms(100));
+    let settings = ttl_and_wait(secs(30), secs(20)).command_timeout(ms(500));
     let locker = builder_on(store_at(&proxy.url()), "", settings).build().unwrap();
     for round in 0..8 {
         let name = format!("k{round}");
@@ -286,7 +286,7 @@ async fn silent_connection_is_replaced_after_many_attempts_without_a_new_one() {
 async fn attempt_that_arrives_after_the_loss_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let settings = ttl_and_wait(secs(30), secs(5)).command_timeout(ms(200));
+    let settings = ttl_and_wait(secs(30), secs(20)).command_timeout(ms(500));
     let locker = builder_on(store_at(&proxy.url()), "", settings).build().unwrap();
     locker.acquire(&key("warm")).await.unwrap().release().await.unwrap();
     proxy.delay_commands(secs(3));
@@ -306,8 +306,7 @@ async fn attempt_that_arrives_after_the_loss_leaves_no_lock() {
 
 /// Leaves room for the connections that are open, and no more.
 async fn fill(redis: &RedisServer) -> redis::aio::MultiplexedConnection {
-    let mut admin =
-        redis::Client::open(redis.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
+    let mut admin = redis.connection().await;
     let () = redis::cmd("CONFIG").arg(&["SET", "maxclients", "1"]).query_async(&mut admin).await.unwrap();
     admin
 }

@@ -9,7 +9,7 @@ use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreError, StoreE
 use tower_redis_lock::{LockSettings, Locker, RedisStore};
 
 use crate::doubles::key;
-use crate::support::eventually::{eventually, ms, secs};
+use crate::support::eventually::{eventually, secs};
 use crate::support::proxy::Proxy;
 use crate::support::redis_server::RedisServer;
 
@@ -94,10 +94,12 @@ async fn healthy_lock_is_kept_and_released_although_some_connections_lead_to_an_
     eventually("a renewal", secs(5), async || servers.old.calls().await.contains_key("pexpire")).await;
     servers.fail_over().await;
 
-    let (kept, dropped) =
-        (locker.acquire(&key("kept")).await.unwrap(), locker.acquire(&key("dropped")).await);
-    drop(dropped.unwrap());
-    servers.new.until_no_key("dropped", ms(1000)).await;
+    let kept = locker.acquire(&key("kept")).await.unwrap();
+    // This lock does not expire during the test, so only its release removes it.
+    let lasting =
+        locker.with_settings(LockSettings::builder().ttl(secs(300)).max_wait(secs(5)).build().unwrap());
+    drop(lasting.acquire(&key("dropped")).await.unwrap());
+    servers.new.until_no_key("dropped", secs(10)).await;
     tokio::time::sleep(secs(4)).await;
     assert_eq!(kept.held().lost_reason(), None);
     kept.release().await.unwrap();

@@ -15,8 +15,7 @@ use crate::support::redis_server::RedisServer;
 #[tokio::test]
 async fn error_of_a_refused_connection_names_the_cause() {
     let redis = RedisServer::start().await;
-    let monitor = redis::Client::open(redis.url()).unwrap();
-    let mut admin = monitor.get_multiplexed_async_connection().await.unwrap();
+    let mut admin = redis.connection().await;
     let check = async |url: &str, kind, text: &str| {
         let error = lock_once(&RedisStore::new(url).unwrap(), &key("k")).await.unwrap_err();
         assert_eq!(error.kind(), kind, "{url}: {error}");
@@ -50,8 +49,7 @@ async fn refusal_of_a_server_with_too_many_clients_is_no_error_of_the_password()
     let settings = info.redis_settings().clone().set_skip_set_lib_name();
     let manager = RedisConnectionManager::new(info.set_redis_settings(settings)).unwrap();
     let store = RedisStore::from_pool(bb8::Pool::builder().build_unchecked(manager));
-    let monitor = redis::Client::open(redis.url()).unwrap();
-    let mut admin = monitor.get_multiplexed_async_connection().await.unwrap();
+    let mut admin = redis.connection().await;
     let () = redis::cmd("CONFIG").arg(&["SET", "maxclients", "1"]).query_async(&mut admin).await.unwrap();
     proxy.delay_replies(ms(50)); // until the password was sent
     let error = lock_once(&store, &key("k")).await.unwrap_err();

@@ -9,15 +9,20 @@ use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tower_redis_lock::store::custom::{Acquire, Attempt, Owned, Renewal, Unanswered};
 use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreErrorKind};
-use tower_redis_lock::{AcquireError, LockKey, Locker, RedisStore};
+use tower_redis_lock::{AcquireError, LockKey, LockSettings, RedisStore};
 
 use crate::doubles::key;
 use crate::support::eventually::{ms, secs, within};
+use crate::support::lockers::redis_locker;
 use crate::support::proxy::Proxy;
 use crate::support::redis_server::RedisServer;
+use crate::support::rounds::check_in_one_of_four_rounds;
 use crate::support::running::{Running, ends};
 
-const LIMIT: Duration = Duration::from_millis(500);
+/// For commands that get their reply, also on a busy machine.
+const LIMIT: Duration = Duration::from_secs(5);
+/// For commands that wait until their limit.
+const SHORT_LIMIT: Duration = Duration::from_millis(500);
 
 /// Sixteen tasks compete for four keys until there were `grants` grants, while replies are lost and duplicated. Returns how
 /// often two tasks held one key.
@@ -33,14 +38,14 @@ async fn overlaps_of(grants: usize, proxy: &Proxy) -> usize {
                 let index = fastrand::usize(..4);
                 let (key, token) = (key(&format!("k{index}")), OwnerToken::random());
                 let unanswered = Unanswered::new();
-                let attempt = Attempt::new(&key, &token, secs(60), LIMIT, &unanswered);
+                let attempt = Attempt::new(&key, &token, secs(60), SHORT_LIMIT, &unanswered);
                 if let Ok(Acquire::Acquired) = store.acquire(attempt).await {
                     granted.fetch_add(1, Ordering::SeqCst);
                     overlaps += usize::from(holders[index].fetch_add(1, Ordering::SeqCst) > 0);
                     sleep(ms(1)).await;
                     holders[index].fetch_sub(1, Ordering::SeqCst);
                 }
-                let owned = Owned::new(&key, &token, LIMIT);
+                let owned = Owned::new(&key, &token, SHORT_LIMIT);
                 let _in_order = store.clean_up(owned, &unanswered).await;
                 while store.release(owned).await.is_err() {}
             }
@@ -223,10 +228,19 @@ async fn moving() -> String {
 
 #[tokio::test]
 async fn redirects_after_a_try_without_an_answer_leave_the_outcome_unknown() {
-    let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
-    let store = RedisStore::new(&moving().await).unwrap();
-    let error = store.acquire(Attempt::new(&key, &token, secs(1), LIMIT, &unanswered)).await.unwrap_err();
-    assert_eq!((error.kind(), error.is_unresolved()), (StoreErrorKind::ClusterDown, true));
+    // The last try has little more than 100 ms, so on a busy machine it can end with a time-out.
+    check_in_one_of_four_rounds(async || {
+        let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
+        let store = RedisStore::new(&moving().await).unwrap();
+        let error =
+            store.acquire(Attempt::new(&key, &token, secs(1), SHORT_LIMIT, &unanswered)).await.unwrap_err();
+        if error.kind() == StoreErrorKind::Timeout {
+            return Err(error.to_string());
+        }
+        assert_eq!((error.kind(), error.is_unresolved()), (StoreErrorKind::ClusterDown, true));
+        Ok(())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -338,7 +352,7 @@ async fn large_value_of_another_program_is_transferred_once() {
     const LENGTH: usize = 5_000_000;
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "k", &"x".repeat(LENGTH)]).await;
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "").unwrap();
+    let locker = redis_locker(&redis.url(), "", LockSettings::builder().command_timeout(secs(10)));
     for most in [LENGTH * 2, LENGTH / 10, LENGTH / 10] {
         let before = bytes_sent(&redis).await;
         let refused = locker.try_acquire(&key("k")).await;

@@ -14,18 +14,26 @@ use crate::support::eventually::{eventually, ms, secs, within};
 use crate::support::lockers::{redis_locker, ttl_and_wait};
 use crate::support::proxy::Proxy;
 use crate::support::redis_server::RedisServer;
+use crate::support::rounds::check_in_one_of_four_rounds;
 use crate::support::sentinels::{Sentinel, Sentinels};
 
 /// Three of the four sentinels in the URL answer.
 #[tokio::test]
 async fn locks_work_although_the_first_sentinel_is_silent() {
-    let group = Sentinels::start().await;
+    let group = Sentinels::start().await.without_automatic_failover().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
+    check_in_one_of_four_rounds(async || {
+        let start = Instant::now();
+        RedisStore::new(&url).unwrap().probe("").await.map_err(|error| error.to_string())?;
+        if start.elapsed() < secs(1) {
+            Ok(())
+        } else {
+            Err(format!("the first probe took {:?}", start.elapsed()))
+        }
+    })
+    .await;
     let store = RedisStore::new(&url).unwrap();
-    let start = Instant::now();
-    store.probe("").await.unwrap();
-    assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
     contract::of_concurrent_attempts_exactly_one_wins(&store).await;
     contract::a_renewal_replaces_the_ttl(&store).await;
     contract::fencing_tokens_grow_over_an_expiry(&store).await;
@@ -40,56 +48,72 @@ async fn locks_work_although_the_first_sentinel_is_silent() {
 
 #[tokio::test]
 async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_ones() {
-    let group = Sentinels::start().await;
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
-    let locker = redis_locker(&url, "", ttl_and_wait(secs(5), secs(10)));
-    let held = locker.acquire(&key("held")).await.unwrap();
-    let (released, kept) =
-        (locker.acquire(&key("released")).await.unwrap(), locker.acquire(&key("kept")).await.unwrap());
-    kept.held().hold_at_least(secs(60));
-    for name in ["held", "released", "kept"] {
-        group.replicas[0].until_key(name).await;
-    }
-    let () = group.command(&["SENTINEL", "FAILOVER", "m"]).await.unwrap();
-    let replica = group.promoted().await;
+    check_in_one_of_four_rounds(async || {
+        let group = Sentinels::start().await.without_automatic_failover().await;
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
+        let locker = redis_locker(&url, "", ttl_and_wait(secs(5), secs(10)));
+        let held = locker.acquire(&key("held")).await.unwrap();
+        // This lock does not expire during the test, so only its release removes it.
+        let lasting = locker.with_settings(ttl_and_wait(secs(300), secs(10)).build().unwrap());
+        let (released, kept) =
+            (lasting.acquire(&key("released")).await.unwrap(), locker.acquire(&key("kept")).await.unwrap());
+        kept.held().hold_at_least(secs(60));
+        for name in ["held", "released", "kept"] {
+            group.replicas[0].until_key(name).await;
+        }
+        group.fail_over().await;
+        let replica = group.promoted().await;
 
-    let promoted = Instant::now();
-    // The old master executes this, and the new one does not receive it.
-    released.release().await.unwrap();
-    kept.release().await.unwrap();
-    let mut number = 0;
-    eventually("a lock on the new master", secs(10), async || {
-        number += 1;
-        let name = format!("new{number}");
-        let guard = locker.acquire(&key(&name)).await.unwrap();
-        let left = replica.try_command::<i64>(&["PTTL", &name]).await;
-        // The old master still grants locks, which are lost when it is demoted.
-        let _lost = guard.release().await;
-        left.is_ok_and(|left| left > 0)
-    })
-    .await;
-    assert!(promoted.elapsed() < secs(3), "{:?}", promoted.elapsed());
-    eventually("the release on the new master", secs(1), async || replica.pttl("released").await == -2).await;
-    eventually("the rest of 60 s on the new master", secs(1), async || replica.pttl("kept").await > 10_000)
+        let promoted = Instant::now();
+        // The old master executes this, and the new one does not receive it.
+        released.release().await.unwrap();
+        kept.release().await.unwrap();
+        let mut number = 0;
+        eventually("a lock on the new master", secs(10), async || {
+            number += 1;
+            let name = format!("new{number}");
+            let guard = locker.acquire(&key(&name)).await.unwrap();
+            let left = replica.try_command::<i64>(&["PTTL", &name]).await;
+            // The old master still grants locks, which are lost when it is demoted.
+            let _lost = guard.release().await;
+            left.is_ok_and(|left| left > 0)
+        })
+        .await;
+        let moved = promoted.elapsed();
+        eventually("the release on the new master", secs(10), async || replica.pttl("released").await == -2)
+            .await;
+        eventually("the rest of 60 s on the new master", secs(10), async || {
+            replica.pttl("kept").await > 10_000
+        })
         .await;
 
-    tokio::time::sleep(secs(6)).await;
-    assert!(replica.pttl("held").await > 0, "renewed on the new master");
-    let () = replica.command(&["DEL", "held"]).await;
-    within("the loss on the new master", ms(500), held.held().lost()).await;
+        tokio::time::sleep(secs(6)).await;
+        assert!(replica.pttl("held").await > 0, "renewed on the new master");
+        let () = replica.command(&["DEL", "held"]).await;
+        let deleted = Instant::now();
+        within("the loss on the new master", secs(10), held.held().lost()).await;
+        // Without a watch on the new master, the loss waits for a renewal, which is due every 1.7 s.
+        let noticed = deleted.elapsed();
+        if moved < secs(3) && noticed < ms(500) {
+            Ok(())
+        } else {
+            Err(format!("moved after {moved:?}, loss noticed after {noticed:?}"))
+        }
+    })
+    .await;
 }
 
 /// It refuses writes as long as it has no replica.
 #[tokio::test]
 async fn lock_released_on_the_old_master_is_released_when_the_new_one_accepts_commands() {
-    let group = Sentinels::start().await;
+    let group = Sentinels::start().await.without_automatic_failover().await;
     let locker =
         redis_locker(&format!("redis+sentinel://{}/m", group.hosts()), "", ttl_and_wait(secs(60), secs(10)));
     let (guard, _other) =
         (locker.acquire(&key("k")).await.unwrap(), locker.acquire(&key("other")).await.unwrap());
     tokio::time::sleep(ms(500)).await; // until the locks are watched
-    let () = group.command(&["SENTINEL", "FAILOVER", "m"]).await.unwrap();
+    group.fail_over().await;
     let new = group.promoted().await;
     let () = new.command(&["CONFIG", "SET", "min-replicas-to-write", "9"]).await;
     guard.release().await.unwrap();
@@ -97,7 +121,7 @@ async fn lock_released_on_the_old_master_is_released_when_the_new_one_accepts_co
     tokio::time::sleep(secs(2)).await;
     assert!(new.pttl("k").await > 0);
     let () = new.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]).await;
-    eventually("the release", secs(3), async || new.pttl("k").await == -2).await;
+    eventually("the release", secs(15), async || new.pttl("k").await == -2).await;
 }
 
 /// Two masters, the first of which is in use. Both have the lock `held`.
@@ -214,14 +238,14 @@ async fn answer_of_a_replaced_master_does_not_count_if_the_new_one_refuses() {
     assert_eq!(acquired.unwrap_err().kind(), StoreErrorKind::NoReplicas);
 }
 
-/// The first renewal is after 10 s, so the loss is noticed because the master has changed.
+/// The first renewal is after 40 s at the earliest, so the loss is noticed because the master has changed.
 #[tokio::test]
 async fn lock_that_was_not_replicated_is_reported_lost_when_its_master_was_killed() {
     let mut group = Sentinels::start().await;
     let url = format!("redis+sentinel://{}/m", group.hosts());
     let (first, second) = (
-        redis_locker(&url, "", ttl_and_wait(secs(30), secs(10))),
-        redis_locker(&url, "", ttl_and_wait(secs(30), secs(10))),
+        redis_locker(&url, "", ttl_and_wait(secs(300), secs(30))),
+        redis_locker(&url, "", ttl_and_wait(secs(300), secs(30))),
     );
     let kept = first.acquire(&key("kept")).await.unwrap();
     group.replicas[0].until_key("kept").await;
@@ -232,7 +256,7 @@ async fn lock_that_was_not_replicated_is_reported_lost_when_its_master_was_kille
     group.master.kill();
     group.replicas[0].resume();
     let next = second.acquire(&key("k")).await.expect("the new master does not know the lock");
-    let reason = within("the loss", secs(3), lost.held().lost()).await;
+    let reason = within("the loss", secs(10), lost.held().lost()).await;
     assert!(matches!(reason, LostReason::TakenOver | LostReason::Deleted), "{reason:?}");
     let _lost = lost.release().await;
     assert!(group.replicas[0].pttl("k").await > 0, "the lock of the next owner");

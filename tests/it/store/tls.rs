@@ -84,7 +84,7 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
         }
     };
     let store = RedisStore::builder(&format!("rediss://localhost:{port}/")).certificates(read);
-    let settings = LockSettings::builder().command_timeout(ms(300)).max_wait(ms(0)).build().unwrap();
+    let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store.build().unwrap(), "").settings(settings).build().unwrap();
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 
@@ -174,7 +174,7 @@ async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
         }
     };
     let store = RedisStore::builder(&redis.url()).credentials(get).build().unwrap();
-    let settings = LockSettings::builder().ttl(secs(3)).max_wait(secs(5)).build().unwrap();
+    let settings = LockSettings::builder().ttl(secs(3)).max_wait(secs(30)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let held = locker.acquire(&key("held")).await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));

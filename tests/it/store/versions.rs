@@ -11,8 +11,7 @@ async fn free_lock_needs_one_script_and_no_command_is_refused() {
     let lock = async || locker.acquire(&LockKey::new("42").unwrap()).await.unwrap().release().await.unwrap();
     // Loads the script.
     lock().await;
-    let mut admin =
-        redis::Client::open(server.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
+    let mut admin = server.connection().await;
     let () = redis::cmd("CONFIG").arg("RESETSTAT").query_async(&mut admin).await.unwrap();
     lock().await;
     let info: String = redis::cmd("INFO").arg("everything").query_async(&mut admin).await.unwrap();

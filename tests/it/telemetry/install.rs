@@ -9,6 +9,8 @@ use tower::ServiceExt;
 use tower_redis_lock::telemetry::prometheus::{MetricsService, install, install_all, install_all_with};
 use tower_redis_lock::{Locker, MemoryStore};
 
+use crate::support::process::output_of;
+
 /// Runs the current test in a new process and returns `false`. There, it returns `true`.
 fn is_alone() -> bool {
     if std::env::var_os("TEST_ALONE").is_some() {
@@ -16,7 +18,7 @@ fn is_alone() -> bool {
     }
     let mut alone = Command::new(std::env::current_exe().unwrap());
     alone.args(["--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
-    let output = alone.output().unwrap();
+    let output = output_of(&mut alone);
     assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     false
 }

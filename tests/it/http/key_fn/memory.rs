@@ -22,6 +22,7 @@ use crate::doubles::scripted_store::ScriptedStore;
 use crate::doubles::{key, locker, quick};
 use crate::http::send;
 use crate::support::eventually::{ms, secs};
+use crate::support::process::output_of;
 use crate::support::running::{Running, ends};
 
 /// Runs the test `name` in a new process and returns `false`. There, it sets the cap and returns `true`.
@@ -33,8 +34,7 @@ fn is_capped(name: &str, mib: u64) -> bool {
     }
     let name = format!("{}::{name}", module_path!().split_once("::").unwrap().1);
     let mut alone = Command::new(std::env::current_exe().unwrap());
-    let output =
-        alone.args(["--exact", &name]).env("TEST_ALONE", "1").env("RUST_BACKTRACE", "0").output().unwrap();
+    let output = output_of(alone.args(["--exact", &name]).env("TEST_ALONE", "1").env("RUST_BACKTRACE", "0"));
     assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
     false
 }
