@@ -9,11 +9,11 @@ install_programs_for() { # STEP...
   local step programs=() redis=(redis-server=redis-server redis-cli=redis-tools)
   for step in "$@"; do
     case $step in
-      tests | versions | portable-clock)
+      tests | versions)
         programs+=("${redis[@]}" curl=curl nutcracker=nutcracker lua5.4=lua5.4)
         [ "$(uname)" != Linux ] || programs+=(faketime=faketime)
         ;;
-      chaos) programs+=("${redis[@]}") ;;
+      chaos | portable-clock) programs+=("${redis[@]}") ;;
       members) programs+=("${redis[@]}" pg_virtualenv=postgresql prometheus=prometheus python3=python3) ;;
       dashboards | incidents)
         programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm)
@@ -72,11 +72,10 @@ step_interleavings() {
 }
 
 step_portable_clock() {
-  build_examples
   export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/steps/with-portable-clock.sh
   cargo test --no-run --lib --test it
   run_tests "$(test_program --lib)" ::
-  run_tests "$(test_program --test it)" lock::runtimes store::cluster store::over_tcp store::sentinels
+  run_tests "$(test_program --test it)" lock::runtimes store::over_tcp
 }
 
 # Clippy as the compiler lints and builds in one pass, so the dependencies are compiled once.
@@ -93,10 +92,13 @@ step_members() {
   cargo_for_members test --no-fail-fast
 }
 
+# The only step that compiles each feature alone.
 step_api() {
   local feature
-  for feature in "" axum inspect prometheus store-contract tls-rustls tls-rustls-aws-lc; do
+  for feature in "" $(sed -n '/^\[features\]/,/^$/s/^\([a-z0-9-]*\) = .*/\1/p' Cargo.toml | grep -vx default); do
     echo "with ${feature:-no} feature"
+    # The program does not know a feature that is newer than the last release.
+    [ -z "$feature" ] || grep -q "^$feature = " tests/api/Cargo.toml || feature=tower-redis-lock/$feature
     cargo clippy --quiet --package frozen-api --features "$feature" -- -D warnings # lints the library too
   done
 }

@@ -52,12 +52,13 @@ step_own_exporter() {
   RECIPES=$outside/target/debug/own_exporter dashboards/incidents/run.py own-builder
 }
 
-check_each_feature() {
-  local feature
-  for feature in "" $(sed -n '/^\[features\]/,/^$/s/^\([a-z-]*\) = .*/\1/p' Cargo.toml | grep -vx default); do
-    echo "$1 versions, with ${feature:-no} feature"
-    cargo check --quiet --locked --no-default-features --features "$feature"
-  done
+# The versions in a lock file are the same for all features, so two builds are enough. The second
+# one has the code that `axum` and `tls-rustls` replace, and few features of the dependencies.
+check_features() { # lowest | newest
+  echo "$1 versions, with all features"
+  cargo check --quiet --locked --all-features
+  echo "$1 versions, with tls-rustls-aws-lc alone"
+  cargo check --quiet --locked --no-default-features --features tls-rustls-aws-lc
 }
 
 step_requirements() {
@@ -70,8 +71,8 @@ step_requirements() {
   # Stable versions of Cargo accept the option with this variable.
   RUSTC_BOOTSTRAP=1 cargo -Zdirect-minimal-versions generate-lockfile --quiet
   cargo metadata --quiet --locked --all-features --format-version 1 | python3 "$OLDPWD/tests/steps/lowest_versions.py"
-  check_each_feature lowest
+  check_features lowest
   # Also those that need a newer Rust than the crate does.
   CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=allow cargo generate-lockfile --quiet
-  check_each_feature newest
+  check_features newest
 }

@@ -73,20 +73,32 @@ step_package() {
   grep -q '^source = "git+file:' "$outside/quick-start/Cargo.lock"
 }
 
+# Builds `orders` of a release, unless an earlier run has left it at PROGRAM.
+build_release() { # COMMIT PROGRAM
+  local source=$outside/$1
+  [ ! -x "$2" ] || return 0
+  git archive --prefix "$1/" "$1" | tar -xm -C "$outside"
+  # Without what only its benchmarks need, and with a version that tells the builds apart.
+  sed -i -E "/^(plotters|rslock) /d; s/^version = .*/version = \"0.0.0-commit-$1\"/" "$source/Cargo.toml"
+  # A release is compiled only once, so an incremental build would only cost time.
+  (cd "$source" && CARGO_INCREMENTAL=0 cargo build --example orders)
+  mkdir -p "$(dirname "$2")"
+  # In two steps, so that an interrupted run leaves no incomplete program.
+  cp "$outside/target/debug/examples/orders" "$2.part"
+  mv "$2.part" "$2"
+}
+
 step_upgrade() {
-  local release source waiting
+  local release program waiting
   need_releases
   build_examples
   build_outside
   for release in "${releases[@]:?}"; do
     echo "beside commit $release"
-    source=$outside/$release
-    git archive --prefix "$release/" "$release" | tar -xm -C "$outside"
-    # Without what only its benchmarks need, and with a version that tells the builds apart.
-    sed -i -E "/^(plotters|rslock) /d; s/^version = .*/version = \"0.0.0-commit-$release\"/" "$source/Cargo.toml"
-    (cd "$source" && cargo build --example orders)
-    waiting=polls
-    [ ! -e "$source/src/store/redis/scripts/queue.lua" ] || waiting=queues
-    python3 tests/steps/side_by_side.py "$outside/target/debug/examples/orders" "$ORDERS" "$waiting"
+    program=$target/releases/orders-$release
+    build_release "$release" "$program"
+    waiting=queues
+    git cat-file -e "$release:src/store/redis/scripts/queue.lua" 2>/dev/null || waiting=polls
+    python3 tests/steps/side_by_side.py "$program" "$ORDERS" "$waiting"
   done
 }

@@ -70,7 +70,7 @@ def service(redis_port: int, *command: str, tls: bool = False) -> Iterator[int]:
 def ask_redis(port: int, *words: str) -> str:
     """Returns the reply of Redis as text."""
     program = ["redis-cli", "-h", HOST, "-p", str(port), *words]
-    return subprocess.run(program, check=True, capture_output=True, text=True).stdout
+    return subprocess.run(program, check=True, capture_output=True, text=True, timeout=120).stdout
 
 
 def post(port: int, path: str) -> tuple[int, str]:
