@@ -143,7 +143,8 @@ fn client_of_limit(limit: u8, locker: Locker, end: Instant) -> Running<Turns> {
     })
 }
 
-/// The limit is higher than the documented one, because the machine may be busy. Without fairness, the wait is 8 s.
+/// The limit is higher than the documented one, because the machine may be busy.
+/// Without fairness, the wait is 8 s.
 async fn check_other_process_gets_turns(busy_clients: usize, one_way: Duration, limit: u8) {
     let redis = RedisServer::start().await;
     let (near, far) = (Proxy::to(redis.addr()).await, Proxy::to(redis.addr()).await);

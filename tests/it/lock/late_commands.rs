@@ -17,7 +17,8 @@ const LATE: Duration = secs(2);
 /// The promised 2 s with room for a busy machine. The ttl is 30 s.
 const FREE_WITHIN: Duration = secs(5);
 
-/// A locker with the default time limit of commands, whose connection is open and whose scripts Redis knows.
+/// A locker with the default time limit of commands, whose connection is open and whose
+/// scripts Redis knows.
 async fn warm_locker(proxy: &Proxy) -> Locker {
     let locker = redis_locker(&proxy.url(), "p:", LockSettings::builder().max_wait(secs(10)));
     for key in [key("warm"), key("warm"), with_limit("warm")] {

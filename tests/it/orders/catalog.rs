@@ -30,8 +30,14 @@ async fn check_one_fill_for_each_id(
     // The longer wait is for slow machines.
     let instances = join_all((0..instances).map(|_| orders().max_wait("20s").start())).await;
     let clients: Vec<_> = instances.iter().map(|orders| HttpClient::new(orders.addr, Version::H2)).collect();
-    // After one request, a client knows how many streams it may open.
-    join_all(clients.iter().map(|http| http.get("/healthz"))).await;
+    // After one request, a client knows how many streams it may open, and the cache is connected.
+    // On a busy machine, its first handshake can exceed its time limit.
+    for http in &clients {
+        eventually("the cache to be connected", Duration::from_secs(30), async || {
+            http.get("/catalog/warm-up").await.status == StatusCode::OK
+        })
+        .await;
+    }
     let requests = (0..requests).map(|n| filled_at(&clients[n % clients.len()], n % ids, 300));
     let values = join_all(requests).await.into_iter().enumerate().map(|(n, value)| (n % ids, value));
     assert_eq!(values.collect::<BTreeSet<_>>().len(), ids);

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::support::eventually::{ms, secs};
+use crate::support::front::{Verdict, front};
 use crate::support::http::HttpClient;
 use crate::support::http::Version;
 use crate::support::log_lines::Level;
@@ -35,17 +36,21 @@ async fn handler_with_notify_finishes_and_leaves_the_new_owners_lock() {
 #[tokio::test]
 async fn late_release_does_not_delete_the_new_owners_lock() {
     let redis = RedisServer::start().await;
-    // Without a watch or a renewal, the release is the first command that finds the new owner.
-    let orders = Orders::at(&redis.url_without_tracking().await).ttl("5m").start().await;
-    let key = key_of("42");
-    let http = orders.http.clone();
-    // An export asks for no fencing token, so its release is the only command after the SET.
-    let export = Running::start(async move { http.get("/orders/42/export?chunks=1&chunk_ms=3000").await });
-    redis.until_key(&key).await;
+    let (key, rival) = (key_of("42"), redis::Client::open(redis.url()).unwrap());
+    // A rival takes the key while the release is on its way. An export asks for no fencing token,
+    // so its release is the only script for this key.
+    let url = front(&redis, move |words, _| {
+        let key = key_of("42");
+        if words[0].starts_with("EVAL") && words.contains(&key.as_str()) {
+            let mut rival = rival.get_connection().unwrap();
+            redis::cmd("SET").arg(&[&key, RIVAL, "PX", "30000"]).exec(&mut rival).unwrap();
+        }
+        Verdict::Pass
+    });
+    let orders = Orders::at(&url).start().await;
 
-    redis.rival_takes(&key).await;
-
-    assert_eq!(export.end().await.status, http::StatusCode::OK);
+    let export = orders.http.get("/orders/42/export?chunks=1&chunk_ms=10").await;
+    assert_eq!(export.status, http::StatusCode::OK);
     check_settled(&orders, Some(1)).await;
     assert_eq!(
         orders.releases("not_owned").await,

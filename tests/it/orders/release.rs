@@ -178,9 +178,10 @@ async fn release_of_a_deleted_lock_is_sent_once() {
     let redis = RedisServer::start().await;
     // Without a watch, the release is the first command that finds no lock.
     let orders = Orders::at(&redis.url_without_tracking().await).notify_on_lost().start().await;
-    let shipping = orders.start_to_ship("42", 2500);
-    redis.until_handler_runs("42").await;
     let monitor = redis.monitor().await;
+    let shipping = orders.start_to_ship("42", 500);
+    redis.until_handler_runs("42").await;
+
     let () = redis.command(&["DEL", &key_of("42")]).await;
     shipping.end().await.shipped();
 

@@ -93,7 +93,7 @@ async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_on
         let () = replica.command(&["DEL", "held"]).await;
         let deleted = Instant::now();
         within("the loss on the new master", secs(10), held.held().lost()).await;
-        // Without a watch on the new master, the loss waits for a renewal, which is due every 1.7 s.
+        // Without a watch on the new master, the loss would wait up to 1.7 s for a renewal.
         let noticed = deleted.elapsed();
         if moved < secs(3) && noticed < ms(500) {
             Ok(())
@@ -238,7 +238,8 @@ async fn answer_of_a_replaced_master_does_not_count_if_the_new_one_refuses() {
     assert_eq!(acquired.unwrap_err().kind(), StoreErrorKind::NoReplicas);
 }
 
-/// The first renewal is after 40 s at the earliest, so the loss is noticed because the master has changed.
+/// The first renewal is after 40 s at the earliest, so the loss is noticed because the master has
+/// changed.
 #[tokio::test]
 async fn lock_that_was_not_replicated_is_reported_lost_when_its_master_was_killed() {
     let mut group = Sentinels::start().await;

@@ -138,8 +138,8 @@ impl Sentinels {
         }
     }
 
-    /// Leaves fail-overs to [`fail_over`](Self::fail_over). Otherwise, the sentinels replace a master
-    /// that a busy machine delays by 500 ms, and abort a fail-over that takes 3 s.
+    /// Leaves fail-overs to [`fail_over`](Self::fail_over). Otherwise, the sentinels replace a
+    /// master that a busy machine delays by 500 ms, and abort a fail-over that takes 3 s.
     pub(crate) async fn without_automatic_failover(self) -> Self {
         self.set_down_after(secs(60)).await;
         for sentinel in &self.sentinels {
