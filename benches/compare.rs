@@ -9,6 +9,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a failure ends the benchmark")]
 #![allow(clippy::disallowed_methods, reason = "the rules of src do not apply")]
 
+#[path = "compare/all_places.rs"]
+mod all_places;
 #[path = "compare/arrivals.rs"]
 mod arrivals;
 #[path = "compare/chart.rs"]
@@ -134,6 +136,9 @@ async fn measure(plan: Plan) {
     }
     if plan.includes("processes") {
         processes::measure(&server, &plan, &mut report).await;
+    }
+    if plan.includes("all_places") {
+        all_places::measure(&server, &plan, &mut report).await;
     }
     if plan.includes("modes") {
         modes::measure(&server, &plan, &mut report).await;

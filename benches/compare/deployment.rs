@@ -19,6 +19,8 @@ pub(crate) struct Deployment {
     /// The masters, then the replicas.
     pub(crate) servers: Vec<Server>,
     sentinels: Vec<Server>,
+    /// A former master that is stopped, and so keeps its connections without answering.
+    silent: Option<Server>,
     /// Between a master and a replica that is not connected directly.
     replication: Option<Network>,
     /// The one address of a master and its replica.
@@ -27,7 +29,7 @@ pub(crate) struct Deployment {
 
 impl Deployment {
     fn of(url: String, servers: Vec<Server>) -> Self {
-        Self { url, servers, sentinels: Vec::new(), replication: None, front: None }
+        Self { url, servers, sentinels: Vec::new(), silent: None, replication: None, front: None }
     }
 
     /// With these lines in its configuration.
@@ -92,6 +94,16 @@ impl Deployment {
     pub(crate) fn crash_master(&mut self) {
         self.cut_replication();
         drop(self.servers.remove(0));
+    }
+
+    /// Stops the master with `SIGSTOP`. Its replica is then the first server, and has had more connections
+    /// than the master, as after health checks.
+    pub(crate) async fn silence_master(&mut self) {
+        self.cut_replication();
+        self.silent.insert(self.servers.remove(0)).pause();
+        for _ in 0..200 {
+            drop(self.servers[0].connection().await);
+        }
     }
 
     /// After a crash, promotes the replica and moves the address to it.

@@ -13,10 +13,11 @@ const LONG: Duration = Duration::from_secs(3);
 const SOON: Duration = Duration::from_millis(500);
 const LATE: Duration = Duration::from_secs(5);
 const LAG: Duration = Duration::from_millis(200);
+const SILENT_FOR: Duration = Duration::from_millis(1500);
 const AGE_OF_SNAPSHOT: Duration = Duration::from_secs(2);
 const CUT_BEFORE_CRASH: Duration = Duration::from_secs(1);
 
-pub(crate) const EVENTS: [Event; 17] = [
+pub(crate) const EVENTS: [Event; 18] = [
     Event::Restart(SHORT, Data::Nothing),
     Event::Restart(LONG, Data::Nothing),
     Event::Restart(SHORT, Data::Snapshot),
@@ -31,6 +32,7 @@ pub(crate) const EVENTS: [Event; 17] = [
     Event::SentinelCrash(LATE, Replication::Cut),
     Event::SentinelFailover,
     Event::AddressMoves,
+    Event::SilentHost,
     Event::ClusterFailover,
     Event::ClientKill,
     Event::IdleTimeout,
@@ -44,6 +46,8 @@ pub(crate) enum Event {
     SentinelCrash(Duration, Replication),
     SentinelFailover,
     AddressMoves,
+    /// The same, but the old master hangs, and closes no connection.
+    SilentHost,
     ClusterFailover,
     ClientKill,
     /// The server closes idle connections between the requests of a quiet service.
@@ -79,7 +83,7 @@ impl Event {
                 Deployment::with_sentinels(down_after, lag).await
             }
             Self::SentinelFailover => Deployment::with_sentinels(SOON, None).await,
-            Self::AddressMoves => Deployment::behind_one_address(LAG).await,
+            Self::AddressMoves | Self::SilentHost => Deployment::behind_one_address(LAG).await,
             Self::ClusterFailover => Deployment::cluster().await,
             Self::IdleTimeout => Deployment::single("timeout 1").await,
         }
@@ -109,6 +113,11 @@ impl Event {
             Self::AddressMoves => {
                 deployment.crash_master();
                 sleep(SOON).await;
+                deployment.move_address().await;
+            }
+            Self::SilentHost => {
+                deployment.silence_master().await;
+                sleep(SILENT_FOR).await;
                 deployment.move_address().await;
             }
             Self::ClusterFailover => deployment.fail_over_in_cluster().await,
@@ -144,6 +153,7 @@ impl fmt::Display for Event {
             }
             Self::SentinelFailover => f.write_str("`SENTINEL FAILOVER`"),
             Self::AddressMoves => f.write_str("one address, late replication"),
+            Self::SilentHost => f.write_str("one address, silent host, late replication"),
             Self::ClusterFailover => f.write_str("`CLUSTER FAILOVER`"),
             Self::ClientKill => f.write_str("`CLIENT KILL`"),
             Self::IdleTimeout => f.write_str("`timeout 1`, one request every 3 s"),

@@ -15,10 +15,17 @@ pub(crate) struct Logged {
 
 impl Logged {
     pub(crate) fn start() -> Self {
+        Self::start_at(tracing::Level::INFO)
+    }
+
+    pub(crate) fn start_at(level: tracing::Level) -> Self {
         let lines = Lines::default();
         let writer = lines.clone();
-        let subscriber =
-            tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
+        let subscriber = tracing_subscriber::fmt()
+            .with_max_level(level)
+            .with_ansi(false)
+            .with_writer(move || writer.clone())
+            .finish();
         Self { lines, _logging: subscribe(subscriber) }
     }
 

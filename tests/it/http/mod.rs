@@ -17,6 +17,8 @@ mod own_errors;
 mod plain_hyper;
 mod requests;
 mod response_end;
+mod returned_response;
+mod serve_until;
 mod sized_body;
 mod tower_http;
 mod work_after_loss;

@@ -2,10 +2,12 @@
 
 use std::pin::pin;
 
-use futures_util::poll;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, poll};
 use tokio::time::{Instant, sleep, timeout};
-use tower_redis_lock::LockSettings;
+use tower_redis_lock::{AcquireError, LockSettings};
 
+use crate::doubles::logged::Logged;
 use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
 use crate::doubles::{key, locker};
 use crate::support::eventually::{ms, secs};
@@ -108,4 +110,68 @@ async fn request_that_is_polled_only_every_three_seconds_gets_its_lock() {
         sleep(secs(3)).await;
     }
     panic!("the request starves");
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_is_polled_less_often_than_its_ttl_ends_with_the_cause() {
+    let (store, key) = (ScriptedStore::new(), key("k"));
+    let own = locker(store.clone(), LockSettings::builder().ttl(ms(600)));
+    store.always(Op::Acquire, Act::LateReply(ms(10)));
+    let mut request = pin!(own.try_acquire(&key));
+    for _ in 0..20 {
+        if let std::task::Poll::Ready(result) = poll!(&mut request) {
+            let Err(AcquireError::Store(error)) = result else { panic!("{result:?}") };
+            return assert!(error.to_string().contains("was not polled"), "{error}");
+        }
+        sleep(ms(2500)).await;
+    }
+    panic!("the request never ends");
+}
+
+#[tokio::test(start_paused = true)]
+async fn earlier_keys_of_an_unpolled_call_are_taken_back_and_acquired_again() {
+    let (store, keys) = (ScriptedStore::with_watch(), [key("a"), key("b")]);
+    let own = locker(store.clone(), LockSettings::builder().max_wait(secs(600)));
+    let rival = store.rival_takes(&keys[1]);
+    let mut call = pin!(own.acquire_all(&keys));
+    timeout(secs(10), &mut call).await.unwrap_err();
+    assert!(!store.is_free(&keys[0]), "a call that is polled keeps its first key");
+    sleep(secs(2)).await;
+    assert!(store.is_free(&keys[0]), "locked without a holder");
+    store.free_as(&keys[1], &rival);
+    let guards = call.await.unwrap();
+    sleep(secs(60)).await;
+    assert!(guards.held().iter().all(|held| held.is_held()) && !store.is_free(&keys[0]));
+}
+
+#[tokio::test]
+async fn drain_ends_at_once_after_jobs_whose_attempts_were_taken_back() {
+    let redis = RedisServer::start().await;
+    let own = default_locker(&redis.url(), "p:");
+    let job = async |number| {
+        // The first job that runs keeps the others from reading the answers to their attempts.
+        let computes = if number == 0 { secs(2) } else { secs(0) };
+        own.with_lock(&key(&format!("k{number}")), |_| async { std::thread::sleep(computes) }).await
+    };
+    let results: Vec<_> = (0..20).map(job).collect::<FuturesUnordered<_>>().collect().await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    // Without the answers, the clean-ups would let a drain wait for 3.5 s more.
+    let report = own.drain(secs(1)).await;
+    assert_eq!((report.unfinished(), redis.keys("p:k*").await), (0, vec![]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_and_take_back_are_logged_at_debug_without_the_key() {
+    let logged = Logged::start_at(tracing::Level::DEBUG);
+    let (own, key) =
+        (locker(ScriptedStore::new(), LockSettings::builder().max_wait(secs(60))), key("secret"));
+    let holder = own.acquire(&key).await.unwrap();
+    let mut waiter = pin!(own.acquire(&key));
+    assert!(poll!(&mut waiter).is_pending());
+    holder.release().await.unwrap();
+    sleep(secs(3)).await;
+    for event in ["lock waits: another request", "lock handed over", "lock taken back", "lock cleaned up"] {
+        assert_eq!(logged.lines_with(event).len(), 1, "{event}: {}", logged.text());
+    }
+    assert!(!logged.text().contains("secret"), "{}", logged.text());
 }

@@ -65,24 +65,6 @@ async fn holder_notices_a_silent_master_before_new_work_starts() {
 }
 
 #[tokio::test]
-async fn quiet_process_waits_for_holders_although_connection_ids_have_grown() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
-    new.use_connection_ids(200).await;
-    let endpoint = Proxy::to(old.addr()).await;
-    let (a, b) = (pooled(&endpoint.url()), at(&endpoint.url()));
-    take_turn(&b, &key("other")).await;
-    let first = a.acquire(&key("k")).await.unwrap();
-    sleep(ms(1000)).await;
-    let before = Instant::now();
-    endpoint.repoint(new.addr());
-    endpoint.close_all();
-    sleep(ms(10)).await;
-    let _second = b.acquire(&key("k")).await.unwrap();
-    let (waited, overlaps) = (before.elapsed(), first.held().is_held());
-    assert!(waited >= ms(500), "new work started after {waited:?}; two holders: {overlaps}");
-}
-
-#[tokio::test]
 async fn request_that_is_no_longer_polled_during_the_delay_leaves_no_lock() {
     let mut redis = RedisServer::start().await;
     redis.use_connection_ids(200).await;
@@ -136,8 +118,7 @@ async fn full_server_with_tls_is_no_evidence() {
     let url = format!("rediss://localhost:{}/", redis.announced().port());
     let locker = with_defaults(trusting(&url).build().unwrap());
     take_turn(&locker, &key("k")).await;
-    let client = redis::Client::open(redis.url()).unwrap();
-    let mut admin = client.get_multiplexed_async_connection().await.unwrap();
+    let mut admin = redis.connection().await;
     let mut limit = async |most: u32| {
         redis::cmd("CONFIG").arg("SET").arg("maxclients").arg(most).exec_async(&mut admin).await.unwrap();
     };

@@ -2,9 +2,11 @@
 
 mod broken;
 mod cluster;
+mod delay;
 mod distant;
 mod demoted;
 mod evidence;
+mod false_reports;
 mod fencing;
 mod login;
 mod lua;

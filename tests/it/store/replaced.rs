@@ -144,14 +144,12 @@ async fn connection_that_the_server_has_closed_as_idle_is_no_evidence() {
         clients.lines().all(|line| id(line) > newer)
     })
     .await;
-    // Directly after the close, a quiet process cannot tell it from a restart.
-    sleep(secs(1)).await;
     locker.try_acquire(&key("k")).await.unwrap().release().await.unwrap();
     assert_eq!(logged.lines_with(WARNING), [""; 0]);
 }
 
 #[tokio::test]
-async fn connection_that_is_replaced_because_it_is_slow_or_silent_is_no_evidence() {
+async fn connection_that_is_replaced_is_evidence_if_it_is_silent_and_not_if_it_is_slow() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let faults: [fn(&Proxy); 2] = [|proxy| proxy.delay_replies(ms(400)), |proxy| proxy.swallow(1)];
     for (number, fault) in faults.into_iter().enumerate() {
@@ -168,7 +166,7 @@ async fn connection_that_is_replaced_because_it_is_slow_or_silent_is_no_evidence
         take_turn(&locker, &k).await;
         // One of the connections has asked for the number.
         assert!(redis.connections_received().await > before + 1, "no connection was replaced");
-        assert_eq!(logged.lines_with(WARNING), [""; 0]);
+        assert_eq!(logged.lines_with(WARNING).len(), number, "{}", logged.text());
     }
 }
 

@@ -17,10 +17,16 @@ use crate::support::twemproxy::Twemproxy;
 
 /// The address of a HAProxy that gives new connections to `servers` by turns, and its process.
 async fn balancer(servers: &[std::net::SocketAddr]) -> (String, Process) {
+    let servers: String =
+        servers.iter().map(|server| format!(" server s{} {server}\n", server.port())).collect();
+    haproxy(&format!("balance roundrobin\n{servers}")).await
+}
+
+/// The address of a HAProxy with these lines in its section, and its process.
+pub(super) async fn haproxy(lines: &str) -> (String, Process) {
     let address = format!("127.0.0.1:{}", free_port());
-    let mut lines = format!("listen locks\n bind {address}\n mode tcp\n balance roundrobin\n maxconn 100\n");
-    lines += " timeout connect 60s\n timeout client 60s\n timeout server 60s\n";
-    lines.extend(servers.iter().map(|server| format!(" server s{} {server}\n", server.port())));
+    let timeouts = " timeout connect 60s\n timeout client 60s\n timeout server 60s";
+    let lines = format!("listen locks\n bind {address}\n mode tcp\n maxconn 100\n{timeouts}\n {lines}\n");
     let file = std::env::temp_dir().join(format!("tower-redis-lock-{}.cfg", uuid::Uuid::new_v4()));
     std::fs::write(&file, lines).unwrap();
     let mut command = Command::new("haproxy");

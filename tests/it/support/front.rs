@@ -14,6 +14,8 @@ use super::tunnel::{connect, listen};
 pub(crate) enum Verdict {
     Pass,
     Replace(&'static [&'static str]),
+    /// As `Replace`, with words that are computed.
+    Send(Vec<String>),
     Refuse(String),
     Close,
     /// No reply, to this command and to all later ones.
@@ -43,6 +45,7 @@ pub(crate) fn front(
                         let frame = match profile(&words, number) {
                             Verdict::Pass => frame,
                             Verdict::Replace(words) => packed(words),
+                            Verdict::Send(words) => redis::Cmd::new().arg(words).get_packed_command(),
                             // Redis sends the error, so that the replies stay in order.
                             Verdict::Refuse(error) => {
                                 packed(&["EVAL", "return {err = ARGV[1]}", "0", &error])

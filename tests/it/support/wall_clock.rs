@@ -22,12 +22,18 @@ impl WallClock {
 
     /// Makes a process that is to be started use this clock.
     pub(crate) fn of(&self, orders: Orders) -> Orders {
+        self.variables().iter().fold(orders, |orders, (name, value)| orders.env(name, value))
+    }
+
+    /// The environment of a process that uses this clock.
+    pub(crate) fn variables(&self) -> [(&'static str, String); 4] {
         let path = |path: PathBuf| path.into_os_string().into_string().expect("a path of text");
-        orders
-            .env("LD_PRELOAD", &path(library()))
-            .env("FAKETIME_TIMESTAMP_FILE", &path(self.offset.clone()))
-            .env("FAKETIME_NO_CACHE", "1")
-            .env("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        [
+            ("LD_PRELOAD", path(library())),
+            ("FAKETIME_TIMESTAMP_FILE", path(self.offset.clone())),
+            ("FAKETIME_NO_CACHE", "1".to_owned()),
+            ("FAKETIME_DONT_FAKE_MONOTONIC", "1".to_owned()),
+        ]
     }
 
     /// Sets the offset from the true time, for example `+1h`.

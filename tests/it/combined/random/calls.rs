@@ -64,7 +64,8 @@ impl<D: LockStore + Clone> Call<D> {
         }
         if random.u8(..3) == 0 {
             ledger.note(&name, "is not polled");
-            sleep(ms(random.u64(..80))).await;
+            // After a long pause, the locks that the call has not returned yet are taken back.
+            sleep(ms(if random.u8(..8) == 0 { 2100 } else { random.u64(..80) })).await;
             if random.bool() {
                 ledger.note(&name, "is polled again");
                 future.await;
@@ -92,8 +93,9 @@ impl<D: LockStore + Clone> Call<D> {
         let work_on = |locks| ledger.clone().work(name.clone(), locks, time);
         let work = |held| work_on(vec![held]);
         let job = |held| work(held).map(Ok::<_, ()>);
-        let methods = ["with_lock", "run_once", "single_flight", "fill to end", "leader", "acquire_all"];
-        let method = methods.get(random.usize(..11)).copied().unwrap_or("request");
+        let methods =
+            ["with_lock", "run_once", "single_flight", "fill to end", "leader", "acquire_all", "all places"];
+        let method = methods.get(random.usize(..12)).copied().unwrap_or("request");
         ledger.note(&name, method);
         match method {
             "with_lock" => drop(locker.with_lock(&key, work).await),
@@ -107,6 +109,15 @@ impl<D: LockStore + Clone> Call<D> {
             }
             "acquire_all" => {
                 if let Ok(guards) = locker.acquire_all(&[key, any_key(&mut random)]).await {
+                    work_on(guards.held().to_vec()).await;
+                }
+            }
+            "all places" => {
+                let name = ["a", "b"][random.usize(..2)];
+                let places = crate::doubles::key(name).at_most(3.try_into().unwrap()).places();
+                // With time for the rule that gives places back.
+                let patient = locker.settings().to_builder().max_wait(ms(300)).build().unwrap();
+                if let Ok(guards) = locker.with_settings(patient).acquire_all(&places).await {
                     work_on(guards.held().to_vec()).await;
                 }
             }

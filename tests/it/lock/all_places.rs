@@ -1,0 +1,129 @@
+//! A job that takes several places of a limit, beside requests that take one each.
+
+use std::num::NonZeroU8;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+use tower_redis_lock::{LockKey, LockSettings, Locker};
+
+use crate::doubles::scripted_store::ScriptedStore;
+use crate::doubles::{key, locker};
+use crate::support::eventually::{eventually, ms, secs};
+use crate::support::instances::instance;
+use crate::support::redis_server::RedisServer;
+use crate::support::running::Running;
+
+fn limited(places: u8) -> LockKey {
+    key("bookings").at_most(NonZeroU8::new(places).unwrap())
+}
+
+/// Starts `jobs` jobs at once, beside clients in a loop. Returns how long the last job has waited, and
+/// how many turns the clients had meanwhile.
+async fn run_jobs(
+    lockers: &[Locker],
+    places: u8,
+    clients: usize,
+    work: Duration,
+    jobs: usize,
+) -> (Duration, usize) {
+    let (running, turns) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+    let client = |number: usize| {
+        let (locker, running, turns) =
+            (lockers[number % lockers.len()].clone(), running.clone(), turns.clone());
+        Running::start(async move {
+            sleep(work * number as u32 / clients as u32).await;
+            let turn = async |_| {
+                running.fetch_add(1, SeqCst);
+                turns.fetch_add(1, SeqCst);
+                sleep(work).await;
+                running.fetch_sub(1, SeqCst);
+            };
+            while locker.with_lock(&limited(places), turn).await.is_ok() {}
+        })
+    };
+    let clients: Vec<_> = (0..clients).map(client).collect();
+    eventually("turns of the clients", secs(30), async || turns.load(SeqCst) > clients.len()).await;
+    let (began, before) = (Instant::now(), turns.load(SeqCst));
+    let job = async |number: usize| {
+        let guards = lockers[number % lockers.len()].acquire_all(&limited(places).places()).await.unwrap();
+        let waited = (began.elapsed(), turns.load(SeqCst) - before);
+        assert_eq!(running.fetch_add(1, SeqCst), 0, "the job runs alone");
+        sleep(ms(10)).await;
+        assert_eq!(running.fetch_sub(1, SeqCst), 1, "the job runs alone");
+        guards.release().await.unwrap();
+        waited
+    };
+    let waited = join_all((0..jobs).map(job)).await.into_iter().max().unwrap();
+    assert!(!clients.iter().any(Running::has_ended), "a client was refused");
+    waited
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_waits_only_for_the_work_that_runs_or_has_come_earlier() {
+    for (places, clients, jobs) in [(8, 4, 1), (64, 16, 1), (32, 64, 1), (16, 8, 3)] {
+        let locker = locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(6)));
+        let (waited, _) = run_jobs(&[locker], places, clients, ms(100), jobs).await;
+        assert!(waited <= ms(500), "{places} places, {clients} clients, {jobs} jobs: {waited:?}");
+    }
+}
+
+/// Turns are counted instead of the time, which depends on the machine. A job that takes one place
+/// after the other is passed about once by each client for each place.
+#[tokio::test]
+async fn jobs_on_two_instances_are_passed_by_few_requests() {
+    let redis = RedisServer::start().await;
+    let lockers = [instance(&redis.url()), instance(&redis.url())];
+    for (places, clients, jobs) in [(64, 16, 1), (32, 64, 1), (32, 16, 2), (100, 16, 1)] {
+        let (waited, turns) = run_jobs(&lockers, places, clients, ms(200), jobs).await;
+        assert!(
+            turns <= clients * 5 * jobs,
+            "{places} places, {clients} clients: {turns} turns in {waited:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn later_request_waits_for_the_job_although_a_slow_holder_has_only_the_first_place() {
+    let redis = RedisServer::start().await;
+    let [slow, importer, later] = [(); 3].map(|()| instance(&redis.url()));
+    let holder = slow.acquire(&limited(4)).await.unwrap();
+    let job = Running::start(async move { importer.acquire_all(&limited(4).places()).await.unwrap() });
+    eventually("the job to take the free places", secs(20), async || {
+        redis.keys("p:place:[234]:*").await.len() == 3
+    })
+    .await;
+    assert!(later.acquire_within(&limited(4), ms(1500)).await.unwrap_err().is_busy());
+    holder.release().await.unwrap();
+    let guards = job.end().await;
+    assert_eq!(redis.keys("p:place:0:*").await, [], "the gate is open when the job runs");
+    guards.release().await.unwrap();
+}
+
+/// An earlier release takes the places one after the other, in the same order.
+#[tokio::test(start_paused = true)]
+async fn job_gives_way_to_one_that_takes_the_places_one_by_one() {
+    let store = ScriptedStore::with_watch();
+    let [old, new] = [(); 2].map(|()| locker(store.clone(), LockSettings::builder().max_wait(secs(10))));
+    let places = limited(3).places();
+    let first = old.acquire(&places[0]).await.unwrap();
+    let job = Running::start(async move { new.acquire_all(&limited(3).places()).await.map(drop) });
+    sleep(ms(100)).await;
+    let others = (old.acquire(&places[1]).await.unwrap(), old.acquire(&places[2]).await.unwrap());
+    drop((first, others));
+    job.end().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_that_is_refused_or_dropped_leaves_no_place_and_no_gate() {
+    let store = ScriptedStore::with_watch();
+    let (locker, places) = (locker(store.clone(), LockSettings::builder()), limited(4).places());
+    let rival = store.rival_takes(&places[2]);
+    let error = locker.acquire_all(&places).await.unwrap_err();
+    assert!(error.is_busy(), "{error}");
+    tokio::time::timeout(ms(100), locker.acquire_all(&places)).await.unwrap_err();
+    store.free_as(&places[2], &rival);
+    eventually("no lock", secs(1), async || store.memory().is_empty()).await;
+}

@@ -1,0 +1,61 @@
+//! Processes that are forked from one that has made tokens, or has built a locker.
+
+use std::process::Command;
+
+use fork::{Fork, fork, waitpid};
+use tokio::runtime::Builder;
+use tower_redis_lock::store::OwnerToken;
+use tower_redis_lock::{Locker, MemoryStore};
+
+use crate::doubles::key;
+use crate::doubles::logged::Logged;
+use crate::support::process::output_of;
+
+/// Runs the current test in a new process, and returns its output. There, this returns `None`.
+/// A fork of the usual process could inherit a mutex that another test holds.
+fn output_of_this_test() -> Option<String> {
+    if std::env::var_os("TEST_ALONE").is_some() {
+        return None;
+    }
+    let mut alone = Command::new(std::env::current_exe().unwrap());
+    alone.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
+    Some(String::from_utf8(output_of(&mut alone).stdout).unwrap())
+}
+
+fn in_a_fork(work: impl FnOnce() -> String) {
+    match fork().unwrap() {
+        Fork::Parent(child) => assert_eq!(waitpid(child).unwrap(), 0),
+        Fork::Child => {
+            std::io::Write::write_all(&mut std::io::stdout(), format!("\n{}\n", work()).as_bytes()).unwrap();
+            std::process::exit(0);
+        }
+    }
+}
+
+/// The tests enable the feature `fast-rng` of `uuid`, as an application can.
+#[test]
+fn forked_workers_make_different_tokens() {
+    let Some(output) = output_of_this_test() else {
+        let _seeds_a_generator = (OwnerToken::random(), uuid::Uuid::new_v4());
+        return (0..3).for_each(|_| in_a_fork(|| format!("token {}", OwnerToken::random().as_str())));
+    };
+    let tokens: std::collections::HashSet<_> =
+        output.lines().filter(|line| line.starts_with("token ")).collect();
+    assert_eq!(tokens.len(), 3, "{output}");
+}
+
+#[test]
+fn locker_that_was_built_before_a_fork_logs_that() {
+    let Some(output) = output_of_this_test() else {
+        let locker = Locker::new(MemoryStore::new(), "p:").unwrap();
+        // The background thread has to be asleep, as in a daemon that forks at its start.
+        std::thread::sleep(std::time::Duration::from_millis(500));
+        return in_a_fork(|| {
+            let (logged, runtime) =
+                (Logged::start(), Builder::new_current_thread().enable_all().build().unwrap());
+            runtime.block_on(locker.with_lock(&key("k"), |_| async {})).unwrap();
+            logged.text()
+        });
+    };
+    assert!(output.contains("ERROR") && output.contains("built before a fork"), "{output}");
+}
