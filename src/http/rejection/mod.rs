@@ -15,7 +15,7 @@ use http::{HeaderValue, Response, StatusCode};
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::KeyError;
 use crate::lock::LockSettings;
-use crate::store::{Holder, StoreErrorKind};
+use crate::store::{Holder, StoreError, StoreErrorKind};
 use crate::telemetry::RejectionStatus;
 
 /// Why a request did not run, or did not finish, because of its lock.
@@ -75,8 +75,8 @@ pub enum Rejection {
     /// The lock was lost and the handler stopped: 500.
     LockLost(LostReason),
     /// The store failed after the handler had started, as in
-    /// [`fencing_token`](crate::HeldLock::fencing_token): 503 without `Retry-After`, or `INTERNAL`
-    /// in gRPC. A part of the work may be done.
+    /// [`fencing_token`](crate::HeldLock::fencing_token) or [`holder`](crate::Locker::holder): 503
+    /// without `Retry-After`, or `INTERNAL` in gRPC. A part of the work may be done.
     Interrupted {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,
@@ -311,13 +311,20 @@ impl From<LostReason> for Rejection {
     }
 }
 
+/// [`Rejection::Interrupted`], because the handler may have done a part of its work before the call.
+impl From<StoreError> for Rejection {
+    fn from(error: StoreError) -> Self {
+        Self::Interrupted { kind: error.kind() }
+    }
+}
+
 impl From<LockError> for Rejection {
     fn from(error: LockError) -> Self {
         match error {
             LockError::Acquire(error) => error.into(),
             LockError::Lost(reason) => reason.into(),
             LockError::Released => LostReason::Expired.into(),
-            LockError::Store(error) => Self::Interrupted { kind: error.kind() },
+            LockError::Store(error) => error.into(),
         }
     }
 }
