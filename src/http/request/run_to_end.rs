@@ -1,9 +1,14 @@
 //! A handler that continues when its client disconnects.
 
+use std::any::Any;
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::pin::Pin;
+use std::sync::LazyLock;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use http::Request;
 use http::request::Parts;
 use tokio::runtime::Handle;
@@ -13,8 +18,13 @@ use tracing::Instrument;
 
 use super::disconnect::Client;
 use super::locks::{RequestLocks, locks_of, stops_on_loss};
+use crate::clock::Clock;
 use crate::http::options::Config;
-use crate::lock::{HeldLock, Locks};
+use crate::lock::{HeldLock, KeptLock, Locks};
+use crate::telemetry::Throttle;
+
+static PANICS: LazyLock<Throttle> =
+    LazyLock::new(|| Throttle::new(5, Duration::from_secs(10), &Clock::system()));
 
 /// Runs a handler. If this future is dropped before the handler has ended, the handler continues in the background
 /// and keeps the locks of its request. It stops if one of them is lost.
@@ -74,9 +84,31 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
 
 /// The arguments are dropped in their order, also if the runtime ends before the first poll.
 async fn finish<F: Future>(handler: Pin<Box<F>>, share: RequestLocks, task: Option<TaskTrackerToken>) {
-    // The client has disconnected, so the response is dropped.
-    if share.run(handler).await.is_err() {
-        share.handler_aborted();
+    match AssertUnwindSafe(share.run(handler)).catch_unwind().await {
+        // The client has disconnected, so the response is dropped.
+        Ok(Ok(_)) => {}
+        Ok(Err(_)) => share.handler_aborted(),
+        Err(panic) => {
+            log_panic(share.locks.first().map(KeptLock::held), &*panic);
+            resume_unwind(panic);
+        }
     }
     drop((share, task));
+}
+
+/// No client or outer layer sees this panic. Its usual cause is the move to a new task, which
+/// neither the text of the panic nor a test without a disconnect shows.
+fn log_panic(held: Option<&HeldLock>, panic: &(dyn Any + Send)) {
+    let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
+    let lock = held.map(|held| (&held.hold().context().metrics, held.key()));
+    PANICS.log(|suppressed| {
+        tracing::error!(
+            lock = lock.map(|(metrics, _)| metrics.name()),
+            key = lock.map(|(metrics, key)| tracing::field::debug(metrics.key_display().show(key))),
+            panic = text,
+            suppressed,
+            "handler panicked after its client had disconnected: it then runs in a new task, without the \
+             task-locals of outer layers. If it uses one, enter it inside the LockLayer"
+        );
+    });
 }
