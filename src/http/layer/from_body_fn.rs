@@ -1,16 +1,14 @@
-//! [`LockLayer::from_body_fn`], and the options of all layers with a key function.
+//! [`LockLayer::from_body_fn`].
 
 use std::convert::identity;
 use std::future::Future;
-use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
 
 use super::LockLayer;
 use crate::http::key_fn::FromFn;
-use crate::http::key_fn::keys::{IntoKeys, MAX_LISTED};
+use crate::http::key_fn::keys::IntoKeys;
 use crate::http::key_fn::limited_body::SizeLimit;
 use crate::http::key_fn::request_body::RequestBody;
 use crate::lock::Locker;
@@ -32,7 +30,7 @@ impl LockLayer<FromFn<RequestBody>> {
     /// use tower_redis_lock::{KeyError, LockLayer, RequestBody, lock_key};
     ///
     /// fn order(body: &[u8]) -> Result<u64, KeyError> {
-    ///     serde_json::from_slice(body).map_err(|_| KeyError::Invalid("the body is not a number".into()))
+    ///     serde_json::from_slice(body).map_err(|_| KeyError::Invalid("not a number".into()))
     /// }
     ///
     /// async fn ship(request: Request<RequestBody>) -> Result<Response<String>, BoxError> {
@@ -41,7 +39,9 @@ impl LockLayer<FromFn<RequestBody>> {
     /// }
     ///
     /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
-    /// let locks = LockLayer::from_body_fn(locker, async |_head, body| lock_key!("order", order(&body)?));
+    /// let locks = LockLayer::from_body_fn(locker, async |_head, body| {
+    ///     lock_key!("order", order(&body)?)
+    /// });
     /// let service = ServiceBuilder::new().layer(locks).service_fn(ship);
     /// # fn check(_: impl tower::Service<Request<hyper::body::Incoming>>) {}
     /// # check(service);
@@ -64,68 +64,5 @@ impl LockLayer<FromFn<RequestBody>> {
             })
         });
         Self::with_keys(locker, keys)
-    }
-}
-
-/// Options of a layer with a key function.
-impl<B> LockLayer<FromFn<B>> {
-    /// How many different keys a request may have. With more, it gets 400. Default 100.
-    ///
-    /// A list with repeated keys also gets 400 if it has over 10,000 entries, or more than this
-    /// number of long keys (over 256 bytes) with over 16 MiB in total.
-    ///
-    /// # Panics
-    ///
-    /// If `keys` is zero or above 10,000.
-    #[must_use]
-    #[track_caller]
-    pub fn max_keys(self, keys: usize) -> Self {
-        assert!((1..=MAX_LISTED).contains(&keys), "max_keys must be 1 to {MAX_LISTED}");
-        self.change_keys(|source| source.limits.max_keys = keys)
-    }
-
-    /// The longest body. A longer one gets 413, and is not read further. Default 2 MiB.
-    ///
-    /// With [`from_fn`](LockLayer::from_fn), the default is that of a `DefaultBodyLimit` outside of
-    /// this layer, and a limit that is set here also applies to axum's extractors.
-    #[must_use]
-    pub fn body_limit(self, bytes: usize) -> Self {
-        self.change_keys(|source| source.limits.body_limit = Some(bytes))
-    }
-
-    /// How long the client may take to upload the whole body. After that, it gets 408. Default 30 s.
-    ///
-    /// If the body is streamed, the time that the lock and the handler take does not count.
-    #[must_use]
-    pub fn body_timeout(self, timeout: Duration) -> Self {
-        self.change_keys(|source| source.limits.body_timeout = timeout)
-    }
-
-    /// The memory for the bodies of all requests that upload or wait, in this layer and its clones.
-    /// Default 64 MiB, or twice the [`body_limit`](Self::body_limit) if that is more.
-    ///
-    /// If the memory is full and the key function needs the body, the slowest upload gets 503. A
-    /// body of up to 64 KiB is still accepted, and one that can never fit gets 413. If the key
-    /// function does not need the body, it is streamed to the handler, under the lock.
-    ///
-    /// The limit is approximate, and the server's own buffers come on top of it, so limit
-    /// connections too. With 1,000 waiting requests, the peak of `examples/orders` grows by 30 MiB
-    /// for bodies of 1 KiB, and by 130 MiB for 60 kB (HTTP/1, debug build, Linux).
-    #[must_use]
-    pub fn max_buffered(self, bytes: usize) -> Self {
-        self.change_keys(|source| {
-            source.limits.max_buffered = Some(bytes);
-            source.limits.memory = Default::default();
-        })
-    }
-
-    /// Reads the body before the lock only if `condition` returns `true`. Default: always.
-    ///
-    /// Use it for large uploads and streams from gRPC clients, whose key is not in the body. The
-    /// key function then sees an empty body, and the handler reads the real one while it holds the
-    /// lock. The layer applies no limit of size or time to such a body.
-    #[must_use]
-    pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
-        self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))
     }
 }

@@ -38,7 +38,8 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
     /// let per_seat = async |Form(booking): Form<Booking>| lock_key!("seat", booking.seat);
-    /// let app: Router = Router::new().route("/bookings", post(book).route_layer(LockLayer::from_fn(locker, per_seat)));
+    /// let locks = LockLayer::from_fn(locker, per_seat);
+    /// let app: Router = Router::new().route("/bookings", post(book).route_layer(locks));
     /// # Ok::<_, Box<dyn std::error::Error>>(())
     /// ```
     ///

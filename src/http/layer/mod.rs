@@ -1,41 +1,55 @@
-//! [`LockLayer`] and its options. The constructors that take a key function have files of their own.
+//! [`LockLayer`]. Its constructors and options have files of their own.
 
-mod from_body_fn;
+// rustdoc lists the methods in the order of these modules, so the first ones are those used first.
+mod from_head;
 #[cfg(feature = "axum")]
 mod from_fn;
+mod from_body_fn;
+mod options;
+mod key_fn_options;
 
-use std::borrow::Cow;
 use std::fmt;
-use std::num::NonZeroU8;
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
-use http::request::Parts;
-use http::{Method, Response};
 use tower::Layer;
 
 #[cfg(feature = "axum")]
 pub use self::from_fn::KeyFn;
-use crate::http::extractor::KeyExtractor;
-use crate::http::options::client_timeout::ClientTimeout;
-use crate::http::options::policy::{HoldUntil, OnDisconnect, OnStoreError, ReleaseMode};
 use crate::http::options::{Config, Setup};
-use crate::http::rejection::Rejection;
-use crate::http::rejection::custom::IntoErrorResponse;
 use crate::http::request::acquire::FromHead;
 use crate::http::service::LockService;
-use crate::lock::LockSettings;
 use crate::lock::Locker;
-use crate::store::OwnerLabel;
 
 /// Holds a lock while the wrapped service handles a request.
 ///
-/// A second request for the same key waits up to `max_wait` and then gets 409. Put the layer on the handler, so that other
-/// methods of the same path are not locked:
+/// A second request for the same key waits up to `max_wait` and then gets 409.
+///
+/// # Which method to take
+///
+/// | to … | call |
+/// |---|---|
+/// | lock by the path or a header | [`new`](Self::new) |
+/// | lock by the user, the body or a look-up, or several keys | [`from_fn`](Self::from_fn), [`from_fn_with_state`](Self::from_fn_with_state) |
+/// | lock by the body in hyper or tonic | [`from_body_fn`](Self::from_body_fn) |
+/// | name the lock in metrics and logs | [`name`](Self::name) |
+/// | let requests wait or hold the lock longer | [`max_wait`](Self::max_wait), [`settings`](Self::settings) |
+/// | finish a handler whose client has disconnected | [`on_disconnect`](Self::on_disconnect) |
+/// | allow a few requests at a time | [`at_most`](Self::at_most) |
+/// | answer in the format of your API | [`reject_with`](Self::reject_with) |
+/// | lock only some HTTP methods | [`methods`](Self::methods) |
+/// | change when the lock is released | [`hold_until`](Self::hold_until), [`release`](Self::release) |
+/// | run requests without a lock while Redis is down | [`on_store_error`](Self::on_store_error) |
+/// | change the limits of a key function | [`max_keys`](Self::max_keys), [`body_limit`](Self::body_limit), [`read_body_if`](Self::read_body_if) |
+///
+/// `new` returns a `LockLayer`, `from_fn` a `LockLayer<FromFn<axum::body::Body>>`, and `from_body_fn`
+/// a `LockLayer<FromFn<RequestBody>>`.
+///
+/// # Where to put the layer
+///
+/// Put the layer on the handler, so that other methods of the same path are not locked:
 ///
 /// ```
-/// use axum::{Router, extract::Path, routing::get};
+/// use axum::{Router, extract::Path, routing::{get, post}};
 /// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, RouteKey};
 ///
 /// async fn show(Path(id): Path<u64>) -> String {
@@ -50,7 +64,7 @@ use crate::store::OwnerLabel;
 /// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
 /// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?);
 /// let app: Router = Router::new()
-///     .route("/orders/{id}", get(show).merge(axum::routing::post(ship).route_layer(locks)));
+///     .route("/orders/{id}", get(show).merge(post(ship).route_layer(locks)));
 /// # drop(app);
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
@@ -60,24 +74,9 @@ use crate::store::OwnerLabel;
 ///
 /// If two layers around a handler have the same key, only the outer one acquires the lock. Its
 /// settings apply, including `on_lost`.
-///
-/// # Where the key comes from
-///
-/// | the key is in | constructor | type |
-/// |---|---|---|
-/// | the path or a header | [`new`](Self::new) | `LockLayer` |
-/// | the user, the body or a database, or there are several | [`from_fn`](Self::from_fn), [`from_fn_with_state`](Self::from_fn_with_state) | `LockLayer<FromFn<axum::body::Body>>` |
-/// | the same, in hyper and tonic | [`from_body_fn`](Self::from_body_fn) | `LockLayer<FromFn<RequestBody>>` |
 #[derive(Clone)]
 pub struct LockLayer<K = FromHead> {
     setup: Arc<Setup<K>>,
-}
-
-impl LockLayer {
-    /// Locks the key that `extractor` derives from the request.
-    pub fn new(locker: Locker, extractor: impl KeyExtractor) -> Self {
-        Self::with_keys(locker, FromHead(Arc::new(extractor)))
-    }
 }
 
 impl<K: Clone> LockLayer<K> {
@@ -93,178 +92,6 @@ impl<K: Clone> LockLayer<K> {
     fn change(mut self, change: impl FnOnce(&mut Config)) -> Self {
         change(&mut Arc::make_mut(&mut self.setup).config);
         self
-    }
-
-    /// The name of this layer's locks in metrics and logs, as with [`Locker::with_name`].
-    #[must_use]
-    pub fn name(self, name: impl Into<Cow<'static, str>>) -> Self {
-        self.change(|config| config.locker = config.locker.with_name(name))
-    }
-
-    /// How long a request waits for its locks, instead of the `max_wait` of the settings. Zero: one
-    /// attempt.
-    ///
-    /// # Panics
-    ///
-    /// If `wait` is longer than 7 days. [`LockSettingsBuilder`](crate::LockSettingsBuilder) returns
-    /// an error instead.
-    #[must_use]
-    #[track_caller]
-    pub fn max_wait(self, wait: Duration) -> Self {
-        match self.setup.config.locker.settings().to_builder().max_wait(wait).build() {
-            Ok(settings) => self.change(|config| config.max_wait = Some(wait)).settings(settings),
-            Err(error) => panic!("{error}"),
-        }
-    }
-
-    /// Locks only requests with one of these methods; others run without a lock. Default: all but `OPTIONS`.
-    ///
-    /// `OPTIONS` requests are CORS preflights, which must not wait. If a handler runs for every method, as with axum's `any`,
-    /// let it refuse the methods that are not locked. `GET` includes `HEAD`, because axum answers both with the same handler.
-    #[must_use]
-    pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
-        self.change(|config| config.methods = Some(methods.into_iter().collect()))
-    }
-
-    /// Lets up to `limit` requests with the same key run at a time, over all instances, as
-    /// [`LockKey::at_most`](crate::LockKey::at_most) does. A further one waits up to `max_wait` and then gets 429. A request
-    /// counts until its response body has ended. A lock for the same key without the limit excludes only one of them, see
-    /// [`LockKey::places`](crate::LockKey::places).
-    ///
-    /// The [guide](crate::guide::layers#a-few-requests-at-a-time) has an example. If tenants have
-    /// different limits, let the extractor return keys with a limit.
-    #[must_use]
-    pub fn at_most(self, limit: NonZeroU8) -> Self {
-        self.change(|config| config.at_most = Some(limit))
-    }
-
-    /// Settings of this layer, instead of the locker's. To keep the locker's other values, start
-    /// from `locker.settings().to_builder()`.
-    #[must_use]
-    pub fn settings(self, settings: LockSettings) -> Self {
-        self.change(|config| config.set_settings(&settings))
-    }
-
-    /// What happens to a request when the lock store cannot be used. Default [`OnStoreError::Reject`].
-    #[must_use]
-    pub fn on_store_error(self, policy: OnStoreError) -> Self {
-        self.change(|config| config.on_store_error = policy)
-    }
-
-    /// Whether the response waits until the store has confirmed the release. Default [`ReleaseMode::BeforeResponse`].
-    #[must_use]
-    pub fn release(self, mode: ReleaseMode) -> Self {
-        self.change(|config| config.release = mode)
-    }
-
-    /// Whether the lock is held until the handler returns or until the response body ends. Default [`HoldUntil::BodyEnd`].
-    #[must_use]
-    pub fn hold_until(self, end: HoldUntil) -> Self {
-        self.change(|config| config.hold_until = end)
-    }
-
-    /// What happens to a running handler when its client disconnects. Default [`OnDisconnect::Stop`].
-    #[must_use]
-    pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
-        self.change(|config| config.on_disconnect = policy)
-    }
-
-    /// Reads from the request how long its client waits for the response. The request waits no longer than that for
-    /// its lock. Default: the `grpc-timeout` header.
-    ///
-    /// With [`OnStoreError::Proceed`], a request that waits for less than `max_wait` runs without a lock only if the store has
-    /// not answered for a second.
-    #[must_use]
-    pub fn client_timeout(
-        self,
-        timeout: impl Fn(&Parts) -> Option<Duration> + Send + Sync + 'static,
-    ) -> Self {
-        self.change(|config| config.client_timeout = ClientTimeout::new(timeout))
-    }
-
-    /// A label for the request, such as its id. It is stored with the lock, so that other processes can log which request
-    /// holds it. It follows the label of the instance ([`LockerBuilder::owner`](crate::LockerBuilder::owner)), as in
-    /// `orders-7f9c/req-81`. Default: none.
-    ///
-    /// ```
-    /// use tower_redis_lock::{HeaderKey, LockLayer, Locker, MemoryStore, OwnerLabel};
-    ///
-    /// let layer = LockLayer::new(Locker::new(MemoryStore::new(), "lock:")?, HeaderKey::new("x-tenant")?)
-    ///     .request_label(|head| OwnerLabel::from_untrusted(head.headers.get("x-request-id")?));
-    /// # drop(layer);
-    /// # Ok::<_, Box<dyn std::error::Error>>(())
-    /// ```
-    #[must_use]
-    pub fn request_label(self, label: impl Fn(&Parts) -> Option<OwnerLabel> + Send + Sync + 'static) -> Self {
-        self.change(|config| config.request_label = Some(Arc::new(label)))
-    }
-
-    /// Makes the response to a rejection, without the head of the request. Prefer
-    /// [`reject_with`](Self::reject_with), unless its copy of each request's head costs too much.
-    /// Of the two, the one that is set last applies.
-    ///
-    /// The response is sent as it is, also to gRPC clients, so set its status and `Retry-After`.
-    /// A status of 200 is logged as a warning. The rejection is put into its extensions. Default:
-    /// [`Rejection::to_response`], and [`Rejection::to_grpc_response`] for gRPC.
-    #[must_use]
-    pub fn on_rejection(
-        self,
-        response: impl Fn(&Rejection) -> Response<Bytes> + Send + Sync + 'static,
-    ) -> Self {
-        self.change(|config| {
-            config.reject_with = None;
-            config.on_rejection = Some(Arc::new(response));
-        })
-    }
-
-    /// Answers rejections in the application's own format. `response` gets the head of the request
-    /// as it reached this layer, and returns any `IntoResponse` of axum, or an [`http::Response`].
-    ///
-    /// ```
-    /// use axum::Json;
-    /// use serde_json::json;
-    /// # use tower_redis_lock::{LockLayer, Locker, MemoryStore, RouteKey};
-    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    ///
-    /// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?).reject_with(|rejection, head| {
-    ///     let id = head.headers.get("x-request-id").and_then(|id| id.to_str().ok());
-    ///     (rejection.status(), Json(json!({ "error": rejection.slug(), "request": id })))
-    /// });
-    /// # Ok::<_, Box<dyn std::error::Error>>(())
-    /// ```
-    ///
-    /// To change one kind of rejection, and keep the default for the others:
-    ///
-    /// ```
-    /// use axum::{http::StatusCode, response::IntoResponse};
-    /// # use tower_redis_lock::{LockLayer, Rejection};
-    ///
-    /// # fn with_423(locks: LockLayer) -> LockLayer {
-    /// locks.reject_with(|rejection, _| match rejection {
-    ///     Rejection::Contended { .. } => (StatusCode::LOCKED, "busy").into_response(),
-    ///     other => other.into_response(),
-    /// })
-    /// # }
-    /// ```
-    ///
-    /// `reject_with` also covers a [`Rejection`] of the [`HeldLock`](crate::HeldLock) extractor, of the
-    /// handler, and of an inner layer that has no format of its own. `Retry-After` and
-    /// `Cache-Control` are kept unless the response sets them, and the rejection is in its
-    /// extensions. A status of 200 is logged as a warning, except for gRPC, whose clients get this
-    /// response too.
-    ///
-    /// A key function's own errors and the rejections of its extractors are sent unchanged.
-    /// [`on_rejection`](Self::on_rejection) does less, but does not copy the head of each request.
-    #[must_use]
-    pub fn reject_with<R: IntoErrorResponse>(
-        self,
-        response: impl Fn(Rejection, &Parts) -> R + Send + Sync + 'static,
-    ) -> Self {
-        self.change(|config| {
-            config.on_rejection = None;
-            config.reject_with =
-                Some(Arc::new(move |rejection, head| response(rejection, head).into_refusal()));
-        })
     }
 }
 

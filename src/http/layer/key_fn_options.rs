@@ -1,0 +1,73 @@
+//! The options of all layers with a key function.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::request::Parts;
+
+use super::LockLayer;
+use crate::http::key_fn::FromFn;
+use crate::http::key_fn::keys::MAX_LISTED;
+
+/// Options of a layer with a key function.
+impl<B> LockLayer<FromFn<B>> {
+    /// How many different keys a request may have. With more, it gets 400. Default 100.
+    ///
+    /// A list with repeated keys also gets 400 if it has over 10,000 entries, or more than this
+    /// number of long keys (over 256 bytes) with over 16 MiB in total.
+    ///
+    /// # Panics
+    ///
+    /// If `keys` is zero or above 10,000.
+    #[must_use]
+    #[track_caller]
+    pub fn max_keys(self, keys: usize) -> Self {
+        assert!((1..=MAX_LISTED).contains(&keys), "max_keys must be 1 to {MAX_LISTED}");
+        self.change_keys(|source| source.limits.max_keys = keys)
+    }
+
+    /// The longest body. A longer one gets 413, and is not read further. Default 2 MiB.
+    ///
+    /// With [`from_fn`](LockLayer::from_fn), the default is that of a `DefaultBodyLimit` outside of
+    /// this layer, and a limit that is set here also applies to axum's extractors.
+    #[must_use]
+    pub fn body_limit(self, bytes: usize) -> Self {
+        self.change_keys(|source| source.limits.body_limit = Some(bytes))
+    }
+
+    /// How long the client may take to upload the whole body. After that, it gets 408. Default 30 s.
+    ///
+    /// If the body is streamed, the time that the lock and the handler take does not count.
+    #[must_use]
+    pub fn body_timeout(self, timeout: Duration) -> Self {
+        self.change_keys(|source| source.limits.body_timeout = timeout)
+    }
+
+    /// The memory for the bodies of all requests that upload or wait, in this layer and its clones.
+    /// Default 64 MiB, or twice the [`body_limit`](Self::body_limit) if that is more.
+    ///
+    /// If the memory is full and the key function needs the body, the slowest upload gets 503. A
+    /// body of up to 64 KiB is still accepted, and one that can never fit gets 413. If the key
+    /// function does not need the body, it is streamed to the handler, under the lock.
+    ///
+    /// The limit is approximate, and the server's own buffers come on top of it, so limit
+    /// connections too. With 1,000 waiting requests, the peak of `examples/orders` grows by 30 MiB
+    /// for bodies of 1 KiB, and by 130 MiB for 60 kB (HTTP/1, debug build, Linux).
+    #[must_use]
+    pub fn max_buffered(self, bytes: usize) -> Self {
+        self.change_keys(|source| {
+            source.limits.max_buffered = Some(bytes);
+            source.limits.memory = Default::default();
+        })
+    }
+
+    /// Reads the body before the lock only if `condition` returns `true`. Default: always.
+    ///
+    /// Use it for large uploads and streams from gRPC clients, whose key is not in the body. The
+    /// key function then sees an empty body, and the handler reads the real one while it holds the
+    /// lock. The layer applies no limit of size or time to such a body.
+    #[must_use]
+    pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
+        self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))
+    }
+}
