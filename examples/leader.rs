@@ -10,6 +10,7 @@
 mod arguments;
 
 use std::error::Error;
+use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
@@ -38,7 +39,7 @@ struct Options {
 
     /// Address on which to serve /metrics
     #[cfg(feature = "prometheus")]
-    #[arg(long)]
+    #[arg(long, value_parser = arguments::address)]
     listen: Option<std::net::SocketAddr>,
 }
 
@@ -98,7 +99,11 @@ impl Drop for Term {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
+    arguments::exit_code(run().await)
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     // The log says why Redis cannot be used, and why a lock was lost.
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let options: Options = arguments::parse();

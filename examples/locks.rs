@@ -17,6 +17,8 @@
 
 #[path = "common/arguments.rs"]
 mod arguments;
+#[path = "common/spellings.rs"]
+mod spellings;
 #[path = "common/tls.rs"]
 mod tls;
 
@@ -35,6 +37,8 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreErrorKind};
 use tower_redis_lock::{Holder, LockKey, LockSettings, Locker, RedisStore};
+
+use self::spellings::{meant, without};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -83,7 +87,7 @@ enum Command {
     },
     /// Show one lock and its token
     Show {
-        /// The key, as `list` shows it: up to 256 bytes
+        /// The key, as `list` shows it or without its escapes: up to 256 bytes
         #[arg(value_parser = lock_key)]
         key: LockKey,
     },
@@ -120,9 +124,7 @@ fn shown(text: &[u8]) -> String {
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let Err(error) = run(arguments::parse()).await else { return ExitCode::SUCCESS };
-    eprintln!("error: {error}");
-    ExitCode::FAILURE
+    arguments::exit_code(run(arguments::parse()).await)
 }
 
 async fn run(options: Options) -> Result<()> {
@@ -156,6 +158,9 @@ async fn run(options: Options) -> Result<()> {
                     locker.shown_key(&rest)
                 );
             }
+            if key.to_string().matches(':').count() > 1 {
+                eprintln!("If a part of the key contains a colon, write it as %3A, or use `locks show`.");
+            }
             println!("{}", locker.shown_key(&key));
             Ok(())
         }
@@ -186,19 +191,6 @@ async fn stray_prefix(store: &RedisStore, prefix: &str) -> Option<String> {
 
 fn name_prefix(prefix: &str) {
     eprintln!("The prefix is {prefix:?}. If the service has another one, set --prefix or LOCK_PREFIX.");
-}
-
-fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
-    LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
-}
-
-/// A key that is copied from Redis has the prefix. But a key may also start with the same text, so
-/// the prefix is removed only if the key is free as it is given.
-async fn meant(locker: &Locker, prefix: &str, key: LockKey) -> Result<LockKey> {
-    Ok(match without(prefix, &key) {
-        Some(rest) if locker.holder(&key).await?.is_none() => rest,
-        _ => key,
-    })
 }
 
 async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Locker) -> Result<()> {
@@ -286,7 +278,11 @@ async fn inspection(url: Uri) -> Result<Value> {
     let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
     let response = client.get(url.clone()).await?;
     if !response.status().is_success() {
-        return Err(format!("{url} answers {}", response.status()).into());
+        // The URL may contain a password, before its host or in its query.
+        let host = url.authority().and_then(|authority| authority.as_str().rsplit('@').next());
+        return Err(
+            format!("{}{} answers {}", host.unwrap_or_default(), url.path(), response.status()).into()
+        );
     }
     Ok(serde_json::from_slice(&response.into_body().collect().await?.to_bytes())?)
 }

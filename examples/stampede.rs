@@ -5,8 +5,12 @@
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks and a clock of its own")]
 
+#[path = "common/arguments.rs"]
+mod arguments;
+
 use std::error::Error;
 use std::io::{IsTerminal, stderr};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -96,8 +100,12 @@ async fn client(number: usize, service: Router, done: Arc<AtomicU32>) -> Vec<Opt
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let options = Options::parse();
+async fn main() -> ExitCode {
+    arguments::exit_code(run().await)
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
+    let options: Options = arguments::parse();
     let metrics = PrometheusBuilder::new().install_recorder()?;
     let (shop, store) = (Arc::<Shop>::default(), MemoryStore::new());
     let instances = [instance(&shop, &store, &options)?, instance(&shop, &store, &options)?];

@@ -9,6 +9,7 @@
 mod arguments;
 
 use std::error::Error;
+use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
@@ -37,12 +38,22 @@ struct Options {
     instance: OwnerLabel,
 
     /// The period of the job
-    #[arg(long, default_value = "10s", value_parser = arguments::duration)]
+    #[arg(long, default_value = "10s", value_parser = period)]
     every: Duration,
 
     /// How long the work takes
     #[arg(long, default_value = "1s", value_parser = arguments::duration)]
     work: Duration,
+}
+
+/// A shorter period leaves no time to acquire and renew a lock.
+const SHORTEST_PERIOD: Duration = Duration::from_millis(50);
+
+fn period(text: &str) -> Result<Duration, String> {
+    match arguments::duration(text).map_err(|error| error.to_string())? {
+        period if period < SHORTEST_PERIOD => Err(format!("the period must be at least {SHORTEST_PERIOD:?}")),
+        period => Ok(period),
+    }
 }
 
 /// Redis can lose a lock, and a process can be killed after its work and before the lock is kept. If a second run costs
@@ -57,7 +68,11 @@ async fn send_bills(held: HeldLock, period: u128, work: Duration) -> Result<(), 
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> ExitCode {
+    arguments::exit_code(run().await)
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     // The log says why Redis cannot be used.
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let Options { redis_url, instance, every, work } = arguments::parse();

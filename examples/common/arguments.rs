@@ -1,5 +1,8 @@
 //! Reads options as shells, environment files and deployment tools write them.
 
+use std::error::Error;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
@@ -10,12 +13,13 @@ use clap::{Arg, ArgAction, Parser};
 const EXACT: [&str; 2] = ["LOCK_PREFIX", "REDIS_URL"];
 
 /// As [`Parser::parse`], but a choice may be in capitals, a switch may be `1` or `yes`, and an empty
-/// variable counts as not set.
+/// variable counts as not set. `--help` shows the value of no variable, because any may be a secret.
 pub(crate) fn parse<T: Parser>() -> T {
-    let mut command = T::command().mut_args(|option| match option.get_action() {
+    let command = T::command().mut_args(|option| match option.get_action() {
         ArgAction::SetTrue => tidy_variable(option).value_parser(BoolishValueParser::new()),
         _ => tidy_variable(option).ignore_case(true),
     });
+    let mut command = command.mut_args(|option| option.hide_env_values(true));
     T::from_arg_matches(&command.get_matches_mut()).unwrap_or_else(|error| error.format(&mut command).exit())
 }
 
@@ -27,8 +31,27 @@ fn tidy_variable(option: Arg) -> Arg {
         "" => option.env(None),
         tidy if tidy == value => option,
         // clap cannot change the value of a variable, but a default has the same effect.
-        tidy => option.env(None).default_value(&*tidy.to_owned().leak()),
+        tidy => {
+            // The help shows no default of a switch, and clap refuses to hide one.
+            let is_shown = option.get_action().takes_values();
+            option.env(None).default_value(&*tidy.to_owned().leak()).hide_default_value(is_shown)
+        }
     }
+}
+
+/// Prints the message of an error. If `main` returned the error, Rust would print its fields.
+pub(crate) fn exit_code(result: Result<(), Box<dyn Error>>) -> ExitCode {
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    eprintln!("error: {error}");
+    ExitCode::FAILURE
+}
+
+/// An address such as `localhost:3000`. If the name has several, IPv4 is preferred, because
+/// containers often have no IPv6.
+#[allow(dead_code, reason = "not every example listens")]
+pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
+    let found = text.to_socket_addrs().map_err(|error| format!("{error}; write it as localhost:3000"))?;
+    found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host has no address".to_owned())
 }
 
 /// A duration such as `500ms`, `30s` or `5m`.

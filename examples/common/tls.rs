@@ -1,24 +1,25 @@
 //! The options for `rediss://`.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use tower_redis_lock::RedisStore;
 #[cfg(feature = "tls-rustls")]
 use tower_redis_lock::store::Certificates;
 
+// PEM text begins with hyphens. Without `allow_hyphen_values`, clap would print it as an unknown option.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Tls {
     /// PEM file with the certificate authorities to trust for rediss://, instead of those of the system
-    #[arg(long, global = true, env = "REDIS_CA")]
+    #[arg(long, global = true, env = "REDIS_CA", allow_hyphen_values = true)]
     redis_ca: Option<PathBuf>,
 
     /// PEM file with the client certificate for Redis
-    #[arg(long, global = true, env = "REDIS_CERT")]
+    #[arg(long, global = true, env = "REDIS_CERT", allow_hyphen_values = true)]
     redis_cert: Option<PathBuf>,
 
     /// PEM file with the key of the client certificate
-    #[arg(long, global = true, env = "REDIS_KEY")]
+    #[arg(long, global = true, env = "REDIS_KEY", allow_hyphen_values = true)]
     redis_key: Option<PathBuf>,
 
     /// Name in the certificate of Redis, if it differs from the host in the URL
@@ -38,8 +39,7 @@ impl Tls {
     /// The store at `url`. The error names the option to correct.
     pub(crate) fn store(&self, url: &str) -> Result<RedisStore, String> {
         let mut store = RedisStore::builder(url);
-        let given =
-            self.files().into_iter().filter_map(|(option, file)| Some(format!("{option} {:?}", file?)));
+        let given = self.files().into_iter().filter_map(|(option, file)| Some(shown(option, file?)));
         let given = given.collect::<Vec<_>>().join(", ");
         if !given.is_empty() {
             if cfg!(not(feature = "tls-rustls")) {
@@ -72,10 +72,8 @@ impl Tls {
     /// Each connection uses the files as they are then.
     #[cfg_attr(not(feature = "tls-rustls"), allow(dead_code))]
     pub(crate) fn read(&self) -> io::Result<Pem> {
-        let [authorities, certificate, key] = self.files().map(|(option, file)| {
-            let contents = file.map(std::fs::read).transpose();
-            contents.map_err(|error| io::Error::other(format!("{option} cannot be read: {error}")))
-        });
+        let [authorities, certificate, key] =
+            self.files().map(|(option, file)| file.map(|file| read_file(option, file)).transpose());
         let client = match (certificate?, key?) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
@@ -96,4 +94,28 @@ impl Tls {
         }
         Ok(certificates)
     }
+}
+
+/// Whether the value of an option is known to be a path. Any other value may be a private key, as
+/// PEM text or in some encoding, and must not be printed.
+fn is_path(value: &Path) -> bool {
+    value.exists() || value.parent().is_some_and(Path::is_dir)
+}
+
+fn shown(option: &str, file: &Path) -> String {
+    if is_path(file) { format!("{option} {file:?}") } else { option.to_owned() }
+}
+
+fn read_file(option: &str, file: &Path) -> io::Result<Vec<u8>> {
+    std::fs::read(file).map_err(|error| {
+        io::Error::other(if file.to_string_lossy().contains("-----BEGIN") {
+            format!("{option} contains PEM text: write the text to a file, and give the path of that file")
+        } else if is_path(file) {
+            format!("{option} cannot be read: {error}")
+        } else {
+            format!(
+                "{option} cannot be read: {error}. Its value is not shown, and must be the path of a file"
+            )
+        })
+    })
 }

@@ -3,10 +3,10 @@
 name: tower-redis-lock
 
 x-orders: &orders
+  # No `image`: two services that build the same tag can fail with "already exists".
   build:
     context: ../..
     dockerfile: examples/observability/Dockerfile
-  image: tower-redis-lock-orders
   environment: &orders-environment
     LISTEN: 0.0.0.0:8080
     REDIS_URL: redis://redis:6379

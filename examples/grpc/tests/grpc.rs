@@ -20,7 +20,7 @@ struct Service(Child, String);
 impl Service {
     fn start() -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_grpc"));
-        command.env_remove("REDIS_URL").env("LISTEN", "127.0.0.1:0").stdout(Stdio::piped());
+        command.env_remove("REDIS_URL").env("LISTEN", "localhost:0").stdout(Stdio::piped());
         let mut process = command.spawn().unwrap();
         let line = BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
         Self(process, line.trim_start_matches("listening on ").to_owned())
