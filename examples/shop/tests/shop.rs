@@ -2,12 +2,14 @@
 
 #![allow(clippy::disallowed_methods, reason = "the rules of the crate's own code")]
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{TcpListener, TcpStream};
+mod servers;
+
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
+
+use self::servers::{Postgres, Process, redis_reply, send, start, start_redis};
 
 #[test]
 fn order_is_shipped_once_with_sqlite() {
@@ -120,92 +122,5 @@ fn ship(address: &str, order: u32) -> (u16, String) {
             return answer;
         }
         thread::sleep(Duration::from_millis(100));
-    }
-}
-
-/// Returns the status and the body.
-fn send(address: &str, request: &str) -> (u16, String) {
-    let mut response = String::new();
-    start(address, request).read_to_string(&mut response).unwrap();
-    let (head, body) = response.split_once("\r\n\r\n").unwrap();
-    (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
-}
-
-/// Sends the request and does not wait for the response.
-fn start(address: &str, request: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "{request} HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\r\n").unwrap();
-    stream
-}
-
-/// The first line of the reply to a command.
-fn redis_reply(url: &str, command: &str) -> String {
-    let address = url.trim_start_matches("redis://").trim_end_matches('/');
-    let mut stream = TcpStream::connect(address).unwrap();
-    write!(stream, "{command}\r\n").unwrap();
-    BufReader::new(stream).lines().next().unwrap().unwrap()
-}
-
-/// A child process that is killed when this is dropped.
-struct Process(Child);
-
-impl Process {
-    fn start(command: &mut Command) -> Self {
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
-        Self(child.unwrap_or_else(|error| panic!("{command:?}: {error}")))
-    }
-
-    /// The rest of the first line of output that starts with `prefix`.
-    fn find_line(&mut self, prefix: &str) -> String {
-        let lines = BufReader::new(self.0.stdout.as_mut().unwrap()).lines();
-        let found = lines.map_while(Result::ok).find_map(|line| line.strip_prefix(prefix).map(str::to_owned));
-        found.unwrap_or_else(|| panic!("the process has ended without a line that starts with {prefix:?}"))
-    }
-
-    fn signal(&self, signal: &str) {
-        // The shell's own `kill`: a minimal system has no program of this name.
-        let kill = format!("kill {signal} {}", self.0.id());
-        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn start_redis() -> (Process, String) {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
-    let mut redis = Command::new("redis-server");
-    let redis = Process::start(redis.args(["--port", &port, "--bind", "127.0.0.1", "--save", ""]));
-    let address = format!("127.0.0.1:{port}");
-    while TcpStream::connect(&address).is_err() {
-        thread::sleep(Duration::from_millis(10));
-    }
-    (redis, format!("redis://{address}/"))
-}
-
-/// A PostgreSQL server on a port of its own. Debian's `pg_virtualenv` starts it, runs a command, and removes it when the
-/// command ends; here, when its input is closed.
-struct Postgres {
-    environment: Process,
-    url: String,
-}
-
-impl Postgres {
-    fn start() -> Self {
-        let script = r#"echo "url=postgres://$PGUSER:$PGPASSWORD@$PGHOST:$PGPORT/$PGDATABASE"; cat"#;
-        let mut environment = Process::start(Command::new("pg_virtualenv").args(["sh", "-c", script]));
-        let url = environment.find_line("url=");
-        Self { environment, url }
-    }
-}
-
-impl Drop for Postgres {
-    fn drop(&mut self) {
-        drop(self.environment.0.stdin.take());
-        let _ = self.environment.0.wait();
     }
 }

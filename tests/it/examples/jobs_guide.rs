@@ -7,10 +7,9 @@ use axum::extract::{Path, State};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tower_redis_lock::redis::{AsyncCommands, Client, aio::MultiplexedConnection};
 use tower_redis_lock::{
-    AcquireError, ConfigError, HeldLock, KeyError, LockError, LockSettings, Locker, MemoryStore, OnLost,
-    RedisStore, Rejection, lock_key,
+    AcquireError, ConfigError, HeldLock, KeyError, LockError, Locker, MemoryStore, OnLost, RedisStore,
+    Rejection, lock_key,
 };
 
 use super::guide::check_is_pasted;
@@ -20,7 +19,7 @@ use crate::support::running::Running;
 
 #[test]
 fn recipes_are_those_of_the_guide() {
-    for recipe in ["State(locker)", "fn bill_every_hour", "fn for_prices", "fn for_token"] {
+    for recipe in ["State(locker)", "fn bill_every_hour", "fn for_token"] {
         check_is_pasted(include_str!("../../../guide/jobs.md"), recipe, include_str!("jobs_guide.rs"));
     }
 }
@@ -84,44 +83,6 @@ async fn hourly_loop_records_its_run_and_ends_after_a_drain() {
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
-
-const FILL_LIMIT: Duration = Duration::from_secs(10);
-
-// Call this once, at start-up.
-fn for_prices(locker: &Locker) -> Result<Locker, Error> {
-    let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
-    let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + FILL_LIMIT).build()?;
-    Ok(locker.with_name("prices").with_settings(settings))
-}
-
-async fn prices(locker: &Locker, cache: &MultiplexedConnection) -> Result<String, Error> {
-    let look_up = || async { Ok(cache.clone().get("cache:prices").await?) };
-    let mut store = cache.clone(); // the fill can outlive this call, so it owns what it uses
-    let fill = |_held| async move {
-        let prices = compute_prices().await?;
-        let () = store.set_ex("cache:prices", &prices, 60).await?;
-        Ok(prices)
-    };
-    // The outer error is the lock's, the inner one is yours.
-    locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
-}
-
-async fn compute_prices() -> Result<String, Error> {
-    Ok("…".to_owned())
-}
-
-#[tokio::test]
-async fn cache_is_filled_and_its_locker_keeps_a_long_command_timeout() {
-    let redis = RedisServer::start().await;
-    let distant = LockSettings::builder().command_timeout(secs(2)).build().unwrap();
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "shop:").unwrap();
-    assert_eq!(for_prices(&locker).unwrap().settings().ttl(), secs(3));
-    let locker = for_prices(&locker.with_settings(distant)).unwrap();
-    assert_eq!(locker.settings().command_timeout(), secs(2));
-    let cache = Client::open(redis.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
-    let value = prices(&locker, &cache).await.unwrap();
-    assert_eq!(redis.get("cache:prices").await, Some(value));
-}
 
 fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
     let max_wait = locker.settings().ttl() + fill_limit;

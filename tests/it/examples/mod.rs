@@ -6,8 +6,11 @@ mod jobs_guide;
 mod leader;
 mod locks;
 mod locks_list;
+mod locks_spellings;
 mod observability;
 mod options;
+mod recipes;
+mod secrets;
 mod stampede;
 mod worker;
 

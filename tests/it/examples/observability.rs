@@ -27,3 +27,11 @@ fn image_of_the_demo_stack_copies_all_files_that_cargo_needs() {
     std::fs::remove_dir_all(&context).unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
+
+/// Services share the block that builds `orders`, so a tag in it would be built twice at once.
+#[test]
+fn services_of_the_demo_stack_build_no_common_tag() {
+    let compose = include_str!("../../../examples/observability/compose.yml");
+    let (shared, _services) = compose.split_once("\nservices:").unwrap();
+    assert!(shared.contains("\n  build:") && !shared.contains("\n  image:"), "{shared}");
+}

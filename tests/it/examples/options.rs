@@ -93,3 +93,27 @@ async fn locks_and_cache_of_orders_accept_the_same_pem_file() {
     orders.ship("42", 0).await.shipped();
     assert_eq!(orders.http.get("/catalog/1").await.status, StatusCode::OK);
 }
+
+#[tokio::test]
+async fn address_to_listen_on_can_have_a_host_name() {
+    let mut leader = command("leader");
+    leader.args(["--listen", "localhost:0"]);
+    for (mut example, line) in [(command("orders"), "listening on http://127.0.0.1:"), (leader, "leading")] {
+        let example = example.env("LISTEN", "localhost:0");
+        Process::start(example, "build it with: cargo build --examples").stdout.until(line).await;
+    }
+    let error = failure(command("orders").env("LISTEN", "3000")).await;
+    assert!(error.contains("--listen") && error.contains("localhost:3000"), "{error}");
+}
+
+#[tokio::test]
+async fn duration_that_is_too_short_is_refused_in_words() {
+    for (example, option, value, words) in [
+        ("worker", "--every", "0s", "'--every <EVERY>': the period must be at least"),
+        ("worker", "--every", "49ms", "'--every <EVERY>': the period must be at least"),
+        ("leader", "--ttl", "0s", "error: ttl must be"),
+    ] {
+        let error = failure(command(example).args([option, value])).await;
+        assert!(error.contains(words) && !error.contains("ConfigError"), "{error}");
+    }
+}

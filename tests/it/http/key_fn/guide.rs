@@ -63,7 +63,8 @@ async fn check_needs(
 #[test]
 fn examples_of_the_guide_are_in_this_file_and_have_at_most_ten_lines() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
-    let blocks: Vec<_> = include_str!("../../../../guide/keys.md").split("```rs").skip(1).collect();
+    // The first block has the imports.
+    let blocks: Vec<_> = include_str!("../../../../guide/keys.md").split("```rust").skip(2).collect();
     assert_eq!(blocks.len(), 6);
     for block in blocks.iter().map(|rest| rest.split("```").next().unwrap().trim()) {
         assert!(words(include_str!("guide.rs")).contains(&words(block)), "{block}");

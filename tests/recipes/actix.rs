@@ -1,0 +1,93 @@
+//! "In actix-web" in `guide/jobs.md`.
+
+use std::time::Duration;
+
+use actix_web::{App, HttpServer, web};
+use tower_redis_lock::{RedisStore, lock_key};
+
+use crate::servers::{start_redis, start_redis_on};
+use crate::{eventually, post};
+
+mod recipe {
+    use super::ship_order;
+
+    use actix_web::error::InternalError;
+    use actix_web::web::{Data, Path};
+    use actix_web::{Error, HttpResponse, http::StatusCode};
+    use tower_redis_lock::{Locker, Rejection, lock_key};
+
+    fn refuse(error: impl Into<Rejection>) -> Error {
+        let rejection = error.into();
+        let (head, body) = rejection.to_response().into_parts();
+        let status = StatusCode::from_u16(head.status.as_u16());
+        let mut response = HttpResponse::build(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR));
+        for (name, value) in &head.headers {
+            response.insert_header((name.as_str(), value.as_bytes()));
+        }
+        InternalError::from_response(rejection, response.body(body)).into()
+    }
+
+    async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
+        let key = lock_key!("order", id).map_err(refuse)?;
+        locker.with_lock(&key, |_held| ship_order(*id)).await.map_err(refuse)
+    }
+
+    pub fn routes(config: &mut actix_web::web::ServiceConfig) {
+        config.route("/orders/{id}", actix_web::web::post().to(ship));
+    }
+}
+
+const PANICS: u64 = 13;
+
+async fn ship_order(id: u64) -> String {
+    assert_ne!(id, PANICS, "a record is broken");
+    format!("order {id} shipped")
+}
+
+#[test]
+fn recipe_is_that_of_the_guide() {
+    let words = |text: &str| text.split_whitespace().collect::<String>();
+    let mut blocks = include_str!("../../guide/jobs.md").split("```").skip(1).step_by(2);
+    let block = blocks.find(|block| block.contains("actix_web")).unwrap().strip_prefix("rs").unwrap();
+    assert!(words(include_str!("actix.rs")).contains(&words(block)), "{block}");
+}
+
+#[track_caller]
+fn check_refusal(response: &str, status: u16, slug: &str) {
+    assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+    for text in ["retry-after: 1", "content-type: application/problem+json", slug] {
+        assert!(response.contains(text), "{text}: {response}");
+    }
+}
+
+#[test]
+fn clients_get_the_responses_of_the_layer_through_a_panic_a_restart_and_a_drain() {
+    actix_web::rt::System::new().block_on(async {
+        let (redis, url) = start_redis();
+        let locker = tower_redis_lock::Locker::new(RedisStore::new(&url).unwrap(), "shop:").unwrap();
+        let shared = web::Data::new(locker.clone());
+        let server = HttpServer::new(move || App::new().app_data(shared.clone()).configure(recipe::routes));
+        let server = server.workers(2).disable_signals().bind("127.0.0.1:0").unwrap();
+        let address = server.addrs()[0].to_string();
+        actix_web::rt::spawn(server.run());
+        let ship = async |id: u64| post(&address, &format!("/orders/{id}")).await;
+        eventually("a shipment", async || ship(42).await.ends_with("order 42 shipped")).await;
+
+        let guard = locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap();
+        check_refusal(&ship(42).await, 409, "contended");
+        guard.release().await.unwrap();
+
+        assert_eq!(ship(PANICS).await, "");
+        let key = lock_key!("order", PANICS).unwrap();
+        eventually("the release", async || matches!(locker.holder(&key).await, Ok(None))).await;
+
+        drop(redis);
+        check_refusal(&ship(42).await, 503, "store-unavailable");
+        let port = url.trim_end_matches('/').rsplit(':').next().unwrap();
+        let _redis = start_redis_on(port.parse().unwrap());
+        eventually("a shipment after the restart", async || ship(7).await.ends_with("order 7 shipped")).await;
+
+        locker.drain(Duration::from_secs(1)).await;
+        check_refusal(&ship(42).await, 503, "shutting-down");
+    });
+}
