@@ -6,6 +6,9 @@
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
 
+#[path = "common/signals.rs"]
+mod signals;
+
 use std::convert::Infallible;
 use std::error::Error;
 use std::time::Duration;
@@ -15,10 +18,11 @@ use hyper::body::{Bytes, Incoming};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tower::{ServiceBuilder, service_fn};
-use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, PathKey};
+use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, PathKey, StopSignal};
 
 async fn transfer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     // hyper accepts every method, and the layer does not lock `OPTIONS`.
@@ -37,8 +41,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let locker = Locker::builder(MemoryStore::new(), "accounts:").settings(settings).build()?;
     // Other paths get 500, because this service has only one.
     let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
-    let service =
-        ServiceBuilder::new().layer(LockLayer::new(locker, per_account)).service(service_fn(transfer));
+    let service = ServiceBuilder::new()
+        .layer(LockLayer::new(locker.clone(), per_account))
+        .service(service_fn(transfer));
     let service = TowerToHyperService::new(service);
 
     let mut server = auto::Builder::new(TokioExecutor::new());
@@ -48,14 +53,27 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let address = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:3000".to_owned());
     let listener = TcpListener::bind(address).await?;
+    let terminated = signals::termination()?;
     println!("listening on http://{}", listener.local_addr()?);
-    loop {
-        let (stream, _) = listener.accept().await?;
-        let (server, service) = (server.clone(), service.clone());
-        tokio::spawn(async move {
-            if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
-                println!("connection: {error}");
-            }
-        });
-    }
+    let serve = async move |mut stop: StopSignal| -> std::io::Result<()> {
+        let connections = GracefulShutdown::new();
+        loop {
+            let (stream, _) = tokio::select! {
+                accepted = listener.accept() => accepted?,
+                () = &mut stop => break,
+            };
+            let connection = server.serve_connection(TokioIo::new(stream), service.clone());
+            let connection = connections.watch(connection.into_owned());
+            tokio::spawn(async move {
+                if let Err(error) = connection.await {
+                    println!("connection: {error}");
+                }
+            });
+        }
+        drop(listener);
+        connections.shutdown().await;
+        Ok(())
+    };
+    locker.serve_until(terminated, Duration::from_secs(20), serve).await?;
+    Ok(())
 }

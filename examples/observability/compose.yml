@@ -15,7 +15,7 @@ x-orders: &orders
     LOCK_INSPECT: "true"
   depends_on:
     redis: {condition: service_healthy}
-  # orders needs up to 24 s to drain. By default, Docker kills it after 10 s, and its locks stay.
+  # orders needs up to 21 s to drain. By default, Docker kills it after 10 s, and its locks stay.
   stop_grace_period: 30s
   restart: unless-stopped
 

@@ -141,7 +141,9 @@ impl Client {
     }
 
     async fn connect(&self, server: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
-        let mut config = AsyncConnectionConfig::new().set_response_timeout(Some(TIMEOUT / 2));
+        let mut config = AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(TIMEOUT))
+            .set_response_timeout(Some(TIMEOUT / 2));
         let mut address = server.addr().clone();
         if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) =
             (&mut address, &self.options.tls.redis_server_name)

@@ -7,7 +7,7 @@ use crate::support::process::Process;
 
 #[tokio::test]
 async fn second_transfer_of_an_account_gets_409_and_another_account_is_free() {
-    let server = Process::start(&mut command("hyper"), "build it with: cargo build --examples");
+    let mut server = Process::start(&mut command("hyper"), "build it with: cargo build --examples");
     let address = eventually_some("the example to listen", secs(60), async || {
         server.stdout.find("listening on ")?.split_once("http://")?.1.parse().ok()
     });
@@ -21,4 +21,11 @@ async fn second_transfer_of_an_account_gets_409_and_another_account_is_free() {
     assert_eq!(transfer("x").await, StatusCode::BAD_REQUEST);
     let unlocked = client.send(Method::OPTIONS, "/accounts/7/transfer").await.unwrap();
     assert_eq!(unlocked.status, StatusCode::METHOD_NOT_ALLOWED);
+
+    // When one of the two is refused, the other one runs.
+    let (one, other) = (Box::pin(transfer("9")), Box::pin(transfer("9")));
+    let (refused, running) = futures_util::future::select(one, other).await.factor_first();
+    server.signal(rustix::process::Signal::TERM);
+    assert_eq!((refused, running.await), (StatusCode::CONFLICT, StatusCode::OK));
+    assert!(server.wait_exit(secs(30)).await.success());
 }

@@ -1,16 +1,13 @@
 //! Runs the recipes of `guide/jobs.md`.
 
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use axum::extract::{Path, State};
 use axum::response::IntoResponse;
 use parking_lot::Mutex;
 use tokio::time::sleep;
-use tower_redis_lock::{
-    AcquireError, ConfigError, HeldLock, KeyError, LockError, Locker, MemoryStore, OnLost, RedisStore,
-    Rejection, lock_key,
-};
+use tower_redis_lock::{ConfigError, HeldLock, Locker, MemoryStore, OnLost, RedisStore, Rejection, lock_key};
 
 use super::guide::check_is_pasted;
 use crate::support::eventually::{eventually, secs};
@@ -19,7 +16,7 @@ use crate::support::running::Running;
 
 #[test]
 fn recipes_are_those_of_the_guide() {
-    for recipe in ["State(locker)", "fn bill_every_hour", "fn for_token"] {
+    for recipe in ["State(locker)", "fn for_token"] {
         check_is_pasted(include_str!("../../../guide/jobs.md"), recipe, include_str!("jobs_guide.rs"));
     }
 }
@@ -38,48 +35,6 @@ async fn handler_answers_a_busy_lock_with_409_and_retry_after() {
     assert_eq!(response.headers()["retry-after"], "1");
     guard.release().await.unwrap();
     assert_eq!(archive(State(locker), Path(42)).await.into_response().status(), 200);
-}
-
-const HOUR: Duration = Duration::from_secs(3600);
-
-async fn bill_every_hour(locker: Locker) -> Result<(), KeyError> {
-    let running = lock_key!("bills", "running")?;
-    loop {
-        match locker.try_with_lock(&running, |_held| bill_if_due(&locker)).await {
-            Ok(Some(Ok(())) | None) => {} // done, or running on another instance
-            Ok(Some(Err(error))) => eprintln!("billing failed: {error}"),
-            Err(LockError::Acquire(AcquireError::ShuttingDown)) => return Ok(()),
-            Err(error) => eprintln!("billing postponed: {error}"),
-        }
-        sleep(HOUR / 60).await;
-    }
-}
-
-async fn bill_if_due(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let hour = UNIX_EPOCH.elapsed()?.as_secs() / HOUR.as_secs();
-    let key = lock_key!("bills", hour)?;
-    if let Some(result) = locker.run_once(&key, 2 * HOUR, |_held| send_bills()).await? {
-        result?; // it ran here
-    }
-    Ok(())
-}
-
-async fn send_bills() -> std::io::Result<()> {
-    Ok(())
-}
-
-#[tokio::test]
-async fn hourly_loop_records_its_run_and_ends_after_a_drain() {
-    let redis = RedisServer::start().await;
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "shop:").unwrap();
-    let billing = Running::start(bill_every_hour(locker.clone()));
-    let is_recorded = async || redis.keys("shop:bills:[0-9]*").await.iter().any(|(_, ms)| *ms > 7_000_000);
-    eventually("a run that is kept for 2 hours", secs(10), is_recorded).await;
-    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0);
-    assert_eq!(redis.get("shop:bills:running").await, None);
-    // Skips the minute until the next attempt.
-    tokio::time::pause();
-    tokio::time::timeout(secs(120), billing.end()).await.unwrap().unwrap();
 }
 
 type Error = Box<dyn std::error::Error + Send + Sync>;

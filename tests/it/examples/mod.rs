@@ -11,6 +11,7 @@ mod observability;
 mod options;
 mod recipes;
 mod secrets;
+mod schedule_guide;
 mod stampede;
 mod worker;
 

@@ -1,6 +1,6 @@
 //! Processes that are forked from one that has made tokens, or has built a locker.
-
-use std::process::Command;
+//!
+//! Each test runs in a process of its own: a fork could inherit a mutex that another test holds.
 
 use fork::{Fork, fork, waitpid};
 use tokio::runtime::Builder;
@@ -9,18 +9,7 @@ use tower_redis_lock::{Locker, MemoryStore};
 
 use crate::doubles::key;
 use crate::doubles::logged::Logged;
-use crate::support::process::output_of;
-
-/// Runs the current test in a new process, and returns its output. There, this returns `None`.
-/// A fork of the usual process could inherit a mutex that another test holds.
-fn output_of_this_test() -> Option<String> {
-    if std::env::var_os("TEST_ALONE").is_some() {
-        return None;
-    }
-    let mut alone = Command::new(std::env::current_exe().unwrap());
-    alone.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
-    Some(String::from_utf8(output_of(&mut alone).stdout).unwrap())
-}
+use crate::support::process::output_of_this_test;
 
 fn in_a_fork(work: impl FnOnce() -> String) {
     match fork().unwrap() {

@@ -21,6 +21,17 @@ pub(crate) fn output_of(command: &mut Command) -> Output {
     output_within(command, BOUND)
 }
 
+/// Runs the current test in a new process, and returns what it has printed. There, this returns `None`.
+pub(crate) fn output_of_this_test() -> Option<String> {
+    if std::env::var_os("TEST_ALONE").is_some() {
+        return None;
+    }
+    let mut alone = Command::new(std::env::current_exe().unwrap());
+    alone.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
+    let Output { stdout, stderr, .. } = output_of(&mut alone);
+    Some(String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned())
+}
+
 fn output_within(command: &mut Command, bound: Duration) -> Output {
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let child = child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}"));

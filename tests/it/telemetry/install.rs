@@ -1,7 +1,5 @@
 //! The global recorders, each test in a process of its own.
 
-use std::process::Command;
-
 use http::Request;
 use http_body_util::BodyExt;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -9,17 +7,12 @@ use tower::ServiceExt;
 use tower_redis_lock::telemetry::prometheus::{MetricsService, install, install_all, install_all_with};
 use tower_redis_lock::{Locker, MemoryStore};
 
-use crate::support::process::output_of;
+use crate::support::process::output_of_this_test;
 
 /// Runs the current test in a new process and returns `false`. There, it returns `true`.
 fn is_alone() -> bool {
-    if std::env::var_os("TEST_ALONE").is_some() {
-        return true;
-    }
-    let mut alone = Command::new(std::env::current_exe().unwrap());
-    alone.args(["--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
-    let output = output_of(&mut alone);
-    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+    let Some(output) = output_of_this_test() else { return true };
+    assert!(output.contains("ok. 1 passed"), "{output}");
     false
 }
 
