@@ -15,24 +15,28 @@ use tokio::time::timeout;
 use super::task_set::{CONGESTED, TaskSet};
 use crate::lock::outage::MeteredStore;
 
-/// Jobs that run at a time. Limited, so that many dropped requests do not delay renewals.
+/// How many jobs run at a time. The number is limited, so that the clean-ups of many dropped
+/// requests do not delay renewals.
 const MAX_RUNNING: usize = 256;
-/// See [`TaskSet`]. A server that works answers earlier, even from another region.
+/// A job that takes longer than this counts as slow, and makes room for others, see [`TaskSet`]. A
+/// server that works answers earlier, even from another region.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
-/// Jobs that may wait, in about 50 MB. Further ones are dropped; the locks that they would have released expire with their ttl.
+/// How many jobs may wait, which needs about 50 MB. Further ones are dropped, and the locks that
+/// they would have released expire with their ttl.
 const MAX_WAITING: usize = 100_000;
 /// While this many jobs wait, new acquisitions pause. If clients cancel their requests at once, they do so during the pause,
 /// and then there is nothing to release.
 const CROWDED: usize = 1_000;
-/// Longest pause of an acquisition: half of the default `max_wait`.
+/// For how long an acquisition pauses at most while the backlog is crowded: half of the default
+/// `max_wait`.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Called again if its runtime ends before it does.
+/// Creates the future of a job. It is called again if the runtime ends before that future does.
 type Job = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 type UrgentJob = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 pub(crate) struct Backlog {
-    /// On a connection that renewals do not use.
+    /// The store's handle for these jobs. It has a connection that renewals do not use.
     store: Arc<dyn MeteredStore>,
     waiting: Arc<Mutex<VecDeque<Job>>>,
     urgent: Mutex<Vec<UrgentJob>>,
@@ -89,7 +93,8 @@ impl Backlog {
                 let mut waiting = self.waiting.lock();
                 (waiting.pop_front(), waiting.len())
             };
-            // Not at `CROWDED`, so that acquisitions do not pause and continue with each job.
+            // Acquisitions continue only when half of the jobs are gone. With one threshold, they
+            // would pause and continue again with each job.
             if left < CROWDED / 2 && self.is_crowded.load(Ordering::Relaxed) {
                 self.is_crowded.store(false, Ordering::Relaxed);
                 self.relieved.notify_waiters();
@@ -98,7 +103,8 @@ impl Backlog {
             let work = AssertUnwindSafe(job(Arc::clone(&self.store)));
             let mut started = Started { job: Some(job), waiting: Arc::clone(&self.waiting) };
             running.start(Box::pin(async move {
-                // Not repeated after a panic, for example of a metrics recorder.
+                // A job that panics, for example in a metrics recorder, counts as ended, and is not
+                // put back.
                 let _ = work.catch_unwind().await;
                 started.end();
             }));

@@ -68,8 +68,9 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     }
 }
 
-/// While one exists, the background task keeps a connection to the server, and so notices a restart.
-/// A shorter hold does not need that: it ends, or is first looked at, before new work may start.
+/// While a value of this type exists, the background task keeps a connection to the server, and so
+/// notices a restart. Each watched lock has one. A shorter hold needs none: it ends, or is first
+/// watched, before the start delay is over.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
 /// Identifies the entry of some work in the schedule.
@@ -84,7 +85,8 @@ struct Shared {
     /// The id of the process that has started the thread.
     process: u32,
     clock: Clock,
-    /// For renewals.
+    /// The store's handle for renewals. It has a connection of its own, so that other work cannot
+    /// delay them.
     store: Arc<dyn MeteredStore>,
     schedule: Mutex<Schedule<Arc<dyn Scheduled>>>,
     backlog: Backlog,
@@ -127,14 +129,16 @@ impl Background {
     /// Calls [`run_due`](Scheduled::run_due) whenever the work is due. Replaces its earlier entry.
     pub(crate) fn schedule<T: Scheduled>(&self, scheduled: &Arc<T>) {
         let shared = &self.0;
-        // Locked first, so that of two calls the one with the newer time wins.
+        // The slot is locked before the time is read. Otherwise, of two concurrent calls, the one
+        // with the older time could come last.
         let mut slot = scheduled.slot().0.lock();
         let Some(due) = scheduled.due_at() else { return };
         let mut schedule = shared.schedule.lock();
         let (entry, wakes) = schedule.insert(due, Arc::clone(scheduled) as _);
         let replaced = slot.replace(entry).and_then(|earlier| schedule.remove(earlier));
         drop((schedule, slot));
-        // Outside the mutexes, because this can be the last reference to a hold.
+        // The replaced entry is dropped outside the mutexes, because it can be the last reference
+        // to a hold, whose destructor comes back here.
         drop(replaced);
         if wakes {
             shared.wake.notify_one();
@@ -162,7 +166,7 @@ impl Background {
         is_accepted
     }
 
-    /// Runs a job beside all others, however many there are.
+    /// Runs a job at once, however many others run or wait.
     pub(crate) fn run_at_once(
         &self,
         job: impl FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
@@ -185,7 +189,8 @@ impl Background {
         self.0.mode == KeeperMode::Thread && self.0.process != std::process::id()
     }
 
-    /// Continues on the current runtime if the one of the background task has ended.
+    /// In [`KeeperMode::Task`], starts the background task on the current runtime if its last
+    /// runtime has ended.
     pub(crate) fn ensure_running(&self) {
         self.0.ensure_running();
     }
@@ -205,7 +210,8 @@ impl Drop for Background {
     }
 }
 
-/// The runtime is built on the new thread: one that is dropped on a thread of another runtime panics.
+/// Starts the background thread. Its runtime is built there and not by the caller, because tokio
+/// panics if a runtime is dropped inside another one.
 fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
     let (built, is_built) = sync_channel(1);
     std::thread::Builder::new().name("tower-redis-lock".to_owned()).spawn(move || {
@@ -213,7 +219,8 @@ fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
         match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = built.send(Ok(()));
-                // On the heap: a forked process still wakes this future, and reuses this thread's stack.
+                // The future is on the heap. A forked process still wakes it, but reuses the memory
+                // of this thread's stack for new threads.
                 runtime.block_on(Box::pin(shared.run()));
             }
             Err(error) => drop(built.send(Err(error))),
@@ -250,7 +257,9 @@ impl Shared {
             }
             self.backlog.start(&mut jobs);
             let observers = std::mem::take(&mut *self.observers.lock());
-            observers.into_iter().for_each(|observer| watch.add(observer));
+            for observer in observers {
+                watch.add(observer);
+            }
             match monitor.as_ref().filter(|_| Arc::strong_count(&self.long_holds) > 1) {
                 Some(monitor) if following.is_empty() => drop(following.spawn(monitor.follow())),
                 Some(_) => {}
@@ -284,13 +293,15 @@ impl Shared {
         }
     }
 
-    /// A function of its own, because `while let` would keep the mutex locked during its body.
+    /// Takes the next entry that is due. This is a function of its own, because inside `while let`
+    /// the mutex would stay locked during the body of the loop.
     fn next_due(&self, now: Moment) -> Option<Arc<dyn Scheduled>> {
         self.schedule.lock().pop_due(now)
     }
 }
 
-/// Resets the flag also when the task is dropped with its runtime, so that another runtime can start it.
+/// Clears `is_running` when the background task is dropped, also with its runtime. Another runtime
+/// can then start the task again.
 struct Task(Arc<Shared>);
 
 impl Drop for Task {

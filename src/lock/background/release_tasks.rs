@@ -12,7 +12,7 @@ use tokio::task::unconstrained;
 
 type Release = BoxFuture<'static, ()>;
 
-/// When this is dropped, each task ends after its last release.
+/// The release task of each runtime. When this is dropped, each task ends after its last release.
 #[derive(Default)]
 pub(crate) struct ReleaseTasks(RwLock<Vec<Task>>);
 
@@ -42,11 +42,13 @@ impl Task {
     fn start(runtime: &Handle) -> Self {
         let (sender, mut receiver) = unbounded_channel::<Release>();
         // A set of futures yields when it has polled all of them, and tokio then wakes another
-        // thread. So the set contains one future that stays idle.
+        // thread, which is expensive. To prevent that, the set always contains one future that is
+        // never ready.
         let (_is_open, closed) = oneshot::channel();
         drop(sender.send(Box::pin(closed.map(drop))));
         let releases = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        // With tokio's budget, each turn would poll all releases and advance only 128 of them.
+        // The task runs without tokio's cooperative budget. With it, each turn would poll all
+        // releases, and only 128 of them would make progress.
         runtime.spawn(unconstrained(releases.for_each_concurrent(None, |release| release)));
         Self { runtime: runtime.id(), releases: sender, _is_open }
     }

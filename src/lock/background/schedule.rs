@@ -1,4 +1,5 @@
-//! What is due when. It only keeps order; the caller sleeps.
+//! The background work, sorted by the time at which it is due. This only keeps the order: the
+//! background task does the sleeping.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -40,7 +41,8 @@ impl<T> Schedule<T> {
         (id, self.sleeps_until.is_none_or(|until| due < until))
     }
 
-    /// Returns the entry, because its destructor must not run inside the mutex.
+    /// Removes an entry. It is returned, because its destructor must not run inside the caller's
+    /// mutex.
     pub(super) fn remove(&mut self, id: EntryId) -> Option<T> {
         self.entries.remove(&id)
     }
@@ -51,10 +53,11 @@ impl<T> Schedule<T> {
         (entry.key().due <= now).then(|| entry.remove())
     }
 
-    /// When the caller has to look again.
+    /// Returns the time until which the background task may sleep.
     ///
-    /// That is when the next entry is due. If there is none, the last one was removed a moment ago, and the next one is usually
-    /// due later than that. So while entries come and go, few of them wake the caller.
+    /// That is when the next entry is due. If the schedule is empty, the task still sleeps only
+    /// until the last entry would have been due. New entries are usually due later than that, so
+    /// they need not wake the task, which keeps short locks cheap.
     pub(super) fn sleep_until_next(&mut self, now: Moment) -> Option<Moment> {
         let next = self.entries.keys().next().map(|id| id.due);
         let until = next.or_else(|| (now < self.last_due).then_some(self.last_due));

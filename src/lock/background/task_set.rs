@@ -7,7 +7,8 @@ use futures_util::future::BoxFuture;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-/// Slow tasks that run in addition. Each needs about 3 KB, so all need 24 MB.
+/// How many slow tasks may run in addition to the quick ones. Each needs about 3 KB, so all of them
+/// need 24 MB.
 const MAX_SLOW: usize = 8_192;
 /// From this number of slow tasks on, further ones may soon have to wait.
 pub(super) const CONGESTED: usize = MAX_SLOW / 2;
@@ -33,7 +34,7 @@ impl<T: Send + 'static> TaskSet<T> {
         self.quick.spawn(async move { timeout(slow_after, &mut task).await.map_err(|_| task) });
     }
 
-    /// Starts a task that does not count.
+    /// Starts a task as a slow one, so that it does not count against the caller's limit.
     pub(super) fn start_slow(&mut self, task: BoxFuture<'static, T>) {
         self.slow.spawn(task);
     }
@@ -72,7 +73,7 @@ impl<T: Send + 'static> TaskSet<T> {
         self.slow.len() >= CONGESTED
     }
 
-    /// Tasks that are not slow.
+    /// The number of running tasks that count against the caller's limit.
     pub(super) fn quick(&self) -> usize {
         self.quick.len()
     }

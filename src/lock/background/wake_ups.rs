@@ -15,7 +15,8 @@ use crate::store::{Owned, OwnerToken, Ownership};
 /// each place while the holder stays the same, the server reports changes that are none.
 const FREE_REPORTS: u32 = 4;
 
-/// The places are watched as long as this exists.
+/// Tells one waiting request about changes of the places that it wants. They are watched as long as
+/// this exists.
 pub(crate) struct WakeUps {
     signals: Arc<Signals>,
     places: Vec<Arc<Place>>,
@@ -23,7 +24,8 @@ pub(crate) struct WakeUps {
 
 /// Shared by the claim, which waits, and the background task, which watches.
 struct Signals {
-    /// Of the claim that has the wake-ups now.
+    /// The token of the request that uses these wake-ups now. If a place contains it, the queue has
+    /// offered that place to the request.
     token: Mutex<OwnerToken>,
     free: Notify,
     reported: Notify,
@@ -70,7 +72,7 @@ impl WakeUps {
         Self { places: places.into_iter().map(place).collect(), signals }
     }
 
-    /// The same watches for another claim.
+    /// Passes the wake-ups on to the next request, whose token this is. The places stay watched.
     pub(crate) fn of(self, token: &OwnerToken) -> Self {
         *self.signals.token.lock() = token.clone();
         self
@@ -104,14 +106,16 @@ impl WakeUps {
         self.signals.is_offered.load(Ordering::Acquire)
     }
 
-    /// To be called before an attempt, which sees all earlier changes.
+    /// Forgets the reports and offers so far. The request calls this before an attempt, because the
+    /// attempt sees all earlier changes.
     pub(crate) fn forget(&self) {
         self.signals.reports.store(0, Ordering::Release);
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
-    /// To be called with whether the last two answers of the store have named different holders. While
-    /// they do, the reports are real, however many there are.
+    /// Notes whether the store's last two answers to the request have named different holders.
+    /// While they do, reports are real, and each is followed by a look at once. Otherwise the looks
+    /// are soon paced.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         if has_changed {
@@ -156,7 +160,8 @@ impl Observer for Place {
 
     fn found(&self, ownership: Ownership) {
         let mut state = self.state.lock();
-        // The answer can arrive after its watch has ended.
+        // The answer can arrive after the watch has closed. The place must then stay marked as
+        // unwatched, so that it is watched again.
         if *state != Known::Unwatched {
             *state = if ownership == Ownership::Free { Known::Free } else { Known::Taken };
         }

@@ -25,21 +25,27 @@ use crate::store::{
 };
 use crate::telemetry::StoreMetrics;
 
-/// Most watches end because one connection was closed, so the first pause is short.
+/// The first pause before a watch is opened again. It is short, because most watches end only
+/// because one connection was closed.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 /// During an outage, a watch opens at most one connection in this time.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// If the server does not support a watch, or does not permit it. Redis logs each refusal.
+/// The pause before the next try if the server does not support a watch, or does not permit it. It
+/// is long, because Redis logs each refusal.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
-/// How long a watch may be silent. A connection can be cut without notice, and a check costs one script.
+/// How often the watch looks at one key to test its connection, which can be cut without notice.
+/// Each test costs one script.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A watch is closed when nothing was watched for this time, to free its connection.
 const IDLE: Duration = Duration::from_secs(60);
-/// Observers that have ended are removed when their number has doubled, but not below this.
+/// Observers that have ended are removed whenever the number of observers has doubled, but only
+/// from this number on.
 const MIN_SWEEP: usize = 256;
-/// Calls of [`KeyWatch::look`] that run at a time. A call needs about as much memory as a held lock.
+/// How many looks run at a time. Each needs about as much memory as a held lock, so looking at all
+/// keys at once would double the memory.
 const MAX_LOOKS: usize = 32;
-/// See [`TaskSet`]. A look at a dead node delays those at other nodes by at most this.
+/// A look that takes longer than this counts as slow, and makes room for others, see [`TaskSet`].
+/// So a dead node of a cluster delays the looks at other nodes by at most this time.
 const SLOW_AFTER: Duration = Duration::from_millis(20);
 
 pub(super) struct Watch {
@@ -47,13 +53,14 @@ pub(super) struct Watch {
     clock: Clock,
     metrics: StoreMetrics,
     state: State,
-    /// Tells messages of an earlier watch from those of the current one.
+    /// Counts how often the watch was opened. Each message carries this number, so that a late one
+    /// from an earlier watch is recognised.
     number: u64,
-    /// By key and address. Few keys have more than one.
+    /// The observers, by their key and their address in memory. Few keys have more than one.
     observers: BTreeMap<(LockKey, usize), Weak<dyn Observer>>,
     sweep_at: usize,
     backoff: Backoff,
-    /// A failure was logged, and its end was not.
+    /// A failure of the watch was logged, so its recovery has to be logged too.
     failure_logged: bool,
     sender: UnboundedSender<(u64, Change)>,
     changes: UnboundedReceiver<(u64, Change)>,
@@ -66,7 +73,8 @@ pub(super) struct Watch {
     paced: PacedLooks,
     /// All other looks that wait. There can be many, so they come after the urgent ones.
     checks: VecDeque<Arc<dyn Observer>>,
-    /// All keys may have changed since the waiting checks began.
+    /// The store has reported again that any key may have changed, while the checks for the last
+    /// such report were still waiting. They are all repeated afterwards.
     check_all_again: bool,
 }
 
@@ -105,7 +113,7 @@ enum State {
 /// The result of a task.
 enum Finished {
     Opened(OpenedWatch),
-    /// It is time to look again.
+    /// The pause of an observer whose key could not be read has ended.
     Paused(Weak<dyn Observer>),
 }
 
@@ -278,14 +286,15 @@ impl Watch {
                     }
                 }
             }
-            // Redis reports each flush of any database.
+            // Redis reports each flush of any database. If many come in a row, they cause only one
+            // further round of checks.
             Change::All if self.checks.is_empty() => self.check_all(),
             Change::All => self.check_all_again = true,
             Change::Closed if self.is_open(number) => {
                 let pause = self.backoff.next_delay();
                 self.close(pause);
             }
-            // It is that of an earlier watch.
+            // This message is from an earlier watch, which has been replaced already.
             Change::Closed => {}
         }
     }
@@ -302,7 +311,8 @@ impl Watch {
                 }
                 observer.found(ownership);
             }
-            // Other keys can be watched, for example if a part of a cluster is down.
+            // Only this key cannot be read, for example because its node of a cluster is down. The
+            // watch stays open for the others, and tries this key again later.
             Err(error) if error.evidence() == Evidence::KeyOnly => {
                 let observer = Arc::downgrade(&observer);
                 if self.paused.insert(observer.as_ptr().addr()) {
@@ -372,7 +382,8 @@ impl Drop for Watch {
     }
 }
 
-/// A panic, for example of a metrics recorder, counts as an error. The command is repeated later.
+/// Turns a panic during a command, for example of a metrics recorder, into an error. The watch then
+/// repeats the command later, instead of ending.
 async fn caught<T>(command: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
     let result = AssertUnwindSafe(command).catch_unwind().await;
     let panicked = || StoreError::new(StoreErrorKind::Connect, "a panic").key_only();

@@ -8,12 +8,14 @@ use std::time::Duration;
 pub(crate) struct TypicalHold(AtomicU64);
 
 impl TypicalHold {
-    /// If two holds end at the same time, one of them may not be counted.
+    /// Adds the duration of a hold to the average. If two holds end at the same time, one of them
+    /// may be left out, which does not matter for an estimate.
     pub(crate) fn add(&self, held_for: Duration) {
         let nanos = u64::try_from(held_for.as_nanos()).unwrap_or(u64::MAX);
         let average = match self.0.load(Ordering::Relaxed) {
             0 => nanos,
-            // An eighth follows a change within a few holds, and one slow hold does not decide.
+            // Each hold has a weight of an eighth. So the average follows a change within a few
+            // holds, and one slow hold does not dominate it.
             average => average - average / 8 + nanos / 8,
         };
         self.0.store(average.max(1), Ordering::Relaxed);

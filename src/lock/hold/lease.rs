@@ -28,7 +28,7 @@ pub(crate) enum LeaseState {
 pub(crate) struct Lease {
     /// When the last command was sent that the store has confirmed.
     confirmed: AtomicU64,
-    /// How it has left `Held`.
+    /// Whether the lock was released or lost. Empty while it is held.
     end: OnceLock<LeaseState>,
 }
 
@@ -50,12 +50,13 @@ impl Lease {
         self.confirmed.fetch_max(sent.0, Ordering::AcqRel);
     }
 
-    /// `true` for the first caller.
+    /// Marks the lease as lost. Returns `false` if it was released or lost before.
     pub(crate) fn lose(&self, reason: LostReason) -> bool {
         self.end.set(LeaseState::Lost(reason)).is_ok()
     }
 
-    /// Returns the new state, which is `Lost` if the lease was.
+    /// Marks the lease as released, and returns its state. That is `Lost` if the lock was lost
+    /// before.
     pub(crate) fn release(&self) -> LeaseState {
         *self.end.get_or_init(|| LeaseState::Released)
     }

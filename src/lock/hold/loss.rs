@@ -29,12 +29,14 @@ impl Observed {
         if let Some(reason) = self.hold.lease.lost_reason() {
             return Poll::Ready(reason);
         }
-        // Made here, because most work ends at its first poll and does not need it.
+        // The future that waits for the loss is created on demand, because most work ends at its
+        // first poll and never needs it.
         let announced = self.announced.get_or_insert_with(|| {
             let hold = Arc::clone(&self.hold);
             Box::pin(async move { hold.loss.notified().await })
         });
-        // Before the state is read again, so that no loss is missed. It is ready only after the loss.
+        // This registers the waker before the state is read again, so that a loss in between is not
+        // missed. The result is ignored, because the state tells the same.
         let _ = announced.as_mut().poll(cx);
         match self.hold.check_state() {
             LeaseState::Lost(reason) => Poll::Ready(reason),

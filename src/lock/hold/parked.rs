@@ -20,7 +20,8 @@ impl Hold {
         if self.check_state() == LeaseState::Held {
             self.lose(LostReason::Drained);
         }
-        // After the loss, so a stream that is parked now finds the loss before it does more work.
+        // The shares are read after the loss was set. So a stream that is between two polls now
+        // finds the loss before it does more work, and its token can be removed.
         let state = self.state.lock();
         let is_parked = state.shares > 0 && state.shares == state.parked;
         drop(state);
@@ -52,7 +53,8 @@ impl Parked {
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> T,
     ) -> Result<T, LostReason> {
-        // First, so that either this sees the loss, or `Hold::stop` sees that the stream runs.
+        // The stream is marked as running before it checks for a loss. So either it sees the loss,
+        // or `Hold::stop` sees that it runs, and leaves the token alone.
         self.set(false);
         if let Poll::Ready(reason) = self.loss.poll(cx) {
             return Err(reason);

@@ -24,7 +24,7 @@ pub(crate) struct HeldSnapshot {
 }
 
 impl Hold {
-    /// The holder, for requests that are refused.
+    /// Describes this hold for the error of a request that is refused because of it.
     pub(crate) fn holder(&self) -> Holder {
         Holder::new(self.token().clone(), Some(self.remaining()))
     }

@@ -14,15 +14,17 @@ use crate::error::LostReason;
 use crate::lock::hold::HeldLock;
 use crate::telemetry::Event;
 
-/// A fill is not reported as slow before this time, however short `max_wait` is: it is the default.
+/// A fill is logged as slow when it takes longer than `max_wait`, but never before this time, which
+/// is the default `max_wait`.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Logs a fill that has not returned.
+/// When this is dropped before the fill has returned, it logs that the fill has panicked or was
+/// dropped.
 struct Running<'a>(Option<&'a HeldLock>);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        // A loss is logged by the lock.
+        // If the lock was lost, that has stopped the fill, and the lock has logged it already.
         if let Some(held) = self.0.filter(|held| held.lost_reason().is_none()) {
             log(held, if panicking() { Event::FillFailed } else { Event::FillDropped });
         }
@@ -48,7 +50,8 @@ pub(super) async fn reported<T, E>(
         }
     };
     running.0.take();
-    // Only the filler gets the error, and it may be gone.
+    // The error is logged, because only the caller that has started the fill gets it, and that
+    // caller may be gone.
     result.inspect_err(|_| log(held, Event::FillFailed))
 }
 
@@ -63,7 +66,8 @@ where
     T: Send + 'static,
     E: Send + 'static,
 {
-    // The caller has the guard, so there is a share. With `OnLost::Abort`, a loss stops the task below.
+    // The caller still has the guard, so a further share is always granted. It keeps the lock held
+    // if the caller is dropped.
     let share = held.hold().share().ok_or(LostReason::Expired)?;
     let fill = fill(held);
     let task = async move {

@@ -12,12 +12,14 @@ use crate::telemetry::{Details, Event};
 
 /// If a drain takes longer, it logs which locks it waits for. Most requests end earlier.
 const LOG_AFTER: Duration = Duration::from_secs(1);
-/// So many releases are named. During an outage, thousands can wait for the same reason.
+/// A drain logs at most this many of the releases that it waits for. During an outage, thousands
+/// can wait for the same reason.
 const MAX_LOGGED: usize = 5;
-/// How often a drain looks for locks after its limit. An attempt can be under way at that moment, and
-/// a stream can be between two polls only later.
+/// After its limit, a drain searches this often for work to stop. One search is not enough: an
+/// attempt can be granted later, and a stream can be in the middle of a poll.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// For work to reach its next await and be dropped, in addition to the time of two commands.
+/// After its limit, a drain gives stopped work this time to reach its next await and be dropped,
+/// and then the time of two commands for the release.
 const TO_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
@@ -110,7 +112,7 @@ impl Locker {
         for hold in &running {
             hold.context().metrics.log().of_key(Event::UsedAfterDrain, hold.key());
         }
-        // When it has ended, there may be acquisitions that are being refused.
+        // After a successful wait, the tracker may count acquisitions that are only being refused.
         ShutdownReport {
             unfinished: if has_ended { 0 } else { tasks.len() },
             stopped: asked.len() - running.len(),
@@ -132,7 +134,7 @@ impl Locker {
         let engine = &self.context.engine;
         engine.shutdown.tasks.close();
         engine.shutdown.closed.cancel();
-        // When it has ended, there may be acquisitions that are being refused.
+        // After a successful wait, the tracker may count acquisitions that are only being refused.
         let unfinished = if self.refuse_and_wait(limit).await { 0 } else { engine.shutdown.tasks.len() };
         ShutdownReport { unfinished, stopped: 0 }
     }
@@ -140,7 +142,8 @@ impl Locker {
     /// Returns whether all locks were released within `limit`.
     async fn refuse_and_wait(&self, limit: Duration) -> bool {
         let engine = &self.context.engine;
-        // A release may be waiting because its runtime has ended.
+        // A release may be waiting for a background task whose runtime has ended. That task
+        // continues on this runtime.
         engine.background.ensure_running();
         engine.shutdown.tasks.close();
         engine.shutdown.begun.cancel();

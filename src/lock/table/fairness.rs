@@ -11,16 +11,19 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::store::queue::PassOn;
 
-/// Upper limit of a round trip, so that a slow link does not make the pause longer than the turns.
+/// A round trip counts as at most this long. Otherwise, a slow link would make the pause for rivals
+/// longer than the turns of this process.
 const SLOWEST: Duration = Duration::from_millis(250);
-/// What a rival needs for its timers and threads.
+/// The part of the pause that a rival needs for its timers and threads, in addition to two round
+/// trips.
 const REACTION: Duration = Duration::from_millis(5);
 /// For this time after it has got the lock, a process hands it over also if others have waited for
 /// longer. Passing it to another process takes two round trips, which would dominate short work.
 const BATCH: Duration = Duration::from_millis(10);
-/// Longer than any `max_wait`.
+/// A waiting time that no entry in a queue can exceed, because it is longer than any `max_wait`.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
-/// Keys without a claim whose state is kept. It matters for a few milliseconds only.
+/// For how many keys without a claim the turns are remembered. That bridges the few milliseconds
+/// between two requests of one client.
 const SLOTS: usize = 256;
 
 /// For how many turns, and for how long, this process may keep a lock from others.
@@ -48,21 +51,23 @@ pub(crate) struct ReleaseAnswer {
 /// The consecutive turns of this process with one key.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fairness {
-    /// When the lock was acquired after a free moment, or from the queue of the store.
+    /// When this process began its current series of turns: it got the lock after a free moment, or
+    /// from the queue of the store.
     began: Option<Moment>,
-    /// The end of the first turn. Not set if `turns` is 0.
+    /// When the first of these turns ended. The value has no meaning while `turns` is 0.
     since: Moment,
     turns: u32,
     /// The quickest command of these turns, in microseconds. A slow one shows a stall of the server or
     /// of this process, and not how far away a rival is.
     round_trip: u32,
-    /// If the lock stays free until then, a rival has had its chance.
+    /// If this process leaves the lock free until this time, a rival has had its chance, and the
+    /// count of turns begins again.
     chance_until: Moment,
     pause_until: Moment,
 }
 
 impl Fairness {
-    /// Until then, no claim asks the store.
+    /// The end of the pause for rivals. Until then, no claim of this process asks the store.
     pub(super) fn pause_until(&self) -> Moment {
         self.pause_until
     }
@@ -107,8 +112,9 @@ impl Fairness {
         }
     }
 
-    /// What a queue needs to apply the same rule to all its processes. `next` is when the request
-    /// arrived to which the lock would be handed over.
+    /// What a release tells the queue of the store, so that the queue applies the same pauses to
+    /// all its processes. `next` is the arrival of the request to which the lock would be handed
+    /// over.
     pub(super) fn pass_on(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> PassOn {
         let next_waited = match next {
             Some(_) if self.began.is_some_and(|began| now.since(began) < BATCH) => FOREVER,
@@ -127,13 +133,15 @@ impl Fairness {
         Duration::from_micros(self.round_trip.into())
     }
 
-    /// A rival is told of the release, reads the key, and sends its attempt.
+    /// How long the lock is left free: long enough for a rival to be told of the release, to read
+    /// the key, and to send its attempt.
     fn pause(&self) -> Duration {
         self.round_trip() * 2 + REACTION
     }
 }
 
-/// The state of keys whose last claim has just ended, by their hashes.
+/// The turns of keys whose last claim has just ended, in a fixed number of slots that the hash of a
+/// key selects.
 pub(super) struct Recent(Box<[Slot; SLOTS]>);
 
 #[derive(Clone, Copy, Default)]

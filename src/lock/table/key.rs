@@ -6,10 +6,12 @@ use std::sync::LazyLock;
 
 use crate::key::LockKey;
 
-/// Clients choose keys, so they must not know the seed.
+/// The random seed of the hash. Clients choose keys, and with a known seed they could make many
+/// keys collide.
 static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// Equal for all limits and places of a key.
+/// A key of the table, with its hash. All limits and places of one lock key are equal, so they
+/// share one queue of claims.
 #[derive(Clone, Debug, Eq)]
 pub(super) struct TableKey {
     pub(super) hash: u64,
@@ -18,7 +20,8 @@ pub(super) struct TableKey {
 
 impl TableKey {
     pub(super) fn new(key: LockKey) -> Self {
-        // Only the bytes: `Hash` would add their length.
+        // Only the bytes are hashed. `Hash` would add their length, which costs time on each
+        // request.
         let mut hasher = SEED.build_hasher();
         hasher.write(key.whole().as_bytes());
         Self { hash: hasher.finish(), key }
@@ -37,7 +40,7 @@ impl Hash for TableKey {
     }
 }
 
-/// Returns the hash of a [`TableKey`].
+/// A hasher that passes on the hash which a [`TableKey`] has computed already.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct KnownHash(u64);
 

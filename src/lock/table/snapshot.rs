@@ -1,4 +1,5 @@
-//! What inspection and the drain see of the table. They look at the holders outside the mutex.
+//! Copies what inspection and the drain need from the table. They get weak references to the holds,
+//! and upgrade them outside the mutex.
 
 use std::collections::HashMap;
 use std::sync::Weak;
@@ -15,7 +16,8 @@ use crate::store::OwnerToken;
 pub(crate) struct WaitingSnapshot {
     pub(crate) options: AcquireOptions,
     pub(crate) key: LockKey,
-    /// 0 unless it is behind another claim.
+    /// The request's position among the waiters of this process, from 1. It is 0 if the request
+    /// itself asks the store.
     pub(crate) position: usize,
     /// How often the store has refused it.
     pub(crate) refusals: u32,
@@ -26,7 +28,8 @@ impl<H> Table<H> {
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // The name of a place, as an inspection returns it, does not lead to its key.
+        // If `place` is only the stored name of a place, as an inspection returns it, its key is
+        // unknown. Then all keys are searched for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.record.token == *token)?.holder.clone()

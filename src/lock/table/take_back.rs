@@ -105,7 +105,7 @@ impl<H> Table<H> {
         now: Moment,
         is_draining: bool,
     ) -> (Vec<(Abandoned, AcquireOptions)>, Option<Moment>) {
-        // Declared first, so that it is dropped after the mutex is unlocked.
+        // This is declared before the mutex is locked, so that it is dropped after the unlock.
         let mut deferred = None;
         let State { queues, counts, is_supervised, .. } = &mut *self.state.lock();
         if counts.acquiring == 0 {
