@@ -109,8 +109,8 @@ async fn address_to_listen_on_can_have_a_host_name() {
 #[tokio::test]
 async fn duration_that_is_too_short_is_refused_in_words() {
     for (example, option, value, words) in [
-        ("worker", "--every", "0s", "'--every <EVERY>': the period must be at least"),
-        ("worker", "--every", "49ms", "'--every <EVERY>': the period must be at least"),
+        ("worker", "--every", "0s", "'--every <EVERY>': the period must be 1 ms to"),
+        ("worker", "--every", "2y", "'--every <EVERY>': the period must be 1 ms to"),
         ("leader", "--ttl", "0s", "error: ttl must be"),
     ] {
         let error = failure(command(example).args([option, value])).await;
