@@ -70,6 +70,24 @@ impl<H> Table<H> {
         left.unwrap_or_default()
     }
 
+    /// Tells a receiver the result of its hand-over. If its request was dropped meanwhile, it leaves.
+    pub(crate) fn handed_over(&self, receiver: &ClaimId, result: HandOver, now: Moment) -> Left {
+        let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+            // If the claim is in another phase, the result is so late that the receiver has
+            // continued without it.
+            if queue.claims[index].phase == Phase::Receiving {
+                queue.receive(index, result, update);
+                if queue.claims[index].detached_at.is_some() {
+                    // The request has ended, so this may be the last reference to the record.
+                    update.deferred().records.push(Arc::clone(&queue.claims[index].record));
+                    return queue.end_claim(index, receiver, None, update);
+                }
+            }
+            Left::default()
+        };
+        self.update(receiver, now, report).unwrap_or_default()
+    }
+
     /// Gives a claim that was taken back a new token, and returns its next step.
     pub(crate) fn restart(
         &self,

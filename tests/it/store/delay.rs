@@ -100,7 +100,13 @@ async fn close_of_side_connections_delays_nothing_and_a_later_fail_over_does() {
     let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
     let locker = instance_on_this_thread(&endpoint.url());
     let _long = acquire_when_available(&locker, &key("long")).await;
-    // The holder asks `HELLO` on the connection of its renewals. That of the requests has sent `GET`.
+    // The holder sends `HELLO` on the connection of its renewals, as soon as that is open.
+    eventually("all connections", secs(20), async || {
+        old.command::<String>(&["CLIENT", "LIST"]).await.lines().count() >= 4
+    })
+    .await;
+    sleep(ms(500)).await;
+    take_turn(&locker, &key("k")).await;
     eventually("a side connection", secs(20), async || close_connections_after(&old, &["hello"]).await > 0)
         .await;
     for _ in 0..15 {

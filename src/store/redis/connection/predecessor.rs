@@ -15,8 +15,6 @@ pub(crate) struct Predecessor {
     noted_at: Option<Moment>,
     /// Set if the connection was waiting for a reply when it was to be replaced.
     silence: Option<Silence>,
-    /// The connection was in use when the other end closed it.
-    was_cut: bool,
     /// The id that the server had given the connection, if the other end has closed it.
     closed_id: Option<i64>,
 }
@@ -24,11 +22,14 @@ pub(crate) struct Predecessor {
 impl Predecessor {
     /// Notes the state of a connection that is to be replaced. It may be called again when that changes.
     pub(crate) fn note(&mut self, link: &Link) {
-        self.noted_at.get_or_insert_with(|| Clock::system().now());
+        let noted_at = *self.noted_at.get_or_insert_with(|| Clock::system().now());
         if link.is_closed() {
             // A command that only finds an idle connection closed was never awaited, so that is no silence.
             self.closed_id = link.connection_id;
-            self.was_cut |= link.is_in_use();
+            // This is reported at once, because holders reconnect more often to a suspected server.
+            if link.is_in_use() {
+                link.server.suspect(noted_at, Evidence::Closed);
+            }
         } else if !self.silence.as_ref().is_some_and(Silence::lasts) {
             self.silence = link.transport.silence();
         }
@@ -38,9 +39,7 @@ impl Predecessor {
     pub(crate) fn compare(self, successor: &Link) {
         // Envoy gives each connection the id 0.
         let ids = self.closed_id.zip(successor.connection_id).filter(|(old, _)| *old > 0);
-        let evidence = if self.was_cut {
-            Evidence::Closed
-        } else if self.silence.is_some_and(|silence| silence.lasts()) {
+        let evidence = if self.silence.is_some_and(|silence| silence.lasts()) {
             Evidence::Silent
         } else if ids.is_some_and(|(old, new)| new <= old) {
             Evidence::LowerId
