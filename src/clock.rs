@@ -43,18 +43,20 @@ impl Clock {
 
     /// The date and time, for schedules. With tokio's clock, it advances as that clock does.
     pub(crate) fn wall_time(&self) -> WallTime {
-        // One reading for the whole process, so that all lockers of a test agree on the time.
+        // Tokio's clock has no date, so add its progress to one reading of the wall clock. The
+        // whole process shares that reading, so that all lockers of a test agree on the time.
         static ORIGIN: LazyLock<(WallTime, Instant)> = LazyLock::new(|| (wall_time(), Instant::now()));
         if self.can_be_set() {
             return wall_time();
         }
         let (wall, instant) = *ORIGIN;
         let now = tokio::time::Instant::now().into_std();
-        // A paused clock can be behind the first reading.
+        // A paused clock can be earlier than that reading, so the difference can have either sign.
         wall + now.saturating_duration_since(instant) - instant.saturating_duration_since(now)
     }
 
-    /// Whether [`wall_time`](Self::wall_time) can jump.
+    /// Whether [`wall_time`](Self::wall_time) follows the system's clock, which an operator or NTP
+    /// can set forwards or back at any time.
     pub(crate) fn can_be_set(&self) -> bool {
         matches!(self.0, Source::System)
     }
@@ -66,8 +68,8 @@ fn uptime() -> Duration {
     Duration::new(now.tv_sec.cast_unsigned(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
-/// As on Linux, the whole process has one origin, and `Moment(0)`, which stands for "never" or
-/// "long ago", is well before the first reading.
+/// The time since the first call in this process, plus one day. The extra day keeps every reading
+/// well after `Moment(0)`, which other code uses for "never" and "long ago".
 #[cfg(any(not(target_os = "linux"), tower_lock_portable_clock))]
 fn uptime() -> Duration {
     static FIRST_READING: LazyLock<Instant> = LazyLock::new(Instant::now);

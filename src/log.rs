@@ -1,7 +1,7 @@
 //! Calls of the application's log subscriber, which can block and can panic.
 //!
-//! The thread that renews locks makes no such call. Its lines are written by another thread, which
-//! exists only while there are lines.
+//! The thread that renews locks never calls the subscriber, because a blocked log would let its
+//! locks expire. It queues its lines for a writer thread, which exists only while there are lines.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// While the log is blocked, further lines are dropped, so that they need at most some tens of MB.
+/// The most lines that may wait for the writer thread. Further lines are dropped, so that a blocked
+/// log costs at most some tens of MB.
 const MAX_WAITING: usize = 100_000;
 /// How long the writer waits for more lines before it ends. A burst then needs only one thread.
 const LINGER: Duration = Duration::from_millis(5);
@@ -26,12 +27,13 @@ thread_local! {
     static MUST_NOT_BLOCK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// From now on, [`write()`] returns at once on this thread.
+/// Makes [`write()`] queue the lines of the calling thread from now on, instead of writing them.
 pub(crate) fn never_block_this_thread() {
     MUST_NOT_BLOCK.set(true);
 }
 
-/// Calls `log`, here or on the writer's thread. A panic does not reach the caller.
+/// Calls `log` at once, or queues it for the writer thread if this thread must not block. A panic
+/// in `log` does not reach the caller.
 pub(crate) fn write(log: impl FnOnce() + Send + 'static) {
     if !MUST_NOT_BLOCK.get() {
         return drop(catch_unwind(AssertUnwindSafe(log)));

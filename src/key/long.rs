@@ -1,7 +1,8 @@
 //! Keys of over 256 bytes: how they are shortened, and what they may cost.
 //!
-//! A client can repeat one long part in many keys. So a key forgets its parts unless they may be
-//! needed ([`WholeText`]), and a request can hash only so much ([`with_allowance`]).
+//! A client can repeat one long part in many keys, which costs memory and CPU time. To limit the
+//! memory, shortened keys keep their full text only within a budget ([`WholeText`]). To limit the
+//! time, a key function may hash only a certain amount for each request ([`with_allowance`]).
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -34,7 +35,8 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     hex
 }
 
-/// Logs the 1st, 2nd, 4th, 8th… call, because a client can cause any number.
+/// Warns that `LockKey::new` has shortened a key. Only the 1st, 2nd, 4th, 8th… call is logged,
+/// because a client could otherwise flood the log.
 pub(super) fn warn_of_shortening(length: usize) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed) + 1;
@@ -53,23 +55,26 @@ pub(super) fn warn_of_shortening(length: usize) {
 /// The escaped parts of a shortened key. Only [`LockKey::join`](super::LockKey::join) needs them.
 pub(super) struct WholeText(pub(super) Box<[u8]>);
 
-/// A text up to this length is always kept, because it costs about as much as the key's lock.
+/// A text up to this length is always kept, because it needs only about as much memory as the lock
+/// of its key.
 const ALWAYS_KEPT: usize = 1024;
-/// Longer texts are kept while all of them together are within this. It equals the default of
-/// `max_buffered`, the other memory that clients can fill.
+/// The budget of the process for longer texts, in bytes. A key whose text does not fit cannot be
+/// joined. The size equals the default of `max_buffered`, the other memory that clients can fill.
 const MAX_KEPT: usize = 64 * 1024 * 1024;
-/// Key functions may fill only the beginning of that budget: one body of the default limit. Their
-/// keys are rarely joined, and clients could otherwise leave no room for keys that are.
+/// A key function keeps a text only while all kept texts together stay within this size, the
+/// default limit of one body. Its keys are rarely joined, and clients could otherwise fill the
+/// whole budget with them, leaving no room for keys that are.
 const MAX_KEPT_BY_KEY_FUNCTIONS: usize = 2 * 1024 * 1024;
-/// The bytes of longer texts that are kept now.
+/// The total size of the texts over [`ALWAYS_KEPT`] bytes that exist now.
 static KEPT: AtomicUsize = AtomicUsize::new(0);
 
 tokio::task_local! {
-    /// Replaces [`MAX_KEPT`] for the code that is running.
+    /// The budget that applies instead of [`MAX_KEPT`] inside a key function or [`keeping_texts`].
     static KEEP_UP_TO: usize;
 }
 
-/// Runs `build`, whose keys keep their text in any case, because they are joined and dropped at once.
+/// Runs `build`, and lets every key that it builds keep its full text, even beyond the budget. The
+/// caller joins and drops these keys at once, so they use the memory only briefly.
 pub(crate) fn keeping_texts<T>(build: impl FnOnce() -> T) -> T {
     KEEP_UP_TO.sync_scope(usize::MAX, build)
 }
@@ -78,7 +83,7 @@ impl WholeText {
     pub(super) fn keep(text: Vec<u8>) -> Option<Arc<Self>> {
         let text = Self(text.into());
         let most = KEEP_UP_TO.try_with(|most| *most).unwrap_or(MAX_KEPT);
-        // A text that does not fit is dropped, which subtracts it again.
+        // Add the size even if the text does not fit: dropping `text` subtracts it again.
         let counted = text.counted();
         let fits = counted == 0 || KEPT.fetch_add(counted, Ordering::Relaxed) + counted <= most;
         fits.then(|| Arc::new(text))
@@ -95,11 +100,12 @@ impl Drop for WholeText {
     }
 }
 
-/// What a request may spend on long keys if it has more of them than `max_keys`, in bytes.
-/// Hashing that much takes tens of milliseconds.
+/// How many bytes of long keys a request may hash in total, if it builds more than `max_keys` of
+/// them. Hashing this much takes tens of milliseconds.
 pub(crate) const MAX_HASHED: usize = 16 * 1024 * 1024;
 
-/// What is left for the long keys of a request. It is used up when both numbers are exceeded.
+/// How many more long keys a request may build, and how many more bytes it may hash. A field
+/// becomes `None` when it is exceeded. Further long keys are refused only when both are `None`.
 #[derive(Clone, Copy)]
 struct Allowance {
     keys: Option<usize>,
@@ -110,10 +116,11 @@ tokio::task_local! {
     static ALLOWANCE: Cell<Allowance>;
 }
 
-/// Runs `work`, which may build `keys` keys of any length, or more of up to [`MAX_HASHED`] in total.
+/// Runs `work`, and limits the long keys that it builds: up to `keys` of any length, or any number
+/// that together have at most [`MAX_HASHED`] bytes.
 ///
-/// `None` if it has built more. Its output is dropped then, because it may have skipped the keys
-/// that were refused.
+/// Returns `None` if `work` has exceeded the limit. Its output is dropped then: it may have ignored
+/// the errors, and the request would run with some of its locks missing.
 pub(crate) fn with_allowance<F: Future>(keys: usize, work: F) -> impl Future<Output = Option<F::Output>> {
     let allowance = Allowance { keys: Some(keys), bytes: Some(MAX_HASHED) };
     let work = async {
@@ -133,7 +140,8 @@ pub(super) fn check_allowance() -> Result<(), KeyError> {
     }
 }
 
-/// Counts a text that is about to be hashed.
+/// Subtracts one key of `length` bytes from the allowance, before the key is hashed or copied.
+/// Fails if the allowance is used up. Outside of [`with_allowance`], there is no limit.
 pub(super) fn spend(length: usize) -> Result<(), KeyError> {
     let _ = ALLOWANCE.try_with(|left| {
         let Allowance { keys, bytes } = left.get();

@@ -17,18 +17,21 @@ pub(crate) fn beside(head: &[u8], key: &[u8]) -> Vec<u8> {
         return name;
     }
     let wanted = slot(key);
-    // Only the number is hashed, unless `head` has a brace. The last brace tells the name from those above.
+    // The simple name is in another slot. Use a number of the wanted slot as the hash tag instead.
+    // The known number fits unless `head` has a brace; then the search tries others. The final `}`
+    // keeps this name distinct from the simple names above.
     let numbered = |number: u32| [head, format!("{{{number}}}").as_bytes(), key, b"}"].concat();
     let known = number_in(usize::from(wanted));
     once(known).chain(0..).map(numbered).find(|name| slot(name) == wanted).unwrap_or_default()
 }
 
-/// A number that is in this slot, as a key or as a hash tag.
+/// Returns a number whose decimal text Redis hashes to `slot`, for use as a hash tag.
 pub(super) fn number_in(slot: usize) -> u32 {
     NUMBERS[slot]
 }
 
-/// The first number in each slot. To search for it takes milliseconds, and clients may choose the keys.
+/// For each slot, the lowest number that Redis hashes to it. The table is built once: a search for
+/// each key would take milliseconds, and clients may choose keys that need one.
 static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let mut numbers = vec![None; usize::from(SLOTS)];
     let mut missing = numbers.len();
@@ -45,6 +48,7 @@ static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     numbers.into_iter().flatten().collect()
 });
 
+/// The hash tag of `key`: the text between the first `{` and the next `}`, unless that is empty.
 fn tag(key: &[u8]) -> Option<&[u8]> {
     let open = key.iter().position(|&byte| byte == b'{')?;
     let tail = &key[open + 1..];
@@ -108,7 +112,7 @@ mod tests {
         }
     }
 
-    /// The search takes thousands of attempts, and clients may choose the key.
+    /// A search can take thousands of attempts, so none may hash the key, which a client chooses.
     #[test]
     fn search_for_a_name_hashes_only_a_number() {
         for key in ["x{y", "x}y", "{}"] {
@@ -118,7 +122,7 @@ mod tests {
         }
     }
 
-    /// Clients may choose them, and a key with a limit has up to 255 names.
+    /// Clients may choose keys with a brace, and one key with a limit needs up to 255 names.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "modules of one level do not import each other")]
     fn thousand_names_for_keys_with_one_brace_are_found_within_two_seconds() {

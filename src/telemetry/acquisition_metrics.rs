@@ -74,7 +74,8 @@ impl<'a> AcquisitionMetrics<'a> {
         self.outcome = AcquisitionOutcome::Acquired;
     }
 
-    /// The holder `is_own` if the caller runs under its lock.
+    /// Sets the outcome for `error`, and logs who holds the lock or that the queue is full.
+    /// `is_own` means that the caller itself runs under the lock that it has asked for.
     #[cold]
     pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
         self.outcome = match error {
@@ -86,7 +87,8 @@ impl<'a> AcquisitionMetrics<'a> {
         if let AcquireError::Contended(holder) = error {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
-            // Work may use several places of a limit.
+            // Asking again for a lock that the caller holds is a mistake, unless the key has a
+            // limit: one handler may take several of its places.
             if is_own && !key.has_limit() {
                 return self.metrics.log().of_key(Event::AcquiredTwice, key);
             }
@@ -109,7 +111,8 @@ impl<'a> AcquisitionMetrics<'a> {
         }
     }
 
-    /// Another instance runs the job, or has run it. That is not contention.
+    /// Counts the acquisition as skipped instead of contended: the lock is held because another
+    /// instance runs the job or has run it, which is expected.
     pub(crate) fn skipped(&mut self) {
         self.outcome = AcquisitionOutcome::Skipped;
     }

@@ -14,7 +14,8 @@ use parking_lot::RwLock;
 use super::versions::current_recorder;
 use crate::clock::Moment;
 
-/// Far below the idle time-outs of exporters, and far above the time of a look-up.
+/// How long a handle is cached. This is far below the idle time-outs after which exporters drop a
+/// series, and long enough to make the cost of a look-up negligible.
 const LIFETIME: Duration = Duration::from_millis(20);
 
 /// The handle of a series, or of several series.

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use tracing::Level;
 
-/// How many lines of one event and lock name are logged. Further ones are counted in the next line.
+/// How many lines are logged for one event and lock name. Further lines are suppressed, and the
+/// next line that is logged reports their number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rate {
     /// For faults: enough lines to show whether one key is affected, or many.
     FiveIn10s,
-    /// For a fault that each attempt of each waiter finds again.
+    /// For a fault that every waiter finds again at every attempt, so that more lines add nothing.
     OneIn10s,
     /// For events that can continue for hours.
     FiveInAMinute,
@@ -37,7 +38,7 @@ impl Rate {
     }
 }
 
-/// One row of the table.
+/// How one [`Event`] is logged.
 pub(super) struct Row {
     pub(super) level: Level,
     pub(super) rate: Rate,
@@ -79,7 +80,7 @@ events! {
         "locker was built before a fork, so its locks are not renewed or cleaned up: build it after the fork";
     KeyNotDerived: ERROR, FiveIn10s, "lock key cannot be derived";
 
-    // A request is refused. That is a warning if a limit of the service may be too low.
+    // A request is refused. The level is `WARN` if the cause may be a limit that is set too low.
     KeyMissing: INFO, OneInAMinute, "lock key missing in request";
     StoreUnusable: INFO, OneInAMinute, "request refused: lock store cannot be used";
     ShuttingDown: INFO, OneInAMinute, "request refused: locker is shutting down";
@@ -92,7 +93,8 @@ events! {
     BodyUnreadable: INFO, OneInAMinute, "request refused: body cannot be read";
     MaxBuffered: WARN, OneInAMinute, "request refused: max_buffered is full";
 
-    // Jobs, leaders and fills. Their callers can overlook a result, or may be gone.
+    // Jobs, leaders and fills. These are logged because the caller may ignore the result, or may
+    // have been dropped.
     JobFailed: WARN, FiveIn10s, "job returned an error: the next call of run_once runs it again";
     JobCanRepeat: ERROR, FiveIn10s, "job took longer than at_least: the next call of run_once runs it again";
     RunFailed: ERROR, FiveIn10s, "job failed: it is repeated after a pause, until start_within has passed";

@@ -1,4 +1,4 @@
-//! The metrics and log lines of jobs. Only a name that has a job gets these series.
+//! The metrics and log lines of jobs. These series exist only for lock names that run a job.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -14,7 +14,8 @@ use super::throttle::contain_panic;
 use super::{Event, LockMetrics};
 use crate::clock::{WallTime, since_1970};
 
-/// Counts one run when it is dropped: as stopped, or as panicked, unless it has ended before.
+/// Counts one run of a job, exactly once. If this is dropped before [`ended`](Self::ended) was
+/// called, the run counts as stopped, or as panicked during a panic.
 pub(crate) struct CountedRun {
     lock: &'static str,
     is_counted: bool,
@@ -47,12 +48,12 @@ pub(crate) struct JobMetrics {
     gauges: Arc<Mutex<Gauges>>,
 }
 
-/// In seconds.
+/// The values of a job's gauges, in seconds. Points in time count from 1970.
 #[derive(Clone, Copy, Default)]
 struct Gauges {
     last_success: f64,
-    /// It moves on only after a success, so an alert sees a job that fails, hangs or cannot start.
-    /// `None` until the next tick is known.
+    /// The time by which the next run has to start. It advances only after a success, so that an
+    /// alert fires if the job fails, hangs or cannot start. `None` until the next tick is known.
     deadline: Option<f64>,
     period: f64,
 }
@@ -67,7 +68,8 @@ impl JobMetrics {
         CountedRun::new(&self.metrics)
     }
 
-    /// The job turns to the tick at `due`, whose run may start within `window`.
+    /// Records that the job waits for the tick at `due`, whose run may start within `window`. If an
+    /// earlier tick has not succeeded, its deadline stays, so that the job remains overdue.
     pub(crate) fn awaits(&self, due: WallTime, window: Duration, period: Option<Duration>) {
         self.change(|gauges| {
             if gauges.deadline.is_none() {
@@ -77,7 +79,8 @@ impl JobMetrics {
         });
     }
 
-    /// The schedule gives no tick. Unless it recovers, the job is overdue from `now` on.
+    /// Records that the schedule has failed to return a tick. Unless the job has a deadline
+    /// already, it is overdue from `now` until a run succeeds.
     pub(crate) fn has_no_tick(&self, now: WallTime) {
         self.awaits(now, Duration::ZERO, None);
     }

@@ -21,7 +21,8 @@ impl KeyDisplay {
     }
 }
 
-/// A key as logs show it. The digest is computed when it is formatted: most spans are never recorded.
+/// A key as logs show it. The digest is computed only when the value is formatted, because most
+/// spans are never recorded.
 pub(crate) struct ShownKey<'a> {
     display: KeyDisplay,
     key: &'a LockKey,
@@ -36,7 +37,8 @@ impl fmt::Display for ShownKey<'_> {
     }
 }
 
-/// For log fields: in quotes if a client can choose the text.
+/// The format for log fields. A plain key is put in quotes, because a client could otherwise choose
+/// a key that looks like further fields.
 impl fmt::Debug for ShownKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.display {

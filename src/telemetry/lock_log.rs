@@ -41,7 +41,7 @@ pub(crate) struct Details<'a> {
     pub(crate) ttl: Option<Duration>,
     pub(crate) at_least: Option<Duration>,
     pub(crate) max_wait: Option<Duration>,
-    /// Only its label is logged.
+    /// The token of this process's lock. Only its label is logged, never the token itself.
     pub(crate) owner: Option<&'a OwnerToken>,
 }
 
@@ -66,8 +66,9 @@ impl LockLog {
         self.write(event, Details::of(key));
     }
 
-    /// Logs a rare turn in the life of a lock, at the level `debug`. The line never has the key
-    /// itself, but always its fingerprint. Do not call this while the table's mutex is held.
+    /// Logs a rare step in the life of a lock, such as a hand-over, at the level `debug`. The line
+    /// shows the fingerprint of the key, never the key. Do not call this while the table's mutex is
+    /// held, because it can run the application's subscriber.
     #[inline]
     pub(crate) fn turn(&self, key: &LockKey, text: Arguments<'_>) {
         if LevelFilter::current() >= LevelFilter::DEBUG {

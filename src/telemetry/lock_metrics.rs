@@ -20,7 +20,7 @@ use crate::key::{KeyError, LockKey};
 use crate::log;
 use crate::store::{Holder, OwnerToken, Release, StoreError};
 
-/// Written in the span of a hold, when the hold ends.
+/// A deferred log line. It is written inside the span of a hold, when the hold ends.
 pub(crate) type LogLine = Box<dyn FnOnce() + Send>;
 
 /// Counts and logs the events of one lock name. Cheap to clone.
@@ -30,7 +30,8 @@ pub(crate) struct LockMetrics(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     log: LockLog,
-    /// Leaders wait and hold for days by design, so their times and refusals are not counted.
+    /// Whether these are the metrics of a leader's lock. Leaders wait and hold for days by design,
+    /// so their durations and failed acquisitions are not recorded: they would distort the metrics.
     is_leader: bool,
     clock: Clock,
     registered: OncePerRecorder,
@@ -108,12 +109,12 @@ impl LockMetrics {
         }))
     }
 
-    /// The same options for another lock name.
+    /// Returns metrics for the lock name `lock`, with the same clock and the same display of keys.
     pub(crate) fn renamed(&self, lock: &'static str) -> Self {
         Self::new(lock, self.key_display(), self.0.clock.clone())
     }
 
-    /// The same name for the lock of a leader.
+    /// Returns metrics with the same lock name, for the lock of a leader.
     pub(crate) fn of_leader(&self) -> Self {
         Self::with_role(self.name(), self.key_display(), self.0.clock.clone(), true)
     }
@@ -162,12 +163,14 @@ impl LockMetrics {
         }
     }
 
-    /// A caller of `single_flight` counts as waiting until the result is dropped.
+    /// Counts a caller of `single_flight` in the gauge of waiters, until the returned value is
+    /// dropped.
     pub(crate) fn waiting_for_fill(&self) -> RaisedGauge {
         RaisedGauge::new(&self.series(self.clock().now()).waiting)
     }
 
-    /// Counts a caller of `single_flight` that has not asked the store itself.
+    /// Counts an acquisition for a caller of `single_flight` that made no attempt of its own, for
+    /// example because another caller filled the cache.
     pub(crate) fn waited_for_fill(&self, outcome: AcquisitionOutcome, since: Moment) {
         let now = self.clock().now();
         contain_panic(|| self.acquisition_ended(outcome, now, now.since(since)));
@@ -201,7 +204,7 @@ impl LockMetrics {
         counter(RENEWALS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
-    /// A renewal succeeded when this share of the lease was left.
+    /// Records which share of the lease, from 0 to 1, was left when a renewal succeeded.
     pub(crate) fn renewed_with(&self, share_left: f64) {
         histogram(RENEWAL_MARGIN, &[("lock", self.name())]).record(share_left);
     }
@@ -265,13 +268,14 @@ impl LockMetrics {
         counter(CLEANUPS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
-    /// An operator releases a lock by force. The result counts and logs it when it is dropped.
+    /// Starts the report of a forced release. The returned value counts and logs the release when
+    /// it is dropped, so that a cancelled call is reported too.
     pub(crate) fn forced_release<'a>(&'a self, key: &'a LockKey) -> ForcedRelease<'a> {
         ForcedRelease { metrics: self, key, result: None }
     }
 
-    /// No key can be derived from a request, so its handler does not run. That is an error in the
-    /// application, unless the client is the cause.
+    /// Logs that no key can be derived from a request, so that its handler does not run. The level
+    /// is `INFO` if the key is missing or invalid in the request, and `ERROR` otherwise.
     pub(crate) fn without_key(&self, error: &KeyError) {
         let event = match error {
             KeyError::Missing | KeyError::Invalid(_) => Event::KeyMissing,
@@ -326,7 +330,8 @@ impl Drop for ForcedRelease<'_> {
     }
 }
 
-/// A gauge that is one higher until this is dropped. The same series is lowered even if another recorder was installed in between.
+/// Raises a gauge by one, and lowers it again when dropped. It keeps the handle, so that it lowers
+/// the same series even if another recorder was installed in between.
 pub(crate) struct RaisedGauge(Gauge);
 
 impl RaisedGauge {

@@ -1,5 +1,5 @@
-//! The lock names of each locker, so that their series exist before the first request, whether
-//! the recorder is installed before or after the layers are built.
+//! Remembers the lock names of each locker, so that their series can be created before the first
+//! request, whether the recorder is installed before or after the layers are built.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,18 +16,20 @@ use super::throttle::contain_panic;
 #[cfg(feature = "prometheus")]
 use super::versions::later;
 
-/// The names of all lockers that were made from one builder.
+/// The lock names of one locker and of all lockers that are derived from it.
 pub(crate) struct LockNames {
     store: StoreMetrics,
     registered: OncePerRecorder,
     names: Mutex<BTreeMap<&'static str, Name>>,
 }
 
+/// The settings and uses of one lock name, which decide what series it has.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Name {
     ttl: Duration,
     max_wait: Duration,
-    /// A locker with these settings was used, so one that is only built does not replace them.
+    /// Whether `ttl` and `max_wait` come from a locker that was used. If so, a locker that is
+    /// merely built does not replace them.
     is_used: bool,
     elects_leader: bool,
     runs_jobs: bool,
@@ -54,18 +56,22 @@ impl LockNames {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         registry::add_locker(Arc::<Self>::downgrade(&names));
-        // In this order, a concurrent `install` finds this locker, or this call sees that `install`.
+        // This must follow `add_locker`. If `prometheus::install` runs at the same time, either it
+        // finds this locker, or this call sees its flag. One of them then sets the recorder of
+        // 0.25.
         #[cfg(feature = "prometheus")]
         later::collect_now();
         names
     }
 
-    /// A locker was built. It may be only a step to one with other settings.
+    /// Records the settings of a new locker, unless a locker of this name was used already. The new
+    /// one may be only an intermediate value in a chain of calls, whose settings never apply.
     pub(crate) fn built(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
         self.change(lock, |name| if name.is_used { name } else { Name { ttl, max_wait, ..name } });
     }
 
-    /// A locker is used for the first time with the current recorder.
+    /// Records the settings of a locker that is used for the first time with the current recorder,
+    /// and creates its series.
     pub(crate) fn used(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
         self.replace(lock, |name| Name { ttl, max_wait, is_used: true, ..name }).1.register(lock);
     }
@@ -89,14 +95,16 @@ impl LockNames {
         }
     }
 
-    /// Returns the entry before and after, so that the recorder is called without the mutex.
+    /// Changes the entry of `lock`, and returns its old and new value. The caller can then call the
+    /// recorder, which is code of the application, without holding the mutex.
     fn replace(&self, lock: &'static str, change: impl FnOnce(Name) -> Name) -> (Name, Name) {
         let mut names = self.names.lock();
         let name = names.entry(lock).or_default();
         (std::mem::replace(name, change(*name)), *name)
     }
 
-    /// Gives the current recorder the series of the store and of all names. Each request calls it.
+    /// Creates the series of the store and of all names, once for each recorder. Every request
+    /// calls this, so that a recorder that is installed late gets them too.
     pub(crate) fn register(&self) {
         self.registered.run(|| {
             self.store.register();

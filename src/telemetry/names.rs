@@ -19,7 +19,8 @@ type FixedLabel = (&'static str, fn() -> Vec<&'static str>);
 pub(super) struct Metric {
     pub(super) name: &'static str,
     pub(super) kind: Kind,
-    /// The first label, whose values are not fixed.
+    /// The name of the first label: `lock`, `store` or `version`. Unlike the values of `labels`,
+    /// its values are not a fixed list.
     pub(super) subject: &'static str,
     pub(super) labels: &'static [FixedLabel],
     pub(super) help: &'static str,

@@ -1,4 +1,5 @@
-//! Looks up series. The macros of `metrics` are not used, because they know one version only.
+//! Looks up series in the current recorder. The macros of `metrics` are not used, because they
+//! would reach only the recorder of 0.24, and the application may use 0.25.
 
 use metrics::{Counter, Gauge, Histogram, Key, Level, Metadata};
 
@@ -24,7 +25,8 @@ fn key(name: &'static str, labels: &Labels) -> Key {
     Key::from_parts(name, labels.iter().map(Into::into).collect::<Vec<_>>())
 }
 
-/// For a series that is looked up often: to build and hash its key is half of the cost.
+/// The prebuilt key of a series that is looked up often. Building and hashing the key is half of
+/// the cost of a look-up.
 #[derive(Debug)]
 pub(super) struct SeriesKey(Key);
 

@@ -29,8 +29,8 @@ impl Throttle {
         Self { burst, period, clock: clock.clone(), window }
     }
 
-    /// Calls `log` unless there were too many events in this period. It gets the number of events that were not logged
-    /// since the last one that was, or `None` if there were none. Returns whether it was called.
+    /// Calls `log` unless this period has had too many events, and returns whether it did. `log`
+    /// gets the number of events that were suppressed since the last line, or `None` if none were.
     pub(crate) fn log(&self, log: impl FnOnce(Option<u64>)) -> bool {
         let Some(suppressed) = self.admit() else { return false };
         contain_panic(|| log((suppressed > 0).then_some(suppressed)));

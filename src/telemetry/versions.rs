@@ -1,28 +1,30 @@
-//! `metrics` 0.24 and 0.25, each of which has a global recorder of its own.
+//! Supports both `metrics` 0.24 and 0.25. Each version has a global recorder of its own.
 //!
-//! The crate records with the types of 0.24. An event goes to one recorder: that of 0.24 if there
-//! is one, and otherwise that of 0.25.
+//! The crate records with the types of 0.24. Each event goes to exactly one recorder: to the 0.24
+//! recorder if one is installed, and otherwise to the 0.25 recorder.
 //!
 //! `prometheus::install` also collects what the application records with 0.25. A global recorder
-//! cannot be replaced, and the application may be about to install its own. So that of 0.25 is set
-//! only with the first locker, the first scrape, or the first event of the thread that has called
-//! `install`.
+//! cannot be replaced, and the application may be about to install its own. So the 0.25 recorder is
+//! set as late as possible: with the first locker, the first scrape, or the first event of the
+//! thread that has called `install`.
 
 use std::sync::Arc;
 
 use metrics::Recorder;
 
-/// The address of a recorder, or `None` for the one that `metrics` uses until one is installed.
+/// Returns the address of `recorder`, or `None` if it is the no-op recorder that `metrics` uses
+/// until one is installed.
 ///
-/// `metrics` cannot be asked. Its substitute is a static without a size. A global recorder without
-/// a size is boxed instead, which makes its address equal to its alignment.
+/// `metrics` has no function that tells whether a recorder is installed. Its no-op recorder is a
+/// zero-sized static. An installed global recorder can be zero-sized too, but it is boxed, and the
+/// address of a zero-sized box equals its alignment.
 fn address_if_installed<R: ?Sized>(recorder: &R) -> Option<usize> {
     let address = std::ptr::from_ref(recorder).cast::<()>().addr();
     (size_of_val(recorder) > 0 || address == align_of_val(recorder)).then_some(address)
 }
 
-/// The two methods for one kind of metric, in a recorder of the version `$from` that passes
-/// everything to the recorder of `$to`.
+/// Implements the `describe_*` and `register_*` methods of one kind of metric, for a recorder of
+/// the version `$from` that forwards every call to the recorder of the version `$to`.
 macro_rules! forward_metric {
     ($from:ident => $to:ident, $describe:ident, $register:ident, $handle:ident) => {
         fn $describe(&self, name: $from::KeyName, unit: Option<$from::Unit>, help: $from::SharedString) {
@@ -36,17 +38,18 @@ macro_rules! forward_metric {
             let labels =
                 key.labels().map(|label| $to::Label::new(label.key().to_owned(), label.value().to_owned()));
             let key = $to::Key::from_parts(key.name().to_owned(), labels.collect::<Vec<_>>());
-            // The crate's own level. In the other direction, the recorder ignores levels.
+            // The level is not converted. This crate records everything at `INFO`, and the
+            // Prometheus recorder, which gets the application's metrics, ignores levels.
             let origin = $to::Metadata::new(origin.target(), $to::Level::INFO, origin.module_path());
             Arc::new(Handle($to::with_recorder(|to| to.$register(&key, &origin)))).into()
         }
     };
 }
 
-/// A counter, gauge or histogram of the other version.
+/// Wraps a counter, gauge or histogram of one version, so that the other version can update it.
 struct Handle<H>(H);
 
-/// Lets a [`Handle`] of one version take the updates of the other.
+/// Implements an update trait of one version, such as `CounterFn`, for a [`Handle`] of the other.
 macro_rules! forward_updates {
     ($updates:path => $handle:ty, $value:ty, $($update:ident)+) => {
         impl $updates for Handle<$handle> {
@@ -74,8 +77,8 @@ fn address_of_0_25() -> Option<usize> {
     metrics_0_25::with_recorder(|recorder| address_if_installed(recorder))
 }
 
-/// Calls `f` with the recorder for this crate's metrics, and with a number that differs between
-/// recorders that exist at the same time.
+/// Calls `f` with the recorder for this crate's metrics, and with the id of that recorder. The id
+/// is its address, so it is unique only among recorders that exist at the same time.
 pub(super) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
     metrics::with_recorder(|of_0_24| {
         if let Some(address) = address_if_installed(of_0_24) {
@@ -83,7 +86,8 @@ pub(super) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
         } else if let Some(address) = address_of_0_25() {
             f(&To0_25, address)
         } else {
-            // A local recorder without a size can look like none.
+            // No recorder seems to be installed. Call the one of 0.24 anyway: it may be a
+            // zero-sized local recorder, which looks like the no-op one.
             f(of_0_24, std::ptr::from_ref(of_0_24).addr())
         }
     })
@@ -111,13 +115,15 @@ pub(super) mod later {
     forward_updates!(metrics_0_25::GaugeFn => metrics::Gauge, f64, increment decrement set);
     forward_updates!(metrics_0_25::HistogramFn => metrics::Histogram, f64, record);
 
+    /// Set by [`collect_soon`], to allow [`collect_now`] to install the recorder of 0.25.
     static IS_WANTED: AtomicBool = AtomicBool::new(false);
 
     thread_local! {
         static UNTIL_FIRST_EVENT: RefCell<Option<LocalRecorderGuard<'static>>> = RefCell::default();
     }
 
-    /// The local recorder of the thread that has called [`collect_soon`], for one event.
+    /// A temporary 0.25 recorder for the thread that has called [`collect_soon`]. At the thread's
+    /// first event, it installs the global recorder, so that the event is not lost.
     struct FirstEvent;
 
     impl FirstEvent {
@@ -151,11 +157,14 @@ pub(super) mod later {
         address_of_0_25().is_some()
     }
 
-    /// Becomes the recorder of 0.25. Returns `false` if there is one already, which then stays.
+    /// Installs [`To0_24`] as the global recorder of 0.25. Returns `false`, and changes nothing, if
+    /// 0.25 has a recorder already.
     pub(crate) fn collect() -> bool {
         metrics_0_25::set_global_recorder(To0_24).is_ok()
     }
 
+    /// Arranges for [`collect`] to run later: at the next [`collect_now`], or at the first 0.25
+    /// event of this thread. Until then, the application can still install its own recorder.
     pub(crate) fn collect_soon() {
         IS_WANTED.store(true, Ordering::SeqCst);
         if !has_recorder() {
@@ -163,7 +172,7 @@ pub(super) mod later {
         }
     }
 
-    /// Does nothing before [`collect_soon`].
+    /// Calls [`collect`] if [`collect_soon`] was called before, and otherwise does nothing.
     pub(crate) fn collect_now() {
         if IS_WANTED.load(Ordering::SeqCst) {
             collect();
@@ -171,7 +180,8 @@ pub(super) mod later {
     }
 }
 
-/// The number that [`with_recorder`] passes. Each event asks for it, so the usual case is apart.
+/// Returns the id of the current recorder, as [`with_recorder`] passes it. Every event calls this,
+/// so the usual case, a recorder of 0.24, has a short path of its own.
 #[inline(never)]
 pub(super) fn current_recorder() -> usize {
     #[inline(never)]

@@ -11,7 +11,8 @@ use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::{IntoErrorResponse, Refusal};
 use crate::key::{KeyError, LockKey};
 
-/// Longest list of keys, with repeated ones. Further keys of an iterator are not built.
+/// The most keys that a key function may return, counting repeats. Collecting stops at this number,
+/// so that a client cannot make an iterator build any number of keys.
 pub(crate) const MAX_LISTED: usize = 10_000;
 
 /// What the key function of [`LockLayer::from_fn`](crate::LockLayer::from_fn) may return.
@@ -44,17 +45,20 @@ pub struct Keys {
     values: Extensions,
 }
 
-/// The keys of a request, each of them once.
+/// The keys of a request, without repeats.
 pub(crate) struct DistinctKeys {
     pub(crate) keys: SmallVec<[LockKey; 1]>,
-    /// Set if a key function has returned them.
+    /// Set if the keys come from a key function, and `None` for the one key of an extractor.
     pub(crate) listed: Option<Box<Listed>>,
 }
 
+/// What the layer remembers about the list that a key function has returned.
 pub(crate) struct Listed {
-    /// The index of each key that the key function has returned.
+    /// For each entry of the list, the index of its key in [`DistinctKeys::keys`]. The handler gets
+    /// its `HeldLocks` in this order, with the repeats.
     pub(crate) order: Vec<usize>,
-    /// How much of the client's time-out it took to derive the keys.
+    /// How long the key function and the upload took. The layer subtracts this from the client's
+    /// time-out, because the client has been waiting meanwhile.
     pub(crate) spent: Duration,
 }
 
@@ -89,7 +93,8 @@ impl Keys {
         Self { keys, may_be_empty: false, values: Extensions::new() }
     }
 
-    /// Moves the values to the request, and checks the keys. `None`: the request needs no lock.
+    /// Moves the values of [`with`](Self::with) into the extensions of the request, removes
+    /// repeated keys, and checks their number. Returns `None` if the request needs no lock.
     pub(crate) fn apply(
         self,
         request: &mut Extensions,
@@ -122,7 +127,8 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
         let mut items = items.into_iter().map(T::into_keys);
         while let Some(item) = items.next() {
             let Ok(more) = item.keys else { return item };
-            // Long keys take time to build, so the entries that follow one count already.
+            // Hashing a long key is slow. After such a key, count the entries that the iterator
+            // still announces, so that a list that is too long fails before they are built.
             let expected = if more.iter().any(LockKey::is_shortened) { items.size_hint().0 } else { 0 };
             keys.extend(more);
             if keys.len().saturating_add(expected) > MAX_LISTED {

@@ -1,4 +1,5 @@
-//! The limits of size and time of a body. They are the same before the lock and in the handler.
+//! Limits the size of a request body and the time of its upload. The same limits apply whether the
+//! layer reads the body before the lock, or streams it to the handler.
 
 use std::error::Error;
 use std::future::Future;
@@ -17,27 +18,31 @@ use crate::http::BoxBody;
 use crate::http::rejection::Rejection;
 use crate::telemetry::{Event, LockMetrics};
 
-/// The longest body.
+/// The largest size that a request body may have.
 #[derive(Clone, Copy)]
 pub(crate) struct SizeLimit {
     pub(crate) bytes: usize,
-    /// The setting that it comes from, and how to raise it, for the log.
+    /// For the log line of a refusal: which setting the limit comes from, and how to raise it.
     pub(crate) setting: &'static str,
 }
 
-/// Why a body was not read to its end. The layer reads it after the handler has failed.
+/// Why a body could not be read to its end. A streamed body stores the cause here, and the layer
+/// sends it to the client if the handler then answers with an error.
 pub(crate) type Failure = Arc<OnceLock<Rejection>>;
 
-/// A body that fails with a [`Rejection`], and logs its cause.
+/// A request body that fails with a [`Rejection`], and logs the cause, if it is too large, too slow
+/// or unreadable.
 pub(super) struct LimitedBody {
     body: BoxBody,
     limit: SizeLimit,
     received: u64,
     timeout: Duration,
-    /// What is left of `timeout`. It runs only while the client is awaited.
+    /// What is left of `timeout`. Only time spent waiting for the client counts, so a slow lock or
+    /// handler does not make the upload time out.
     time_left: Duration,
     timer: Option<Pin<Box<Sleep>>>,
-    /// Bytes that were received and did not fit into memory.
+    /// A chunk that the layer has read, but could not buffer. The next poll returns it again, so
+    /// that the handler gets the whole body.
     pub(super) put_back: Option<Bytes>,
     pub(super) failure: Failure,
     metrics: LockMetrics,
@@ -98,7 +103,8 @@ impl Body for LimitedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Rejection>>> {
-        // Otherwise a handler that reads on would get a body with a gap.
+        // Repeat the error on every later poll. A handler that ignores it and continues to read
+        // would otherwise get a body in which a chunk is missing.
         if let Some(rejection) = self.failure.get() {
             return Poll::Ready(Some(Err(rejection.clone())));
         }
@@ -118,7 +124,7 @@ impl Body for LimitedBody {
     }
 }
 
-/// The size of a body that follows `bytes` others.
+/// The size hint of a body that consists of `bytes` buffered bytes, followed by `rest`.
 pub(super) fn with_more(rest: &SizeHint, bytes: usize) -> SizeHint {
     let mut size = SizeHint::new();
     size.set_lower(rest.lower().saturating_add(bytes as u64));

@@ -1,6 +1,7 @@
-//! The memory that a layer may use for bodies, and which upload ends when it is full.
+//! Counts the memory that a layer uses for request bodies, and chooses which uploads to cancel when
+//! `max_buffered` is reached.
 //!
-//! No request waits for memory, because uploads that each have a part would wait for each other.
+//! No request waits for memory: uploads that each hold a part of it would wait for each other.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,29 +9,34 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// A body up to this size is not refused for lack of memory. A server buffers as much for each
-/// connection.
+/// A body up to this size is accepted even if the memory is full. The HTTP server buffers about as
+/// much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
-/// To end an upload below this size frees little, so it ends after all others.
+/// Cancelling an upload below this size frees little memory, so larger stalled uploads are
+/// cancelled first. Also the most that an upload has to grow for a step of progress.
 const TINY_BODY: usize = 16 * 1024;
 
-/// The bodies of all requests of a layer.
+/// The memory that the request bodies of one layer use together.
 #[derive(Clone, Default)]
 pub(crate) struct Memory(Arc<Mutex<Accounts>>);
 
 #[derive(Default)]
 struct Accounts {
     used: usize,
-    /// Counts new accounts and steps of progress, so it orders both.
+    /// A logical clock, which advances when an upload starts or makes progress. Its value at the
+    /// start is the id of the upload, so a higher id means a newer upload.
     events: u64,
     open: HashMap<u64, Account>,
 }
 
+/// The memory of one request, and how fast its upload is.
 struct Account {
     bytes: usize,
-    /// The event and the size at the last progress. `None` after the upload.
+    /// The tick and the size of the body at its last step of progress. `None` once the layer has
+    /// stopped reading the body; other uploads then cannot cancel this one.
     progress: Option<(u64, usize)>,
-    /// The event of the progress before. An upload without progress since then is slower.
+    /// The tick of the step before the last one. Another upload that has made no progress since
+    /// this tick counts as slower than this one.
     earlier: u64,
     ended: CancellationToken,
 }
@@ -40,12 +46,12 @@ pub(crate) struct Reservation {
     memory: Memory,
     id: u64,
     max: usize,
-    /// Cancelled if another upload has taken this part.
+    /// Cancelled when another upload takes this request's memory. The request then gets 503.
     pub(super) ended: CancellationToken,
 }
 
 impl Memory {
-    /// An empty reservation, which can grow until all together have `max` bytes.
+    /// Returns an empty reservation. It can grow until all reservations together have `max` bytes.
     pub(super) fn reserve(&self, max: usize) -> Reservation {
         let (mut accounts, ended) = (self.0.lock(), CancellationToken::new());
         accounts.events += 1;
@@ -62,8 +68,12 @@ impl Accounts {
         self.open.remove(&id).inspect(|account| self.used -= account.bytes)
     }
 
-    /// The uploads that end to free `missing` bytes for the upload `own`: first those whose last progress
-    /// was before `event`, and then later ones that are not faster. So of equally fast ones, the oldest finish.
+    /// Chooses the uploads to cancel, so that the upload `own` gets `missing` bytes. Returns `None`
+    /// if all candidates together would free too little.
+    ///
+    /// Stalled uploads, which have made no progress since the tick `since`, are chosen first. Then
+    /// come large uploads that are newer than `own` and not faster, the newest first. Among equally
+    /// fast uploads, the oldest ones therefore finish.
     fn to_end_for(&self, own: u64, event: u64, mut missing: usize) -> Option<Vec<u64>> {
         let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, earlier, .. })| {
             let rank = match progress? {
@@ -89,14 +99,16 @@ impl Reservation {
         bytes <= self.max.saturating_sub(self.memory.0.lock().used) as u64
     }
 
-    /// Counts bytes that have arrived, if they fit. If the request cannot do without them, other
-    /// uploads end to make room.
+    /// Reserves memory for `bytes` that have arrived, and returns whether that succeeded. With
+    /// `is_needed`, the request cannot continue without them, so slower uploads are cancelled to
+    /// make room.
     pub(super) fn grow(&self, bytes: usize, is_needed: bool) -> bool {
         let mut guard = self.memory.0.lock();
         let accounts = &mut *guard;
         let Some(own) = accounts.open.get_mut(&self.id) else { return false };
         let size = own.bytes + bytes;
-        // Single bytes are no progress, so they do not keep a large upload alive.
+        // Only growth by over an eighth, or over 16 KiB, counts as progress. Otherwise a client
+        // could keep a large upload from being cancelled by sending single bytes.
         if let Some((event, _)) =
             own.progress.filter(|(_, before)| size > before + (before / 8).min(TINY_BODY))
         {
@@ -104,7 +116,8 @@ impl Reservation {
             (own.earlier, own.progress) = (event, Some((accounts.events, size)));
         }
         let event = if own.progress.is_some() { own.earlier } else { u64::MAX };
-        // An upload that has just begun says little about the pace of others, so it gets some slack.
+        // An upload that has just begun cannot tell yet which others are slower. Let it exceed the
+        // limit by an eighth before it cancels any of them.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
         let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
         let mut ended = Vec::new();
@@ -112,7 +125,8 @@ impl Reservation {
             if !is_needed {
                 return false;
             }
-            // Small bodies may have exceeded the limit. A request makes room only for its own bytes.
+            // Small bodies may have pushed the total over the limit already. Free only as much as
+            // this request adds, so that one chunk does not cancel many uploads.
             match accounts.to_end_for(self.id, event, missing.min(bytes)) {
                 Some(others) => ended.extend(others.into_iter().filter_map(|id| accounts.close(id))),
                 None if size <= SMALL_BODY => {}
@@ -126,7 +140,8 @@ impl Reservation {
         true
     }
 
-    /// From now on, no other upload can take this part. `false` if one has.
+    /// Marks the upload as finished, so that no other upload can cancel it any more. Returns
+    /// `false` if another upload has cancelled it already.
     pub(super) fn finish(&self) -> bool {
         self.memory.0.lock().open.get_mut(&self.id).map(|own| own.progress = None).is_some()
     }

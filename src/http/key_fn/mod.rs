@@ -55,7 +55,8 @@ pub struct FromFn<B> {
     pub(crate) limits: Limits,
 }
 
-/// The limit for the body of a request, given that of the layer. `None`: it has no limit.
+/// Finds the size limit for the body of a request, from its head and the layer's `body_limit`.
+/// Returns `None` if the body has no limit.
 type LimitOf = fn(&mut Parts, Option<usize>) -> Option<SizeLimit>;
 
 #[derive(Clone)]
@@ -91,8 +92,10 @@ impl<B> FromFn<B> {
         Self { function: Arc::new(function), into_body, limit_of, limits }
     }
 
-    /// The keys of the request, the body for its handler, and where that notes its failure if it is
-    /// streamed. This sends nothing to the store.
+    /// Runs the key function and reads the body, without contacting the store.
+    ///
+    /// Returns the keys and the body for the handler. If the body is streamed, the third value
+    /// tells the caller later whether reading it has failed.
     pub(crate) async fn derive(
         &self,
         config: &Config,
@@ -124,7 +127,8 @@ impl<B> FromFn<B> {
         let keys = keys.ok_or(Rejection::TooManyKeys)??;
         let Some(keys) = keys.apply(&mut head.extensions, max_keys)? else { return Ok(None) };
         upload.read_ahead().await?;
-        // A list of repeated keys can be longer than the body that it was made from.
+        // The request keeps one index for each entry of the list while it waits. With many repeats,
+        // that can need more memory than the body, so it counts towards `max_buffered`.
         if let Some(listed) = keys.listed.as_ref().filter(|listed| listed.order.len() > max_keys) {
             upload.reserve(size_of_val(&*listed.order))?;
         }
@@ -134,7 +138,7 @@ impl<B> FromFn<B> {
     fn log(&self, refusal: &Refusal, metrics: &LockMetrics) {
         let (log, max_keys) = (metrics.log(), self.limits.max_keys);
         match refusal {
-            // The upload has logged the limit.
+            // The code that reads the body has logged these already, with their cause.
             Refusal::Layer(
                 Rejection::BodyTooLarge
                 | Rejection::BodyTimeout
@@ -150,7 +154,7 @@ impl<B> FromFn<B> {
                 log.refused(Event::TooManyKeys, &reason);
             }
             Refusal::Layer(rejection) => log.refused(Event::KeyFunction, rejection),
-            // The body and the headers can contain what the client has sent.
+            // Log only the status: the body and the headers can contain data of the client.
             Refusal::Application(response) => match response.headers().get("grpc-status") {
                 Some(status) => log.refused(Event::KeyFunction, &format_args!("grpc-status {status:?}")),
                 None => log.refused(Event::KeyFunction, &response.status()),

@@ -20,9 +20,9 @@ use crate::http::BoxBody;
 pub struct RequestBody {
     pub(super) data: Bytes,
     pub(super) trailers: Option<HeaderMap>,
-    /// What follows `data`, if the layer has not read the whole body.
+    /// The part of the body that the layer has not read. The handler gets it after `data`.
     pub(super) unread: Option<BoxBody>,
-    /// Ends when the handler reads or drops the body.
+    /// Counts `data` towards `max_buffered`, until the handler first polls the body or drops it.
     pub(super) reservation: Option<Reservation>,
 }
 
@@ -60,7 +60,8 @@ impl Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         match (&self.unread, &self.trailers) {
             (Some(body), _) => with_more(&body.size_hint(), self.data.len()),
-            // With an exact size, a handler that forwards the body over HTTP/1 would lose them.
+            // Report no exact size. A handler that forwards the body over HTTP/1 would send it with
+            // a content length, and the trailers would be lost.
             (None, Some(_trailers)) => SizeHint::new(),
             (None, None) => SizeHint::with_exact(self.data.len() as u64),
         }

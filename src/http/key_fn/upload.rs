@@ -16,11 +16,12 @@ use crate::telemetry::{Event, LockMetrics};
 #[allow(unreachable_pub, missing_debug_implementations, reason = "it seals `KeyFn`, whose method names it")]
 pub struct Upload {
     body: RequestBody,
-    /// `false`: the body is read already, or is passed on unread and counts as empty until then.
+    /// Whether the layer still has to read the body. `false` once reading has started, or if
+    /// `read_body_if` leaves the body to the handler; the key function then sees an empty body.
     is_pending: bool,
     limits: UploadLimits,
     reservation: Reservation,
-    /// Set if the handler reads a part of the body from the client.
+    /// Set if the body did not fit into memory, so that the handler reads the rest from the client.
     streamed: Option<Failure>,
     metrics: LockMetrics,
 }
@@ -57,14 +58,15 @@ impl Upload {
         Ok(self.body.data.clone())
     }
 
-    /// The bytes and trailers, for an extractor.
+    /// Reads the body, and returns a copy of its bytes and trailers for an axum extractor.
     #[cfg(feature = "axum")]
     pub(crate) async fn copy(&mut self) -> Result<RequestBody, Rejection> {
         let data = self.read().await?;
         Ok(RequestBody { data, trailers: self.body.trailers.clone(), ..RequestBody::default() })
     }
 
-    /// Reads a body that the key function has not taken, as far as it fits. The handler reads the rest.
+    /// Buffers the body if the key function has not read it, so that a slow upload holds no lock.
+    /// What does not fit into memory is streamed to the handler.
     pub(super) async fn read_ahead(&mut self) -> Result<(), Rejection> {
         let Some(mut body) = self.start(self.limits.size)? else { return Ok(()) };
         if !self.reservation.has_room(body.size_hint().lower()) || !self.buffer(&mut body, false).await? {
@@ -74,17 +76,21 @@ impl Upload {
         Ok(())
     }
 
-    /// Counts other memory that the request needs while it waits.
+    /// Counts `bytes` towards `max_buffered`, for data other than the body that the request keeps
+    /// while it waits for its locks.
     pub(super) fn reserve(&self, bytes: usize) -> Result<(), Rejection> {
         let is_reserved = self.reservation.grow(bytes, true) && self.reservation.finish();
         if is_reserved { Ok(()) } else { Err(self.overloaded()) }
     }
 
-    /// The body for the handler, and where it notes its failure if it is streamed.
+    /// Returns the body for the handler. If the body is streamed, the second value tells the caller
+    /// later whether reading it has failed.
     pub(super) fn into_body(self) -> (RequestBody, Option<Failure>) {
         (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
     }
 
+    /// Takes the unread body and applies the limits to it. Returns `None` if the layer has nothing
+    /// to read, and fails at once if the announced length is too large.
     fn start(&mut self, size: SizeLimit) -> Result<Option<LimitedBody>, Rejection> {
         let is_pending = std::mem::take(&mut self.is_pending);
         let Some(body) = self.body.unread.take_if(|_| is_pending) else { return Ok(None) };
@@ -92,9 +98,11 @@ impl Upload {
         body.check_size(body.size_hint().lower()).map(|()| Some(body))
     }
 
-    /// Returns whether the whole body is in memory now.
+    /// Reads `body` into memory as far as it fits, and returns whether all of it did. With
+    /// `is_needed`, slower uploads are cancelled to make room.
     async fn buffer(&mut self, body: &mut LimitedBody, is_needed: bool) -> Result<bool, Rejection> {
-        // Frames are copied, because a short one can keep a large buffer of the server alive.
+        // Copy the frames instead of keeping them. A short frame can point into a large buffer of
+        // the server, which would stay allocated without being counted.
         let mut data = Vec::new();
         let is_whole = loop {
             let Some(frame) = self.reservation.ended.run_until_cancelled(body.frame()).await else {
@@ -103,7 +111,8 @@ impl Upload {
             let Some(frame) = frame.transpose()? else { break true };
             match frame.into_data() {
                 Ok(bytes) if self.reservation.grow(bytes.len(), is_needed) => {
-                    // Memory follows the bytes that have arrived, with at most an eighth to spare.
+                    // Grow by an eighth, or by this chunk. `Vec` would double its capacity, and use
+                    // far more memory than the reservation counts.
                     if data.capacity() - data.len() < bytes.len() {
                         data.reserve_exact(bytes.len().max(data.len() / 8));
                     }

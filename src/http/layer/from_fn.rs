@@ -77,9 +77,11 @@ impl LockLayer<FromFn<Body>> {
     }
 }
 
-/// The limit that axum's extractors apply to this request, after that of the layer was set.
+/// Returns the body limit that axum's extractors apply to this request. If the layer has a
+/// `body_limit` (`of_layer`), first makes that the limit of the extractors too.
 fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<SizeLimit> {
-    // axum shows its limit only as the size hint of a body of unknown length.
+    // axum has no getter for its limit. So let it limit an empty body of unknown length, and read
+    // the limit from the size hint of the result.
     let mut request = Request::new(Body::from_stream(stream::empty::<Result<Bytes, Infallible>>()));
     *request.extensions_mut() = take(&mut head.extensions);
     if let Some(limit) = of_layer {

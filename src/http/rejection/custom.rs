@@ -31,7 +31,7 @@ pub trait IntoErrorResponse: 'static {
 #[derive(Debug)]
 #[allow(unreachable_pub, reason = "it seals the public traits whose methods name it")]
 pub enum Refusal {
-    /// The layer counts it, and makes the response.
+    /// A rejection of this crate. The layer counts it in the metrics, and makes the response.
     Layer(Rejection),
     /// The client gets this response unchanged.
     Application(Box<Response<BoxBody>>),

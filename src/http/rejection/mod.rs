@@ -91,8 +91,8 @@ pub enum Rejection {
     BodyUnreadable,
 }
 
-/// Assumed hold time if the locker is not known. The remaining time of the lock would be too long for `Retry-After`:
-/// a lock is renewed until its request ends.
+/// The hold time that `Retry-After` assumes if the locker, and so its usual hold time, is not
+/// known. The time until the lock expires would be too long: most requests release it far earlier.
 const TYPICAL_HOLD: Duration = Duration::from_secs(1);
 
 /// What a client sees of a rejection.
@@ -104,7 +104,8 @@ struct Answer {
 }
 
 impl Rejection {
-    /// `typical_hold` is how long locks of this name were held lately, if that is known.
+    /// Converts the error of an acquisition. `typical_hold` is how long locks of this name were
+    /// held recently, if that is known; it can shorten `Retry-After`.
     pub(crate) fn from_acquire(
         error: &AcquireError,
         settings: &LockSettings,
@@ -113,7 +114,7 @@ impl Rejection {
         let retry_after = |holder: Option<&Holder>| {
             let remaining = holder.and_then(Holder::remaining);
             let bounds = match holder {
-                // No process releases this lock, so it stays until it expires.
+                // The holder has finished and keeps the lock on purpose, until it expires.
                 Some(holder) if holder.is_finished() => [remaining, None, None],
                 _ => [remaining, typical_hold, Some(settings.ttl())],
             };
@@ -164,7 +165,7 @@ impl Rejection {
                 "Too many requests are still being processed",
             ),
             Self::Disconnected => {
-                // nginx logs this status for such requests. It has no name.
+                // nginx logs 499 for a client that has disconnected. `http` has no constant for it.
                 let status = StatusCode::from_u16(499).unwrap_or(StatusCode::REQUEST_TIMEOUT);
                 (status, 1, "disconnected", "The client has disconnected")
             }
@@ -203,7 +204,8 @@ impl Rejection {
         matches!(self, Self::LockLost(_) | Self::Interrupted { .. })
     }
 
-    /// The text for readers who do not see the members of the problem document.
+    /// The text for `Display` and `grpc-message`. These have no `work_may_be_done` member, so the
+    /// text of `Interrupted` says itself that the work had started.
     fn message(&self) -> &'static str {
         match self {
             Self::Interrupted { .. } => "The lock service failed after the work had started",
@@ -216,7 +218,8 @@ impl Rejection {
         self.answer().status
     }
 
-    /// `None` for 404, which is the router's answer and not the lock's, and for 499, which no client receives.
+    /// The label under which the metrics count this rejection. `None` for the two that are not
+    /// counted: 404 is the router's answer and not the lock's, and 499 reaches no client.
     pub(crate) fn status_label(&self) -> Option<RejectionStatus> {
         let status = self.status();
         RejectionStatus::ALL.iter().copied().find(|label| label.as_str() == status.as_str())
@@ -253,7 +256,7 @@ impl Rejection {
     pub fn to_response(&self) -> Response<Bytes> {
         let Answer { status, slug, title, .. } = self.answer();
         if status == StatusCode::NOT_FOUND {
-            // The same response as without a lock.
+            // Send an empty 404, as the router does for a route without a lock.
             let mut response = Response::new(Bytes::new());
             *response.status_mut() = status;
             return response;

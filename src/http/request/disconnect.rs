@@ -9,12 +9,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::rejection::Rejection;
 
-/// In the extensions of a request whose handler continues without its client. Cancelled when the client disconnects.
+/// Tells inner layers whether the client has disconnected. A layer with `OnDisconnect::RunToEnd`
+/// puts it into the extensions of the request.
 #[derive(Clone, Default)]
 pub(crate) struct Client(CancellationToken);
 
 impl Client {
-    /// Adds the client of a layer. It has also disconnected if that of an outer layer has.
+    /// Puts a new `Client` into the extensions. If an outer layer has added one, the new one also
+    /// counts as disconnected as soon as the outer one does.
     pub(crate) fn add(extensions: &mut Extensions) -> Self {
         let client = extensions.get().map(|Self(outer)| Self(outer.child_token())).unwrap_or_default();
         extensions.insert(client.clone());
@@ -26,9 +28,11 @@ impl Client {
     }
 }
 
-/// Runs `work`, which precedes the handler. Fails if the client of an outer layer has disconnected.
+/// Runs `work`, a wait before the handler starts. Fails if the [`Client`] in `extensions` has
+/// disconnected. With `None`, the wait continues in any case.
 ///
-/// It needs no waker: a handler that continues without its client is polled at once.
+/// No waker is registered for the disconnect: the outer layer then moves its handler to a new task,
+/// whose first poll reaches this future.
 pub(crate) fn while_connected<F: Future + Unpin>(
     extensions: Option<&Extensions>,
     mut work: F,

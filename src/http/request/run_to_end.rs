@@ -69,11 +69,13 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
             if held.lost_reason().is_some() && stops_on_loss(held) {
                 return held.hold().handler_aborted();
             }
-            // Also of a lost lock, whose token may still keep other handlers out.
+            // Take a share even if the lock is lost. Its token may still be stored, and keeps other
+            // handlers out for as long as a share exists.
             shares.extend(held.hold().share());
         }
         self.client.disconnected();
-        // A shutdown waits for the locks. A handler that can outlive them counts itself.
+        // A shutdown waits for the locks, and so for a handler that stops when they are lost. Any
+        // other handler can outlive its locks, so register it as a task that a shutdown waits for.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
         let task = outlives_locks.then(|| self.config.locker.context.engine.shutdown.tasks.token());
         let share = RequestLocks { locks: shares, is_own: false };
@@ -82,7 +84,10 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
     }
 }
 
-/// The arguments are dropped in their order, also if the runtime ends before the first poll.
+/// Runs the rest of a handler whose client has disconnected.
+///
+/// Keep the order of the parameters. If the runtime ends before the first poll, they are dropped in
+/// this order, and the handler must be gone before its locks are released.
 async fn finish<F: Future>(handler: Pin<Box<F>>, share: RequestLocks, task: Option<TaskTrackerToken>) {
     match AssertUnwindSafe(share.run(handler)).catch_unwind().await {
         // The client has disconnected, so the response is dropped.
@@ -96,8 +101,9 @@ async fn finish<F: Future>(handler: Pin<Box<F>>, share: RequestLocks, task: Opti
     drop((share, task));
 }
 
-/// No client or outer layer sees this panic. Its usual cause is the move to a new task, which
-/// neither the text of the panic nor a test without a disconnect shows.
+/// Logs the panic of a handler whose client has disconnected, because no client or outer layer sees
+/// it. The line names the usual cause, a task-local that the new task lacks: the panic's own text
+/// does not show that, and a test without a disconnect does not panic.
 fn log_panic(held: Option<&HeldLock>, panic: &(dyn Any + Send)) {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
     let lock = held.map(|held| (&held.hold().context().metrics, held.key()));
