@@ -27,7 +27,8 @@ impl CountedRun {
     }
 
     pub(crate) fn ended(&mut self, outcome: RunOutcome) {
-        if !std::mem::replace(&mut self.is_counted, true) {
+        if !self.is_counted {
+            self.is_counted = true;
             contain_panic(|| {
                 counter(JOB_RUNS, &[("lock", self.lock), ("outcome", outcome.as_str())]).increment(1)
             });

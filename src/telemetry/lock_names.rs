@@ -73,7 +73,8 @@ impl LockNames {
     /// Records the settings of a locker that is used for the first time with the current recorder,
     /// and creates its series.
     pub(crate) fn used(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
-        self.replace(lock, |name| Name { ttl, max_wait, is_used: true, ..name }).1.register(lock);
+        let (_, after) = self.replace(lock, |name| Name { ttl, max_wait, is_used: true, ..name });
+        after.register(lock);
     }
 
     pub(crate) fn elects_leader(&self, lock: &'static str) {

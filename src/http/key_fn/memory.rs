@@ -9,7 +9,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// A body up to this size is accepted even if the memory is full. The HTTP server buffers about as
+/// A body up to this size is not refused if the memory is full. The HTTP server buffers about as
 /// much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
 /// Cancelling an upload below this size frees little memory, so larger stalled uploads are
@@ -25,7 +25,7 @@ struct Accounts {
     used: usize,
     /// A logical clock, which advances when an upload starts or makes progress. Its value at the
     /// start is the id of the upload, so a higher id means a newer upload.
-    events: u64,
+    tick: u64,
     open: HashMap<u64, Account>,
 }
 
@@ -37,8 +37,8 @@ struct Account {
     progress: Option<(u64, usize)>,
     /// The tick of the step before the last one. Another upload that has made no progress since
     /// this tick counts as slower than this one.
-    earlier: u64,
-    ended: CancellationToken,
+    previous_step: u64,
+    cancellation: CancellationToken,
 }
 
 /// A request's part of the [`Memory`].
@@ -47,19 +47,25 @@ pub(crate) struct Reservation {
     id: u64,
     max: usize,
     /// Cancelled when another upload takes this request's memory. The request then gets 503.
-    pub(super) ended: CancellationToken,
+    pub(super) cancellation: CancellationToken,
 }
 
 impl Memory {
     /// Returns an empty reservation. It can grow until all reservations together have `max` bytes.
     pub(super) fn reserve(&self, max: usize) -> Reservation {
-        let (mut accounts, ended) = (self.0.lock(), CancellationToken::new());
-        accounts.events += 1;
-        let id = accounts.events;
-        accounts
-            .open
-            .insert(id, Account { bytes: 0, progress: Some((id, 0)), earlier: id, ended: ended.clone() });
-        Reservation { memory: self.clone(), id, max, ended }
+        let (mut accounts, cancellation) = (self.0.lock(), CancellationToken::new());
+        accounts.tick += 1;
+        let id = accounts.tick;
+        accounts.open.insert(
+            id,
+            Account {
+                bytes: 0,
+                progress: Some((id, 0)),
+                previous_step: id,
+                cancellation: cancellation.clone(),
+            },
+        );
+        Reservation { memory: self.clone(), id, max, cancellation }
     }
 }
 
@@ -74,22 +80,29 @@ impl Accounts {
     /// Stalled uploads, which have made no progress since the tick `since`, are chosen first. Then
     /// come large uploads that are newer than `own` and not faster, the newest first. Among equally
     /// fast uploads, the oldest ones therefore finish.
-    fn to_end_for(&self, own: u64, event: u64, mut missing: usize) -> Option<Vec<u64>> {
-        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, earlier, .. })| {
-            let rank = match progress? {
-                (last, _) if last < event && bytes > 0 => (u8::from(bytes < TINY_BODY), last),
-                _ if id > own && earlier <= event && bytes > SMALL_BODY => (2, u64::MAX - id),
-                _ => return None,
+    fn uploads_to_cancel(&self, own: u64, since: u64, mut missing: usize) -> Option<Vec<u64>> {
+        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_step, .. })| {
+            let (last_step, _) = progress?;
+            let is_stalled = last_step < since;
+            let is_newer_and_not_faster = id > own && previous_step <= since;
+            let rank = if is_stalled && bytes > 0 {
+                (u8::from(bytes < TINY_BODY), last_step)
+            } else if is_newer_and_not_faster && bytes > SMALL_BODY {
+                (2, u64::MAX - id)
+            } else {
+                return None;
             };
             Some((rank, id, bytes))
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
-        let last = ranked.iter().position(|&(.., bytes)| {
+        for (index, &(.., bytes)) in ranked.iter().enumerate() {
             missing = missing.saturating_sub(bytes);
-            missing == 0
-        })?;
-        Some(ranked[..=last].iter().map(|&(_, id, _)| id).collect())
+            if missing == 0 {
+                return Some(ranked[..=index].iter().map(|&(_, id, _)| id).collect());
+            }
+        }
+        None
     }
 }
 
@@ -109,26 +122,26 @@ impl Reservation {
         let size = own.bytes + bytes;
         // Only growth by over an eighth, or over 16 KiB, counts as progress. Otherwise a client
         // could keep a large upload from being cancelled by sending single bytes.
-        if let Some((event, _)) =
-            own.progress.filter(|(_, before)| size > before + (before / 8).min(TINY_BODY))
+        if let Some((last_step, before)) = own.progress
+            && size > before + (before / 8).min(TINY_BODY)
         {
-            accounts.events += 1;
-            (own.earlier, own.progress) = (event, Some((accounts.events, size)));
+            accounts.tick += 1;
+            (own.previous_step, own.progress) = (last_step, Some((accounts.tick, size)));
         }
-        let event = if own.progress.is_some() { own.earlier } else { u64::MAX };
+        let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
         // An upload that has just begun cannot tell yet which others are slower. Let it exceed the
         // limit by an eighth before it cancels any of them.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
         let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
-        let mut ended = Vec::new();
+        let mut evicted = Vec::new();
         if missing > 0 {
             if !is_needed {
                 return false;
             }
             // Small bodies may have pushed the total over the limit already. Free only as much as
             // this request adds, so that one chunk does not cancel many uploads.
-            match accounts.to_end_for(self.id, event, missing.min(bytes)) {
-                Some(others) => ended.extend(others.into_iter().filter_map(|id| accounts.close(id))),
+            match accounts.uploads_to_cancel(self.id, since, missing.min(bytes)) {
+                Some(others) => evicted.extend(others.into_iter().filter_map(|id| accounts.close(id))),
                 None if size <= SMALL_BODY => {}
                 None => return false,
             }
@@ -136,14 +149,19 @@ impl Reservation {
         accounts.used += bytes;
         accounts.open.entry(self.id).and_modify(|own| own.bytes = size);
         drop(guard);
-        ended.iter().for_each(|account| account.ended.cancel());
+        for account in &evicted {
+            account.cancellation.cancel();
+        }
         true
     }
 
     /// Marks the upload as finished, so that no other upload can cancel it any more. Returns
     /// `false` if another upload has cancelled it already.
     pub(super) fn finish(&self) -> bool {
-        self.memory.0.lock().open.get_mut(&self.id).map(|own| own.progress = None).is_some()
+        let mut accounts = self.memory.0.lock();
+        let Some(own) = accounts.open.get_mut(&self.id) else { return false };
+        own.progress = None;
+        true
     }
 }
 

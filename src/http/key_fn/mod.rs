@@ -112,7 +112,9 @@ impl<B> FromFn<B> {
         let keys = self.call(head, &mut upload).await;
         let derived = match keys.inspect_err(|refusal| self.log(refusal, metrics))? {
             Some(mut keys) => {
-                keys.listed.iter_mut().for_each(|listed| listed.spent = clock.now().since(started));
+                if let Some(listed) = &mut keys.listed {
+                    listed.spent = clock.now().since(started);
+                }
                 Derived::Keys(keys)
             }
             None => Derived::Unlocked(BypassReason::NoKey),

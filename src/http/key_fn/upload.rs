@@ -105,7 +105,7 @@ impl Upload {
         // the server, which would stay allocated without being counted.
         let mut data = Vec::new();
         let is_whole = loop {
-            let Some(frame) = self.reservation.ended.run_until_cancelled(body.frame()).await else {
+            let Some(frame) = self.reservation.cancellation.run_until_cancelled(body.frame()).await else {
                 return Err(self.overloaded());
             };
             let Some(frame) = frame.transpose()? else { break true };
