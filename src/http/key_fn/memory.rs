@@ -1,6 +1,7 @@
-//! The memory that a layer may use for bodies, and which upload ends when it is full.
+//! Counts the memory that a layer uses for request bodies, and chooses which uploads to cancel when
+//! `max_buffered` is reached.
 //!
-//! No request waits for memory, because uploads that each have a part would wait for each other.
+//! No request waits for memory: uploads that each hold a part of it would wait for each other.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,31 +9,36 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// A body up to this size is not refused for lack of memory. A server buffers as much for each
-/// connection.
+/// A body up to this size is not refused if the memory is full. The HTTP server buffers about as
+/// much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
-/// To end an upload below this size frees little, so it ends after all others.
+/// Cancelling an upload below this size frees little memory, so larger stalled uploads are
+/// cancelled first. Also the most that an upload has to grow for a step of progress.
 const TINY_BODY: usize = 16 * 1024;
 
-/// The bodies of all requests of a layer.
+/// The memory that the request bodies of one layer use together.
 #[derive(Clone, Default)]
 pub(crate) struct Memory(Arc<Mutex<Accounts>>);
 
 #[derive(Default)]
 struct Accounts {
     used: usize,
-    /// Counts new accounts and steps of progress, so it orders both.
-    events: u64,
+    /// A logical clock, which advances when an upload starts or makes progress. Its value at the
+    /// start is the id of the upload, so a higher id means a newer upload.
+    tick: u64,
     open: HashMap<u64, Account>,
 }
 
+/// The memory of one request, and how fast its upload is.
 struct Account {
     bytes: usize,
-    /// The event and the size at the last progress. `None` after the upload.
+    /// The tick and the size of the body at its last step of progress. `None` once the layer has
+    /// stopped reading the body; other uploads then cannot cancel this one.
     progress: Option<(u64, usize)>,
-    /// The event of the progress before. An upload without progress since then is slower.
-    earlier: u64,
-    ended: CancellationToken,
+    /// The tick of the step before the last one. Another upload that has made no progress since
+    /// this tick counts as slower than this one.
+    previous_step: u64,
+    cancellation: CancellationToken,
 }
 
 /// A request's part of the [`Memory`].
@@ -40,20 +46,26 @@ pub(crate) struct Reservation {
     memory: Memory,
     id: u64,
     max: usize,
-    /// Cancelled if another upload has taken this part.
-    pub(super) ended: CancellationToken,
+    /// Cancelled when another upload takes this request's memory. The request then gets 503.
+    pub(super) cancellation: CancellationToken,
 }
 
 impl Memory {
-    /// An empty reservation, which can grow until all together have `max` bytes.
+    /// Returns an empty reservation. It can grow until all reservations together have `max` bytes.
     pub(super) fn reserve(&self, max: usize) -> Reservation {
-        let (mut accounts, ended) = (self.0.lock(), CancellationToken::new());
-        accounts.events += 1;
-        let id = accounts.events;
-        accounts
-            .open
-            .insert(id, Account { bytes: 0, progress: Some((id, 0)), earlier: id, ended: ended.clone() });
-        Reservation { memory: self.clone(), id, max, ended }
+        let (mut accounts, cancellation) = (self.0.lock(), CancellationToken::new());
+        accounts.tick += 1;
+        let id = accounts.tick;
+        accounts.open.insert(
+            id,
+            Account {
+                bytes: 0,
+                progress: Some((id, 0)),
+                previous_step: id,
+                cancellation: cancellation.clone(),
+            },
+        );
+        Reservation { memory: self.clone(), id, max, cancellation }
     }
 }
 
@@ -62,24 +74,35 @@ impl Accounts {
         self.open.remove(&id).inspect(|account| self.used -= account.bytes)
     }
 
-    /// The uploads that end to free `missing` bytes for the upload `own`: first those whose last progress
-    /// was before `event`, and then later ones that are not faster. So of equally fast ones, the oldest finish.
-    fn to_end_for(&self, own: u64, event: u64, mut missing: usize) -> Option<Vec<u64>> {
-        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, earlier, .. })| {
-            let rank = match progress? {
-                (last, _) if last < event && bytes > 0 => (u8::from(bytes < TINY_BODY), last),
-                _ if id > own && earlier <= event && bytes > SMALL_BODY => (2, u64::MAX - id),
-                _ => return None,
+    /// Chooses the uploads to cancel, so that the upload `own` gets `missing` bytes. Returns `None`
+    /// if all candidates together would free too little.
+    ///
+    /// Stalled uploads, which have made no progress since the tick `since`, are chosen first. Then
+    /// come large uploads that are newer than `own` and not faster, the newest first. Among equally
+    /// fast uploads, the oldest ones therefore finish.
+    fn uploads_to_cancel(&self, own: u64, since: u64, mut missing: usize) -> Option<Vec<u64>> {
+        let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_step, .. })| {
+            let (last_step, _) = progress?;
+            let is_stalled = last_step < since;
+            let is_newer_and_not_faster = id > own && previous_step <= since;
+            let rank = if is_stalled && bytes > 0 {
+                (u8::from(bytes < TINY_BODY), last_step)
+            } else if is_newer_and_not_faster && bytes > SMALL_BODY {
+                (2, u64::MAX - id)
+            } else {
+                return None;
             };
             Some((rank, id, bytes))
         });
         let mut ranked: Vec<_> = ranked.collect();
         ranked.sort_unstable();
-        let last = ranked.iter().position(|&(.., bytes)| {
+        for (index, &(.., bytes)) in ranked.iter().enumerate() {
             missing = missing.saturating_sub(bytes);
-            missing == 0
-        })?;
-        Some(ranked[..=last].iter().map(|&(_, id, _)| id).collect())
+            if missing == 0 {
+                return Some(ranked[..=index].iter().map(|&(_, id, _)| id).collect());
+            }
+        }
+        None
     }
 }
 
@@ -89,32 +112,36 @@ impl Reservation {
         bytes <= self.max.saturating_sub(self.memory.0.lock().used) as u64
     }
 
-    /// Counts bytes that have arrived, if they fit. If the request cannot do without them, other
-    /// uploads end to make room.
+    /// Reserves memory for `bytes` that have arrived, and returns whether that succeeded. With
+    /// `is_needed`, the request cannot continue without them, so slower uploads are cancelled to
+    /// make room.
     pub(super) fn grow(&self, bytes: usize, is_needed: bool) -> bool {
         let mut guard = self.memory.0.lock();
         let accounts = &mut *guard;
         let Some(own) = accounts.open.get_mut(&self.id) else { return false };
         let size = own.bytes + bytes;
-        // Single bytes are no progress, so they do not keep a large upload alive.
-        if let Some((event, _)) =
-            own.progress.filter(|(_, before)| size > before + (before / 8).min(TINY_BODY))
+        // Only growth by over an eighth, or over 16 KiB, counts as progress. Otherwise a client
+        // could keep a large upload from being cancelled by sending single bytes.
+        if let Some((last_step, before)) = own.progress
+            && size > before + (before / 8).min(TINY_BODY)
         {
-            accounts.events += 1;
-            (own.earlier, own.progress) = (event, Some((accounts.events, size)));
+            accounts.tick += 1;
+            (own.previous_step, own.progress) = (last_step, Some((accounts.tick, size)));
         }
-        let event = if own.progress.is_some() { own.earlier } else { u64::MAX };
-        // An upload that has just begun says little about the pace of others, so it gets some slack.
+        let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
+        // An upload that has just begun cannot tell yet which others are slower. Let it exceed the
+        // limit by an eighth before it cancels any of them.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
         let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
-        let mut ended = Vec::new();
+        let mut evicted = Vec::new();
         if missing > 0 {
             if !is_needed {
                 return false;
             }
-            // Small bodies may have exceeded the limit. A request makes room only for its own bytes.
-            match accounts.to_end_for(self.id, event, missing.min(bytes)) {
-                Some(others) => ended.extend(others.into_iter().filter_map(|id| accounts.close(id))),
+            // Small bodies may have pushed the total over the limit already. Free only as much as
+            // this request adds, so that one chunk does not cancel many uploads.
+            match accounts.uploads_to_cancel(self.id, since, missing.min(bytes)) {
+                Some(others) => evicted.extend(others.into_iter().filter_map(|id| accounts.close(id))),
                 None if size <= SMALL_BODY => {}
                 None => return false,
             }
@@ -122,13 +149,19 @@ impl Reservation {
         accounts.used += bytes;
         accounts.open.entry(self.id).and_modify(|own| own.bytes = size);
         drop(guard);
-        ended.iter().for_each(|account| account.ended.cancel());
+        for account in &evicted {
+            account.cancellation.cancel();
+        }
         true
     }
 
-    /// From now on, no other upload can take this part. `false` if one has.
+    /// Marks the upload as finished, so that no other upload can cancel it any more. Returns
+    /// `false` if another upload has cancelled it already.
     pub(super) fn finish(&self) -> bool {
-        self.memory.0.lock().open.get_mut(&self.id).map(|own| own.progress = None).is_some()
+        let mut accounts = self.memory.0.lock();
+        let Some(own) = accounts.open.get_mut(&self.id) else { return false };
+        own.progress = None;
+        true
     }
 }
 
