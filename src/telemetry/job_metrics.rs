@@ -73,7 +73,8 @@ impl JobMetrics {
     /// earlier tick has not succeeded, its deadline stays, so that the job remains overdue.
     pub(crate) fn awaits(&self, due: WallTime, window: Duration, period: Option<Duration>) {
         self.change(|gauges| {
-            if gauges.deadline.is_none() {
+            // A period of zero is that of a schedule that had no tick, and has recovered now.
+            if gauges.deadline.is_none() || gauges.period == 0.0 {
                 gauges.deadline = Some(since_1970(due).as_secs_f64() + window.as_secs_f64());
                 gauges.period = period.unwrap_or(window).as_secs_f64();
             }

@@ -7,9 +7,11 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// The pause between two paced looks, for all observers together. So a server that reports changes
-/// without end gets ten further commands a second from a locker.
-const PACED_EVERY: Duration = Duration::from_millis(100);
+/// Paced looks are sent in rounds, with this pause between them. So a server that reports changes
+/// without end gets ten further commands a second for each observer.
+pub(super) const PACED_EVERY: Duration = Duration::from_millis(100);
+/// The highest number of looks in one round. That bounds the commands of a locker with many observers.
+const ROUND: usize = 16;
 
 /// Wants to know who owns a key. A *look* is one question of the watch about that.
 pub(crate) trait Observer: Send + Sync + 'static {
@@ -22,7 +24,7 @@ pub(crate) trait Observer: Send + Sync + 'static {
     /// Whether the observer still wants to know.
     fn is_interested(&self) -> bool;
     /// The store has reported a change of the key. Returns how soon the watch has to look.
-    fn reported(&self) -> Pace;
+    fn reported(&self, now: Moment) -> Pace;
     /// Receives the answer to a look.
     fn found(&self, ownership: Ownership);
     /// The watch has closed, so changes of the key are no longer reported.
@@ -57,16 +59,17 @@ impl PacedLooks {
         (!self.waiting.is_empty()).then_some(self.next_at)
     }
 
-    /// Takes the first observer that is still interested.
-    pub(super) fn take(&mut self, now: Moment) -> Option<Arc<dyn Observer>> {
+    /// Takes the observers of the next round.
+    pub(super) fn take_round(&mut self, now: Moment) -> Vec<Arc<dyn Observer>> {
         self.next_at = now + PACED_EVERY;
-        while let Some(observer) = self.waiting.pop_front() {
+        let mut round = Vec::new();
+        while round.len() < ROUND
+            && let Some(observer) = self.waiting.pop_front()
+        {
             self.addresses.remove(&observer.as_ptr().addr());
-            if let Some(observer) = interested(&observer) {
-                return Some(observer);
-            }
+            round.extend(interested(&observer));
         }
-        None
+        round
     }
 }
 

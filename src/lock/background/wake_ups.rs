@@ -7,13 +7,18 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::observer::PACED_EVERY;
 use super::{Background, Observer, Pace};
+use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::{Owned, OwnerToken, Ownership};
 
 /// A release and the next grant cause two reports, and a renewal one. If more than this many come for
 /// each place while the holder stays the same, the server reports changes that are none.
 const FREE_REPORTS: u32 = 4;
+/// The number of such reports while the holders change. A busy key has a turn in each millisecond, and a
+/// waiter asks at least twice a second.
+const FREE_WHILE_BUSY: u32 = 1024;
 
 /// Tells one waiting request about changes of the places that it wants. They are watched as long as
 /// this exists.
@@ -41,6 +46,8 @@ struct Place {
     token: OwnerToken,
     timeout: Duration,
     state: Mutex<Known>,
+    /// When the store has last reported a change of this place.
+    reported_at: Mutex<Moment>,
     signals: Arc<Signals>,
 }
 
@@ -67,7 +74,14 @@ impl WakeUps {
         });
         let place = |key| {
             let state = Mutex::new(Known::Unwatched);
-            Arc::new(Place { key, token: token.clone(), timeout, state, signals: Arc::clone(&signals) })
+            Arc::new(Place {
+                key,
+                token: token.clone(),
+                timeout,
+                state,
+                reported_at: Mutex::default(),
+                signals: Arc::clone(&signals),
+            })
         };
         Self { places: places.into_iter().map(place).collect(), signals }
     }
@@ -119,7 +133,7 @@ impl WakeUps {
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         if has_changed {
-            self.signals.free_reports.store(u32::MAX, Ordering::Relaxed);
+            self.signals.free_reports.store(FREE_WHILE_BUSY, Ordering::Relaxed);
         } else {
             self.signals.free_reports.fetch_min(few, Ordering::Relaxed);
         }
@@ -148,10 +162,15 @@ impl Observer for Place {
         true
     }
 
-    fn reported(&self) -> Pace {
+    fn reported(&self, now: Moment) -> Pace {
         let Signals { reports, reported, free_reports, .. } = &*self.signals;
         reports.fetch_add(1, Ordering::AcqRel);
         reported.notify_one();
+        // Reports that come slower than paced looks, as those of renewals do, cannot be caused by the looks.
+        let last = std::mem::replace(&mut *self.reported_at.lock(), now);
+        if now.since(last) >= PACED_EVERY * 2 {
+            return Pace::AtOnce;
+        }
         match free_reports.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)) {
             Ok(_) => Pace::AtOnce,
             Err(_) => Pace::Paced,

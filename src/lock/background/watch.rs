@@ -169,7 +169,7 @@ impl Watch {
             }
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => self.maintain(),
             () = sleep(paced.unwrap_or_default()), if paced.is_some() => {
-                if let Some(observer) = self.paced.take(self.clock.now()) {
+                for observer in self.paced.take_round(self.clock.now()) {
                     self.look(observer, Cause::Report);
                 }
             }
@@ -278,7 +278,7 @@ impl Watch {
                     of_key.map(|(id, observer)| (id.clone(), interested(observer))).collect();
                 for (id, observer) in of_key {
                     match observer {
-                        Some(observer) => match observer.reported() {
+                        Some(observer) => match observer.reported(self.clock.now()) {
                             Pace::AtOnce => self.look(observer, Cause::Report),
                             Pace::Paced => self.paced.add(&observer),
                         },

@@ -38,6 +38,8 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 #[derive(Clone)]
 pub struct Schedule {
     next_after: Arc<NextAfter>,
+    /// The function is that of [`Schedule::every`], which is exact for any time.
+    is_periodic: bool,
     offset: Duration,
     start_within: Duration,
 }
@@ -79,11 +81,12 @@ impl Schedule {
         if !(MILLISECOND..=LONGEST_PERIOD).contains(&period) {
             return Err(ConfigError::new("period", "must be 1 ms to 366 days"));
         }
-        Ok(Self::from_fn(move |time| {
+        let schedule = Self::from_fn(move |time| {
             let elapsed = since_1970(time);
             let into_period = u64::try_from(elapsed.as_nanos() % period.as_nanos()).ok()?;
             from_1970(elapsed - Duration::from_nanos(into_period) + period)
-        }))
+        });
+        Ok(Self { is_periodic: true, ..schedule })
     }
 
     /// Ticks from a function that returns the first tick after the given time, or `None` if there is
@@ -94,7 +97,12 @@ impl Schedule {
     /// instances, whichever time it is asked for: `|time| Some(time + HOUR)` does not, and is logged as
     /// an error. So is a function that panics, or returns no later time; it is asked again each second.
     pub fn from_fn(next_after: impl Fn(WallTime) -> Option<WallTime> + Send + Sync + 'static) -> Self {
-        Self { next_after: Arc::new(next_after), offset: Duration::ZERO, start_within: DEFAULT_START_WITHIN }
+        Self {
+            next_after: Arc::new(next_after),
+            is_periodic: false,
+            offset: Duration::ZERO,
+            start_within: DEFAULT_START_WITHIN,
+        }
     }
 
     /// Moves all ticks later by `offset`. Default: zero.
@@ -120,14 +128,29 @@ impl Schedule {
     pub(super) fn after(&self, time: WallTime) -> Result<WallTime, NoTick> {
         let out_of_range = NoTick::Broken("its offset or its ticks are out of range");
         let time = time.checked_sub(self.offset).ok_or(out_of_range)?;
-        // Some cron functions return the given time if that is a tick, or cut fractions of a second off.
+        // Some cron functions copy the fraction of a second into their result, which would give each
+        // instance other ticks. So a function is asked only for whole seconds, and for its own ticks.
+        let whole_second = from_1970(Duration::from_secs(since_1970(time).as_secs()));
+        let mut tick = whole_second.filter(|_| !self.is_periodic).unwrap_or(time);
+        for _ in 0..MAX_STEPS {
+            tick = self.ask(tick)?;
+            if tick > time {
+                return tick.checked_add(self.offset).ok_or(out_of_range);
+            }
+        }
+        Err(NoTick::Broken("its function has over 10,000 ticks in a second"))
+    }
+
+    /// The function's first tick after `time`, without the offset.
+    fn ask(&self, time: WallTime) -> Result<WallTime, NoTick> {
+        // Some cron functions return the given time if that is a tick, so a later time is tried too.
         for nudge in [Duration::ZERO, MILLISECOND, Duration::from_secs(1)] {
-            let asked = time.checked_add(nudge).ok_or(out_of_range)?;
+            let Some(asked) = time.checked_add(nudge) else { break };
             let answer = catch_unwind(AssertUnwindSafe(|| (self.next_after)(asked)));
             let tick =
                 answer.map_err(|_| NoTick::Broken("its function has panicked"))?.ok_or(NoTick::Ended)?;
             if tick > asked {
-                return tick.checked_add(self.offset).ok_or(out_of_range);
+                return Ok(tick);
             }
         }
         Err(NoTick::Broken("its function stands still: it must return a time after the given one"))
@@ -224,6 +247,18 @@ mod tests {
         let inclusive = Schedule::from_fn(move |time| hourly.after(time - Duration::from_nanos(1)).ok());
         assert_eq!(inclusive.after(at(60)), Ok(at(120)));
         assert!(matches!(Schedule::from_fn(Some).after(at(60)), Err(NoTick::Broken(_))));
+    }
+
+    #[test]
+    fn function_that_keeps_the_fraction_of_a_second_gives_all_instances_the_same_tick() {
+        let hourly = Schedule::every(HOUR).expect("valid");
+        let with_fraction = Schedule::from_fn(move |time| {
+            Some(hourly.after(time).ok()? + Duration::from_nanos(since_1970(time).subsec_nanos().into()))
+        });
+        for millis in [0, 276, 811] {
+            let tick = with_fraction.current(at(0), at(61) + MILLISECOND * millis).expect("a tick");
+            assert_eq!(tick.due, at(60));
+        }
     }
 
     #[test]

@@ -37,8 +37,9 @@ const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 const TRIES: u32 = 10;
 /// The longest pause between two questions to a store that does not report changes, or has failed.
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// The shortest ttl of a job, in `command_timeout`s. Each third of it has time for two renewals.
-const SHORTEST_TTL: u32 = 6;
+/// The shortest ttl of a job. With the default `command_timeout`, each third of it has time for two
+/// renewals. A shorter one would stop runs at a brief stall of Redis.
+const SHORTEST_TTL: Duration = Duration::from_secs(3);
 
 impl Locker {
     /// Runs `work` at each tick of `schedule`, on one instance. Spawn it on every instance.
@@ -70,7 +71,7 @@ impl Locker {
     /// | no instance can start at the tick | the run starts late, within [`start_within`](Schedule::start_within) |
     /// | several ticks were missed | only the newest one runs |
     /// | `work` returns an error or panics | that is logged; all instances pause for a tenth of `start_within`, and one tries again |
-    /// | the process is killed | another one tries again after half a period: at least six `command_timeout`s (3 s), at most the ttl |
+    /// | the process is killed | another one tries again after half a period: at least 3 s and three `command_timeout`s, at most the ttl |
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
     /// | [`drain`](Self::drain) or `shutdown` | no run starts, and [`Run`] reports it; the future ends with the current run |
     /// | the schedule has no further tick | the future ends |
@@ -82,7 +83,8 @@ impl Locker {
     ///
     /// - A run is interrupted, by a crash, a loss of its lock or the limit of a drain. It starts again.
     /// - Redis loses its data during a run or at its end, or cannot be reached then.
-    /// - Redis loses its data after a run, and a process starts before `start_within` has passed.
+    /// - Redis loses its data after a run, and an instance comes to the tick only then, within
+    ///   `start_within`: it has just started, was paused, or its clock is behind.
     /// - The clocks of two instances differ by more than 5 minutes.
     ///
     /// If a second run costs money, also record [`Run::due`] in the transaction of the work.
@@ -177,7 +179,13 @@ impl Job {
             let mark = LockKey::of_job(self.name, Some(since_1970(tick.due).as_millis()));
             let mut is_open = true;
             while is_open && !shutdown.is_cancelled() {
-                let tried = self.try_tick(&locker, &tick, &mark, &mut work).await;
+                // The work's destructor or a metrics recorder can panic too, and must not end the job.
+                let tried =
+                    AssertUnwindSafe(self.try_tick(&locker, &tick, &mark, &mut work)).catch_unwind().await;
+                let tried = tried.unwrap_or_else(|panic| {
+                    self.metrics.log(Event::RunFailed, &describe_panic(&*panic));
+                    Tried::Later(tick.window / TRIES)
+                });
                 let next_try = self.until_next_try(&locker, &tick, &mark, tried);
                 is_open = shutdown.run_until_cancelled(next_try).await.unwrap_or(false);
             }
@@ -188,8 +196,8 @@ impl Job {
     fn locker_for(&self, tick: &Tick) -> Locker {
         let settings = self.locker.settings();
         let half_period = tick.period.map_or(Duration::MAX, |period| period / 2);
-        let ttl = half_period.max(settings.command_timeout() * SHORTEST_TTL).min(settings.ttl());
-        // Only a ttl below 10 ms is refused. The locker's own is used then.
+        let ttl = half_period.max(SHORTEST_TTL).max(settings.command_timeout() * 3).min(settings.ttl());
+        // A ttl is cut to whole milliseconds, and may then be refused. The locker's own is used instead.
         self.locker.with_settings(settings.to_builder().ttl(ttl).build().unwrap_or_else(|_| settings.clone()))
     }
 

@@ -1,7 +1,7 @@
 //! Runs a server until a signal, and shuts it down in the right order: [`Locker::serve_until`].
 
 use std::future::{Future, IntoFuture};
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ impl Locker {
         S: IntoFuture<Output = Result<(), E>>,
     {
         let (is_serving, stop) = oneshot::channel();
-        let mut server = pin!(maybe_done(server(StopSignal(Some(stop))).into_future()));
+        let mut server = Box::pin(maybe_done(server(StopSignal(Some(stop))).into_future()));
         tokio::select! {
             _ = signal => {}
             () = &mut server => {}
@@ -71,9 +71,14 @@ impl Locker {
         let tenth = limit / 10;
         let _ = timeout(tenth, &mut server).await;
         let rest = limit.saturating_sub(clock.now().since(signalled));
-        // The server is polled during the drain, because some servers run their requests in their own future.
-        let (report, _) = tokio::join!(self.drain(rest), timeout(rest.saturating_add(tenth), &mut server));
-        server.take_output().unwrap_or(Ok(()))?;
+        // Some servers run their requests in their own future. So the server is polled during the drain,
+        // and dropped when its time is up, which releases the locks of these requests.
+        let last_responses = async move {
+            let _ = timeout(rest.saturating_add(tenth), &mut server).await;
+            server.as_mut().take_output()
+        };
+        let (report, result) = tokio::join!(self.drain(rest), last_responses);
+        result.unwrap_or(Ok(()))?;
         Ok(report)
     }
 }

@@ -106,7 +106,7 @@ impl Model {
             (true, false) => HandOver::Refused,
         };
         if let Some(receiver) = receiver {
-            self.clean_up(self.table.handed_over(&receiver.id, result, NOW));
+            self.clean_up(self.table.handed_over(&receiver, result, NOW));
         }
         if is_answered {
             record.not_stored();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::fairness::ReleaseAnswer;
-use super::hand_over::HandOver;
+use super::hand_over::{HandOver, Recipient};
 use super::key::TableKey;
 use super::key_queue::{KeyQueue, Presence};
 use super::options::{AcquireOptions, GRACE};
@@ -71,21 +71,22 @@ impl<H> Table<H> {
     }
 
     /// Tells a receiver the result of its hand-over. If its request was dropped meanwhile, it leaves.
-    pub(crate) fn handed_over(&self, receiver: &ClaimId, result: HandOver, now: Moment) -> Left {
+    pub(crate) fn handed_over(&self, receiver: &Recipient, result: HandOver, now: Moment) -> Left {
         let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
-            // If the claim is in another phase, the result is so late that the receiver has
-            // continued without it.
-            if queue.claims[index].phase == Phase::Receiving {
+            // The result can be so late that the receiver has continued without it. It may then even
+            // await another hand-over, to a new token, for which this result must not count.
+            let claim = &queue.claims[index];
+            if claim.phase == Phase::Receiving && claim.record.token == receiver.token {
                 queue.receive(index, result, update);
                 if queue.claims[index].detached_at.is_some() {
                     // The request has ended, so this may be the last reference to the record.
                     update.deferred().records.push(Arc::clone(&queue.claims[index].record));
-                    return queue.end_claim(index, receiver, None, update);
+                    return queue.end_claim(index, &receiver.id, None, update);
                 }
             }
             Left::default()
         };
-        self.update(receiver, now, report).unwrap_or_default()
+        self.update(&receiver.id, now, report).unwrap_or_default()
     }
 
     /// Gives a claim that was taken back a new token, and returns its next step.
@@ -167,7 +168,7 @@ impl<H> KeyQueue<H> {
         let HoldEnd { is_kept, answer } = hold.unwrap_or(HoldEnd { is_kept: false, answer: None });
         let claim = &self.claims[index];
         let (presence, left) = match claim.record.abandon(is_kept) {
-            Disposal::Nothing(task) => (Presence::Gone, Left { abandoned: None, task: task }),
+            Disposal::Nothing(task) => (Presence::Gone, Left { abandoned: None, task }),
             Disposal::StartCleanUp => {
                 let abandoned = claim.abandoned(id.clone());
                 let presence = if is_kept { Presence::Lingering } else { Presence::Leaving };
@@ -218,7 +219,7 @@ impl<H> KeyQueue<H> {
     /// Leaves the token of the claim at `index` to a clean-up, if it needs one. The claim stays.
     fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> Left {
         match self.claims[index].record.abandon(false) {
-            Disposal::Nothing(task) => Left { abandoned: None, task: task },
+            Disposal::Nothing(task) => Left { abandoned: None, task },
             Disposal::StartCleanUp => {
                 let entry = self.claims[index].leaving(update.counts.next_sequence());
                 let abandoned = entry.abandoned(entry.id(key));

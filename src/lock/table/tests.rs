@@ -63,11 +63,11 @@ impl Rig {
     }
 
     /// A holder that has begun to hand its lock over to a waiter.
-    fn hand_over(&self) -> (ClaimId, ClaimId) {
+    fn hand_over(&self) -> (ClaimId, Box<Recipient>) {
         let (giver, _) = self.enter("a");
         assert!(self.0.hold(&giver, Weak::new(), None, Grant { sent: NOW, answered: NOW }));
-        let (receiver, _) = self.enter("a");
-        assert!(self.0.release(&giver, true, NOW).1.is_some());
+        self.enter("a");
+        let receiver = self.0.release(&giver, true, NOW).1.expect("a waiter");
         (giver, receiver)
     }
 
@@ -139,7 +139,7 @@ fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_r
     {
         let rig = Rig::new();
         let (giver, receiver) = rig.hand_over();
-        rig.leave(&receiver);
+        rig.leave(&receiver.id);
         let abandoned = rig.0.handed_over(&receiver, result, NOW).abandoned;
         assert_eq!(abandoned.is_some(), has_lock, "{result:?}");
         if let Some(abandoned) = abandoned {
@@ -161,12 +161,30 @@ fn lock_that_is_not_taken_in_time_is_taken_back_and_cannot_be_taken_afterwards()
     assert_eq!((abandoned.len(), next), (0, Some(NOW + GRACE)));
     let late = NOW + GRACE;
     let (abandoned, _) = rig.0.take_back(late, false);
-    assert!(matches!(rig.0.step(&receiver, late).step, Step::TakenBack));
-    assert!(!rig.0.hold(&receiver, Weak::new(), None, Grant { sent: NOW, answered: late }));
+    assert!(matches!(rig.0.step(&receiver.id, late).step, Step::TakenBack));
+    assert!(!rig.0.hold(&receiver.id, Weak::new(), None, Grant { sent: NOW, answered: late }));
     rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
-    rig.leave(&receiver);
+    rig.leave(&receiver.id);
     rig.check_empty();
     assert_eq!(rig.0.take_back(late, false).1, None);
+}
+
+#[test]
+fn late_result_of_a_hand_over_does_not_count_for_the_next_token_of_its_receiver() {
+    let rig = Rig::new();
+    let (giver, first) = rig.hand_over();
+    rig.leave(&giver);
+    let late = NOW + SECOND * 10;
+    rig.0.take_back(NOW + SECOND * 5, false);
+    let (abandoned, _) = rig.0.take_back(late, false);
+    rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
+    let (next_giver, _) = rig.enter_at("a", SECOND * 60, 3, late);
+    assert!(rig.0.hold(&next_giver, Weak::new(), None, Grant { sent: late, answered: late }));
+    let record = TokenRecord::new(OwnerToken::random(), TaskTracker::new().token());
+    let _ = rig.0.restart(&first.id, record, &AcquireOptions { since: late, ..first.options });
+    assert!(rig.0.release(&next_giver, true, late).1.is_some());
+    let _ = rig.0.handed_over(&first, HandOver::Done { sent: NOW }, late);
+    assert!(matches!(rig.0.step(&first.id, late).step, Step::Wait { reason: WaitReason::HandOver, .. }));
 }
 
 #[test]

@@ -102,18 +102,21 @@ async fn later_request_waits_for_the_job_although_a_slow_holder_has_only_the_fir
     guards.release().await.unwrap();
 }
 
-/// An earlier release takes the places one after the other, in the same order.
 #[tokio::test(start_paused = true)]
-async fn job_gives_way_to_one_that_takes_the_places_one_by_one() {
-    let store = ScriptedStore::with_watch();
-    let [old, new] = [(); 2].map(|()| locker(store.clone(), LockSettings::builder().max_wait(secs(10))));
-    let places = limited(3).places();
-    let first = old.acquire(&places[0]).await.unwrap();
-    let job = Running::start(async move { new.acquire_all(&limited(3).places()).await.map(drop) });
-    sleep(ms(100)).await;
-    let others = (old.acquire(&places[1]).await.unwrap(), old.acquire(&places[2]).await.unwrap());
-    drop((first, others));
-    job.end().await.unwrap();
+async fn job_gets_its_turn_if_the_running_work_takes_most_of_max_wait() {
+    let locker = locker(ScriptedStore::with_watch(), LockSettings::builder());
+    let (waited, _) = run_jobs(&[locker], 8, 4, ms(900), 1).await;
+    assert!(waited <= ms(910), "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_for_free_places_does_not_wait_for_a_call_that_wants_others() {
+    let (store, places) = (ScriptedStore::with_watch(), limited(4).places());
+    let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(60)));
+    store.rival_takes(&places[0]);
+    let mut waiting = std::pin::pin!(locker.acquire_all(&places[..2]));
+    tokio::time::timeout(ms(100), &mut waiting).await.unwrap_err();
+    let _others = tokio::time::timeout(ms(100), locker.acquire_all(&places[2..])).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -257,12 +257,12 @@ async fn many_reports_of_a_key_cause_few_questions_until_the_next_renewal() {
         keys.iter().for_each(|key| store.push(Change::Key(key.clone())));
         sleep(ms(1)).await;
     }
-    // Three for each key, and then one in 100 ms for all keys together.
-    assert!((30..=33).contains(&(store.looks() - before)), "{} questions", store.looks() - before);
+    // Three for each key, and then one for each key in 100 ms.
+    assert!((30..=60).contains(&(store.looks() - before)), "{} questions", store.looks() - before);
     eventually("all renewals", secs(20), async || store.count(Op::Renew) >= 10).await;
     sleep(ms(1)).await;
     let looks = store.looks() - before;
-    assert!((40..65).contains(&looks), "{looks} questions: each key is watched again");
+    assert!((40..75).contains(&looks), "{looks} questions: each key is watched again");
     let start = Instant::now();
     store.delete(&keys[7]);
     assert_eq!(guards[7].held().lost().await, LostReason::Deleted);

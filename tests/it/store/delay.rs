@@ -93,6 +93,24 @@ async fn each_instance_delays_new_work_if_haproxy_has_not_marked_the_silent_mast
     .await;
 }
 
+/// The `command_timeout` is 2 s, so the request is not sent again before its connection is closed.
+#[tokio::test]
+async fn new_work_is_delayed_if_a_connection_hangs_for_a_second_and_is_closed_then() {
+    let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    new.use_connection_ids(200).await;
+    let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
+    let (locker, key) = (instance_on_this_thread(&endpoint.url()), key("k"));
+    take_turn(&locker, &key).await;
+    old.pause().await;
+    let switch = async {
+        sleep(secs(1)).await;
+        endpoint.repoint(new.addr());
+        endpoint.close_all();
+    };
+    tokio::join!(take_turn(&locker, &key), switch);
+    assert_eq!(recorded.sum(STORE_DELAYED, &[]), 1.0);
+}
+
 #[tokio::test]
 async fn close_of_side_connections_delays_nothing_and_a_later_fail_over_does() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
