@@ -34,6 +34,8 @@ COLORS = {
     "fail_open": "red", "no_key": "blue", "disabled": "text",
     # wake-ups
     "push": "green", "ttl": "yellow", "poll": "orange", "local": "blue",
+    # runs of jobs
+    "succeeded": "green", "failed": "red", "panicked": "dark-red", "stopped": "blue",
     # gauges
     "waiting": "orange", "held": "blue",
     # clients
@@ -193,6 +195,7 @@ LABEL_VALUES = {
     "cleanups_total": ["removed", "not_owned", "error", "dropped"],
     "lost_total": ["expired", "deleted", "taken_over", "unconfirmed", "max_hold"],
     "bypassed_total": ["fail_open", "no_key", "disabled"],
+    "job_runs_total": ["succeeded", "failed", "panicked", "stopped"],
     "wakeups_total": ["push", "ttl", "poll", "local"],
 }
 
@@ -352,6 +355,34 @@ def failed_ratio(by: str = "") -> str:
     return share(rate("rejections_total", by, 'status=~"500|503"'), by)
 
 
+def job_panels() -> list[tuple[int, dict[str, object]]]:
+    """Each instance reports the same ticks of a job, so these take the maximum instead of the sum."""
+    job = "cluster, namespace, job, lock"
+    legend = "{{namespace}} {{lock}}"
+    missed = f"max by ({job}) (increase({metric('job_missed_ticks_total')}{WINDOW}))"
+    # A new process reports 0, so the success may be known only to one that has ended.
+    success = f"max by ({job}) (max_over_time({metric('job_last_success_timestamp_seconds')}[7d]))"
+    deadline = f"max by ({job}) ({metric('job_deadline_timestamp_seconds')})"
+    to_deadline = lines("Time to a job's deadline", "Time until the next run has to start. Minutes below 0: the run is still under way, "
+                        "or the job is overdue. Below minus one period, a run counts as hanging. After a deployment, this shows "
+                        "the next tick even if the last one was missed.",
+                        [(f"({deadline} < +Inf) - time()", legend),
+                         (f"-max by ({job}) ({metric('job_period_seconds')}) and ({deadline} < time())", legend + " hangs below")],
+                        "s", legend="list", red="B")
+    del to_deadline["fieldConfig"]["defaults"]["min"]
+    return [
+        (6, lines("Job runs by outcome", "Runs of run_on_schedule and run_once. failed: the work returned an error, or a scheduled "
+                  "run reached max_hold. stopped: by a shutdown or a lost lock. Empty: the service has no job. Select a lock to see one job.",
+                  [(increase("job_runs_total", "outcome", window=WINDOW), "{{outcome}}")], "short", stack=True, bars=True,
+                  legend="list")),
+        (6, lines("Missed ticks", "Ticks whose time to start has passed without a success. A tick at which no instance was "
+                  "running is not counted.", [(missed, legend)], "short", bars=True, legend="list")),
+        (6, lines("Time since a job's last success", "Counted from the tick of that run. For a healthy job, this falls once in "
+                  "each period.", [(f"time() - ({success} > 0) and {deadline}", legend)], "s", legend="list")),
+        (6, to_deadline),
+    ]
+
+
 def overview():
     grid = Grid()
     grid.row("Are requests affected?")
@@ -422,8 +453,10 @@ def overview():
                  "their method is not locked. The panel 'Requests without a lock' shows which.",
                  ratio(rate("bypassed_total"), requests), "percentunit",
                  [("green", None), ("yellow", 0.0001), ("red", 0.5)], 1)),
-        (4, stat("Oldest held lock", "How long the oldest lock has been held. 0 if all are younger than a third of the ttl.",
-                 f"max ({metric('oldest_hold_seconds')})", "s", [("green", None), ("yellow", 120), ("red", 600)])),
+        (4, stat("Oldest held lock", "How long the oldest lock has been held. 0 if all are younger than a third of the ttl. "
+                 "Scheduled jobs are left out.",
+                 f"max ({metric('oldest_hold_seconds')} unless {metric('job_period_seconds')})", "s",
+                 [("green", None), ("yellow", 120), ("red", 600)])),
         (5, stat("Service instances down", "Instances that did not answer the last scrape.",
                  f"count ({UP}) - sum ({UP})", "short", [("green", None), ("red", 0.5)], 0)),
     )
@@ -490,25 +523,34 @@ def overview():
                   "was none. error, dropped: a lock may stay until its ttl has passed.",
                   [(rate("cleanups_total", "outcome"), "{{outcome}}")], "ops", stack=True, legend="list")),
     )
+    grid.row("Jobs", collapsed=True)
+    grid.line(9, *job_panels())
     grid.row("Lock store", collapsed=True)
     grid.line(
         9,
-        (5, lines("Store by instance", "Off: the instance cannot use the store. All instances off: the store is down. One: "
+        (8, lines("Store by instance", "Off: the instance cannot use the store. All instances off: the store is down. One: "
                   "its network or its configuration.",
                   [(f"min by (store, instance) ({metric('store_up', INSTANCE)})", "{{store}} {{instance}}")],
                   "bool_on_off", top=1, step=True, legend="list")),
-        (5, lines("Store operations", "Operations per second, failed ones included.",
+        (8, lines("Store operations", "Operations per second, failed ones included.",
                   [(rate(DURATION + "_count", "operation", selector=INSTANCE), "{{operation}}")], "ops",
                   stack=True, legend="list")),
-        (5, lines("Failed operations", "Per second, by operation and kind.",
+        (8, lines("Failed operations", "Per second, by operation and kind.",
                   [(rate("store_errors_total", selector=INSTANCE), "all"),
                    (rate("store_errors_total", "operation, kind", selector=INSTANCE) + " > 0",
                     "{{operation}} {{kind}}")], "ops", stack=True, bars=True, total="all", legend="list")),
-        (5, lines("Store reconnects", "Connections that replaced a broken one, or one to a former master. All instances at once: "
+    )
+    grid.line(
+        9,
+        (8, lines("Store reconnects", "Connections that replaced a broken one, or one to a former master. All instances at once: "
                   "the store restarted, or a fail-over.",
                   [(increase("store_reconnects_total", "store, instance", selector=INSTANCE, window=WINDOW),
                     "{{store}} {{instance}}")], "short", stack=True, bars=True)),
-        (4, lines("Changes are pushed", "Off: waiting requests poll, and a loss is noticed at the next renewal. Empty: no lock "
+        (8, lines("Delayed acquisitions", "Acquisitions whose work waited up to 0.5 s after a restart or fail-over of the store, "
+                  "so that former holders could stop first.",
+                  [(increase("store_delayed_acquisitions_total", "store, instance", selector=INSTANCE, window=WINDOW),
+                    "{{store}} {{instance}}")], "short", stack=True, bars=True)),
+        (8, lines("Changes are pushed", "Off: waiting requests poll, and a loss is noticed at the next renewal. Empty: no lock "
                   "was watched yet.",
                   [(f"min by (store, instance) ({metric('watch_up', INSTANCE)})", "{{store}} {{instance}}")],
                   "bool_on_off", top=1, step=True)),

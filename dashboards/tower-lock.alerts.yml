@@ -51,6 +51,7 @@ groups:
             Every request of lock {{ $labels.lock }} in {{ $labels.job }} runs without a lock ({{ $labels.reason }}). Within the last day requests were locked.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       # Keys that are unique for each request look like perfect health, except that no request ever finds its lock taken.
+      # A scheduled job is left out: its instances compete at each tick, but only while there are several.
       - alert: TowerLockContentionGone
         expr: |
           sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="acquired"}[30m]))
@@ -59,6 +60,8 @@ groups:
           > 20
           unless on (cluster, namespace, job, lock)
           sum by (cluster, namespace, job, lock) (increase(tower_lock_contention_total[30m])) > 0
+          unless on (cluster, namespace, job, lock)
+          tower_lock_job_period_seconds
         for: 5m
         labels:
           severity: warning
@@ -68,6 +71,7 @@ groups:
             At the rate of the last day, about {{ $value | humanize }} acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} should have found it taken in 30 minutes, but none did. Its keys may be wrong.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       # A lock that was requested all day, and is not any more. With a pause at the same time of the previous day, it stays silent.
+      # A scheduled job is left out: it may be in a long run, have a new schedule, or be removed.
       - alert: TowerLockRequestsGone
         expr: |
           min_over_time(job_lock:tower_lock_acquisitions:rate5m[1d] offset 6h) > 0
@@ -77,6 +81,8 @@ groups:
           tower_lock_build_info
           unless on (cluster, namespace, job, lock)
           increase(tower_lock_acquisitions_total[15m]) > 0
+          unless on (cluster, namespace, job, lock)
+          last_over_time(tower_lock_job_period_seconds[1d])
         for: 10m
         labels:
           severity: warning
@@ -101,6 +107,47 @@ groups:
           description: >-
             No instance of {{ $labels.job }} leads {{ $labels.lock }}, so its work does not run.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknoleader
+  - name: tower-lock.jobs
+    rules:
+      # A share, because a nightly job has only ten tries, and a call of run_once only one. A failure
+      # whose next try succeeds gives 50 %. A run that was stopped counts as neither.
+      - alert: TowerLockJobFailing
+        expr: |
+          sum by (cluster, namespace, job, lock) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome=~"failed|panicked"})
+          /
+          sum by (cluster, namespace, job, lock) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome!="stopped"})
+          > 0.6
+        for: 10m
+        keep_firing_for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A job fails.
+          description: >-
+            {{ $value | humanizePercentage }} of the recent runs of {{ $labels.lock }} in {{ $labels.job }} have returned an error or panicked.
+          runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
+      # A run that is under way gets one more period. One alert covers both cases: with two, a job whose
+      # tries keep starting and failing would switch between them, and reach the `for` of neither.
+      # `for` cannot replace the 180 s: with a period of seconds, each deadline has passed by the time
+      # that it is scraped and recorded.
+      - alert: TowerLockJobOverdue
+        expr: |
+          time() - job_lock:tower_lock_job_deadline_timestamp_seconds:max > 180
+          unless on (cluster, namespace, job, lock)
+          (
+            time() - job_lock:tower_lock_job_deadline_timestamp_seconds:max
+            < max by (cluster, namespace, job, lock) (tower_lock_job_period_seconds)
+            and on (cluster, namespace, job, lock)
+            tower_lock_held > 0
+          )
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: A scheduled job is overdue or hangs.
+          description: >-
+            A run of {{ $labels.lock }} in {{ $labels.job }} had to start {{ $value | humanizeDuration }} ago at the latest, and none has succeeded since.
+          runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjoboverdue
   # Requests are refused or wait although the store works.
   - name: tower-lock.contention
     rules:
@@ -135,9 +182,12 @@ groups:
           description: >-
             {{ $value | humanizePercentage }} of the acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} end without it because it stays held. That is at least twice as many as usual.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
+      # A scheduled job may run for hours. If it hangs, TowerLockJobOverdue fires.
       - alert: TowerLockHeldLeak
         expr: |
           max by (cluster, namespace, job, instance, lock) (tower_lock_oldest_hold_seconds) > 600
+          unless on (cluster, namespace, job, lock)
+          tower_lock_job_period_seconds
           or
           sum by (cluster, namespace, job, instance, lock) (increase(tower_lock_lost_total{reason="max_hold"}[10m])) > 0
         for: 1m

@@ -4,10 +4,12 @@ rule_files: [tower-lock.rules.yml, tower-lock.alerts.yml, tower-lock.latency-slo
 evaluation_interval: 5m
 group_eval_order:
   - tower-lock.rules
+  - tower-lock.job-rules
   - tower-lock.latency-rules
   - tower-lock.safety
   - tower-lock.release
   - tower-lock.leader
+  - tower-lock.jobs
   - tower-lock.contention
   - tower-lock.store
   - tower-lock.slo
@@ -231,3 +233,27 @@ tests:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockLatencyBudgetBurn",alertstate="firing"})
         eval_time: 3h30m
         exp_samples: [{labels: '{cluster="eu",namespace="prod"}', value: 4}]
+  - name: successes in staging do not hide that a job fails in prod
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_job_runs_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="bills",outcome="failed"}', values: '0+1x60'}
+      - {series: 'tower_lock_job_runs_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="bills",outcome="succeeded"}', values: '0+60x60'}
+    promql_expr_test:
+      - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{cluster="eu",namespace="prod"}', value: 1}]
+  - name: a run in staging does not hide that a job is overdue in prod
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_job_last_success_timestamp_seconds{cluster="eu",namespace="prod",job="shop",instance="a",lock="bills"}', values: '0x60'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{cluster="eu",namespace="prod",job="shop",instance="a",lock="bills"}', values: '900x60'}
+      - {series: 'tower_lock_job_period_seconds{cluster="eu",namespace="prod",job="shop",instance="a",lock="bills"}', values: '3600x60'}
+      - {series: 'tower_lock_held{cluster="eu",namespace="prod",job="shop",instance="a",lock="bills"}', values: '0x60'}
+      - {series: 'tower_lock_job_last_success_timestamp_seconds{cluster="eu",namespace="staging",job="shop",instance="a",lock="bills"}', values: '600x60'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{cluster="eu",namespace="staging",job="shop",instance="a",lock="bills"}', values: '4500x60'}
+      - {series: 'tower_lock_job_period_seconds{cluster="eu",namespace="staging",job="shop",instance="a",lock="bills"}', values: '3600x60'}
+      - {series: 'tower_lock_held{cluster="eu",namespace="staging",job="shop",instance="a",lock="bills"}', values: '2x60'}
+    promql_expr_test:
+      - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockJobOverdue",alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{cluster="eu",namespace="prod"}', value: 1}]

@@ -55,3 +55,53 @@ groups:
           sum by (cluster, namespace, job, lock) (rate(tower_lock_contention_total[30m]))
           /
           (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total[30m])) > 0)
+  - name: tower-lock.job-rules
+    rules:
+      # The series of run_once appear with its first call, and increase() misses the run that a new
+      # series begins with. So a series that is younger than the window counts with its whole value.
+      - record: job_lock_outcome:tower_lock_job_runs:increase15m
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            (last_over_time(tower_lock_job_runs_total[15m]) unless tower_lock_job_runs_total offset 15m)
+            or
+            increase(tower_lock_job_runs_total[15m])
+          )
+      # A new process knows of no success, and expects the first tick after its start. Without a
+      # memory, each deployment would hide a missed tick. So the next two rules read their own last
+      # value. They record only while the job has an instance, and forget it after a day without one.
+      #
+      # A success in the future comes from a wrong clock. Remembering it would hide all real ones.
+      - record: job_lock:tower_lock_job_last_success_timestamp_seconds:max
+        expr: |
+          max by (cluster, namespace, job, lock) (
+            tower_lock_job_last_success_timestamp_seconds
+            or
+            last_over_time(job_lock:tower_lock_job_last_success_timestamp_seconds:max[1d]) <= time()
+          )
+          and on (cluster, namespace, job, lock)
+          tower_lock_job_deadline_timestamp_seconds
+      # The first of these that exists:
+      # 1. +Inf, if the schedule has ended;
+      # 2. the deadline of the instances that have seen the newest success. Others may have missed the
+      #    end of a long run. The greatest deadline ever seen would be wrong for a shorter schedule;
+      # 3. the remembered deadline, except +Inf, because a deployment can give the job a new schedule;
+      # 4. the deadline of any instance.
+      - record: job_lock:tower_lock_job_deadline_timestamp_seconds:max
+        expr: |
+          (
+            max by (cluster, namespace, job, lock) (tower_lock_job_deadline_timestamp_seconds) == +Inf
+            or
+            max by (cluster, namespace, job, lock) (
+              tower_lock_job_deadline_timestamp_seconds
+              and
+              (tower_lock_job_last_success_timestamp_seconds > 0)
+              == on (cluster, namespace, job, lock) group_left ()
+              job_lock:tower_lock_job_last_success_timestamp_seconds:max
+            )
+            or
+            last_over_time(job_lock:tower_lock_job_deadline_timestamp_seconds:max[1d]) < +Inf
+            or
+            max by (cluster, namespace, job, lock) (tower_lock_job_deadline_timestamp_seconds)
+          )
+          and on (cluster, namespace, job, lock)
+          tower_lock_job_deadline_timestamp_seconds

@@ -4,10 +4,12 @@ rule_files: [tower-lock.rules.yml, tower-lock.alerts.yml, tower-lock.latency-slo
 evaluation_interval: 15m
 group_eval_order:
   - tower-lock.rules
+  - tower-lock.job-rules
   - tower-lock.latency-rules
   - tower-lock.safety
   - tower-lock.release
   - tower-lock.leader
+  - tower-lock.jobs
   - tower-lock.contention
   - tower-lock.store
   - tower-lock.slo
@@ -433,3 +435,32 @@ tests:
               description: No request of shop has asked for lock orders in 15 minutes. Before, requests did so around the clock.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsgone
       - {eval_time: 38h, alertname: TowerLockRequestsGone}
+  - name: job is remembered for a day without instances
+    interval: 15m
+    input_series:
+      - {series: 'tower_lock_job_last_success_timestamp_seconds{job="shop",instance="a",lock="bills"}', values: '600x3 stale'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{job="shop",instance="a",lock="bills"}', values: '4500x3 stale'}
+      - {series: 'tower_lock_job_last_success_timestamp_seconds{job="shop",instance="b",lock="bills"}', values: '_x80 0x40'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{job="shop",instance="b",lock="bills"}', values: '_x80 200000x40'}
+      - {series: 'tower_lock_job_last_success_timestamp_seconds{job="shop",instance="a",lock="forgotten"}', values: '600x3 stale'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{job="shop",instance="a",lock="forgotten"}', values: '4500x3 stale'}
+      - {series: 'tower_lock_job_last_success_timestamp_seconds{job="shop",instance="b",lock="forgotten"}', values: '_x110 0x10'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{job="shop",instance="b",lock="forgotten"}', values: '_x110 200000x10'}
+    promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="TowerLockJobOverdue",alertstate="firing"})
+        eval_time: 29h
+        exp_samples: [{labels: '{lock="bills"}', value: 1}]
+      - expr: job_lock:tower_lock_job_last_success_timestamp_seconds:max + 0
+        eval_time: 29h
+        exp_samples: [{labels: '{job="shop",lock="bills"}', value: 600}, {labels: '{job="shop",lock="forgotten"}', value: 0}]
+  - name: scheduled job that was removed does not warn of missing requests
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_build_info{job="shop",instance="a",version="0.1.0"}', values: '1x2000'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="bills",outcome="acquired"}', values: '0+60x1900 stale'}
+      - {series: 'tower_lock_job_period_seconds{job="shop",instance="a",lock="bills"}', values: '2x1900 stale'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 stale'}
+    promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="TowerLockRequestsGone",alertstate="firing"})
+        eval_time: 33h
+        exp_samples: [{labels: '{lock="orders"}', value: 1}]

@@ -6,10 +6,12 @@ evaluation_interval: 1m
 # Without an order the groups run at random, and an alert may read the recording of the minute before.
 group_eval_order:
   - tower-lock.rules
+  - tower-lock.job-rules
   - tower-lock.latency-rules
   - tower-lock.safety
   - tower-lock.release
   - tower-lock.leader
+  - tower-lock.jobs
   - tower-lock.contention
   - tower-lock.store
   - tower-lock.slo

@@ -2,7 +2,7 @@
 # Checks the files in this folder: their form, their names against those that the product exports, and the rules with
 # promtool. incidents/run.py checks them on services under load. README.md says more.
 #
-#   ./verify.sh    ORDERS=path/of/orders saves the build; the example `leader` has to be beside it
+#   ./verify.sh    ORDERS=path/of/orders saves the build; the examples `leader` and `faulty_job` have to be beside it
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(dirname "$here")
@@ -61,7 +61,7 @@ install_missing() {
 
 check "programs are installed" install_missing
 if [ -z "${ORDERS:-}" ]; then
-    ORDERS=$(cd "$root" && cargo build --quiet --example orders --example leader --all-features --message-format json |
+    ORDERS=$(cd "$root" && cargo build --quiet --example orders --example leader --example faulty_job --all-features --message-format json |
         jq -r 'select(.target.name == "orders" and .executable != null).executable')
 fi
 boards=("$here/tower-lock-overview.json" "$here/tower-lock-detail.json")
@@ -73,15 +73,17 @@ check "Grafana's types" node "$tools/typecheck.mjs" "${boards[@]}"
 check "compose stack" node "$tools/compose.mjs" "$root/examples/observability" "$work"
 
 # What instances export before their first request. Prometheus only parses the queries.
-read -r orders_port leader_port prometheus_port < <(free_ports 3)
+read -r orders_port leader_port job_port prometheus_port < <(free_ports 4)
 prometheus=http://127.0.0.1:$prometheus_port
 start "$ORDERS" --listen "127.0.0.1:$orders_port"
 start "$(dirname "$ORDERS")/leader" --listen "127.0.0.1:$leader_port"
+start "$(dirname "$ORDERS")/faulty_job" --listen "127.0.0.1:$job_port"
 start prometheus --config.file=/dev/null --storage.tsdb.path="$work/data" --web.listen-address="127.0.0.1:$prometheus_port"
 fetch "$prometheus/-/ready" >/dev/null
 fetch "http://127.0.0.1:$orders_port/metrics" >"$work/cold.txt"
 check "promtool check metrics" promtool check metrics <"$work/cold.txt"
 fetch "http://127.0.0.1:$leader_port/metrics" | grep tower_lock_leader >>"$work/cold.txt"
+fetch "http://127.0.0.1:$job_port/metrics" | grep tower_lock_job_ >>"$work/cold.txt"
 check "names" python3 "$tools/names.py" "$root" "$work/cold.txt"
 check "dashboard lint" python3 "$tools/lint.py" "$prometheus" "$work/cold.txt" "${boards[@]}"
 

@@ -7,10 +7,11 @@ import random
 import signal
 import threading
 import time
+import urllib.request
 from dataclasses import dataclass, field
 from typing import Callable
 
-from service import Idle, Leaders, Recipe, Service, Single, fake_clock, free_port
+from service import Idle, Jobs, Leaders, LongJobs, RareJobs, Recipe, Service, Single, SingleJob, fake_clock, free_port
 
 CAUSES = {}
 
@@ -303,6 +304,73 @@ def leader(service: Leaders) -> None:
     for i in range(2):
         service.replace_instance(i)
         time.sleep(2)
+
+
+def runs(outcome: str) -> tuple[str, str, dict[str, str]]:
+    return ("panel", "Job runs by outcome", {"outcome": outcome})
+
+
+NO_SUCCESS = ("panel", "Time since a job's last success", {"lock": "bills"})
+
+
+@cause("TowerLockJobFailing", 16, runs("failed"), must={"TowerLockJobOverdue"}, service=Jobs, quick=True)
+def job_fails(service: Jobs) -> None:
+    """Since a deployment, each run of a job returns an error."""
+    for i in range(service.count):
+        service.replace_instance(i, "--fault", "fails")
+
+
+@cause("TowerLockJobFailing", 16, runs("panicked"), must={"TowerLockJobOverdue"}, service=SingleJob, quick=True)
+def job_panics(service: SingleJob) -> None:
+    """Since a deployment, each run of a job panics."""
+    service.replace_instance(0, "--fault", "panics")
+
+
+@cause("TowerLockJobFailing", 13, ("log", "job returned an error", "report"), service=SingleJob, quick=True)
+def job_fails_once(service: SingleJob) -> None:
+    """The first and only call of run_once fails."""
+    urllib.request.urlopen(f"http://127.0.0.1:{service.ports[0]}/report", data=b"", timeout=60).close()
+
+
+@cause("TowerLockJobOverdue", 10, NO_SUCCESS, service=Jobs, quick=True)
+def job_hangs(service: Jobs) -> None:
+    """Since a deployment, the run of a job never ends."""
+    for i in range(service.count):
+        service.replace_instance(i, "--fault", "hangs")
+
+
+@cause("TowerLockJobOverdue", 25, NO_SUCCESS, also={"TowerLockInstanceSilent"}, service=RareJobs, quick=True)
+def job_skipped(service: RareJobs) -> None:
+    """All instances are down at a tick, and new ones start when it is too late to run it."""
+    time.sleep((-2 - time.time()) % service.period)
+    for instance in service.instances:
+        instance.kill()
+    time.sleep(6)
+    for i in range(service.count):
+        service.replace_instance(i)
+
+
+@cause(service=Jobs, quick=True)
+def job_deployed(service: Jobs) -> None:
+    """A healthy job has two rolling restarts, then a scale-down."""
+    for i in (0, 1, 0, 1):
+        service.replace_instance(i)
+        time.sleep(2.5)
+    service.remove_instance(1)
+
+
+@cause(service=RareJobs, quick=True)
+def rare_job_deployed(service: RareJobs) -> None:
+    """A healthy job has a rolling restart between two ticks."""
+    time.sleep((5 - time.time()) % service.period)
+    for i in range(service.count):
+        service.replace_instance(i)
+        time.sleep(2)
+
+
+@cause(service=LongJobs, quick=True)
+def long_job(service: LongJobs) -> None:
+    """A healthy job runs for most of its period."""
 
 
 @cause()

@@ -10,8 +10,8 @@ second. It has the shipped rules, but they run FACTOR times as fast, so a minute
 
 For each cause: no alert fires before it, the expected alert fires in time, no other alert does that `also` does not name, and the
 first step of the alert's section in RUNBOOK.md shows the cause: the panel that it names has the expected series, or the log
-line has the expected text. ORDERS=path/of/orders, with `leader` beside it, and RECIPES=path/of/metrics-recipes save the builds;
-KEEP=folder keeps logs and the data of Prometheus.
+line has the expected text. ORDERS=path/of/orders, with `leader` and `faulty_job` beside it, and RECIPES=path/of/metrics-recipes
+save the builds; KEEP=folder keeps logs and the data of Prometheus.
 
 With all or the quick causes, whole_run.py then checks the panels and metrics; VICTORIA=1 also runs the panels on victoria-metrics.
 `PICTURES=1 run.py bad_day` draws overview.png and detail.png (needs Chromium and 420 MB from npm).

@@ -67,7 +67,7 @@ def until_open(port, what):
 class Service:
     """Each instance costs processor time for its scrapes, so there are as few as the causes need."""
     program, count = "orders", 2
-    more_options = ("--max-wait", "1s", "--inspect")
+    more_options: tuple[str, ...] = ("--max-wait", "1s", "--inspect")
     namespace = ""  # a label of the targets; Prometheus drops an empty one
 
     def __init__(self, name, folder, path, ttl):
@@ -195,6 +195,30 @@ class Leaders(Service):
 
     def load(self) -> None:
         """A leader gets no requests."""
+
+
+class Jobs(Service):
+    """Two instances of the example `faulty_job`, with a tick every 2 s."""
+    program, count = "faulty_job", 2
+    more_options = ()
+
+    def load(self) -> None:
+        """A job gets no requests."""
+
+
+class SingleJob(Jobs):
+    count, namespace = 1, "prod"
+
+
+class RareJobs(Jobs):
+    """The period is longer than the wait of the alert, as that of a nightly job is."""
+    period = 40
+    more_options = ("--every", f"{period}s")
+
+
+class LongJobs(Jobs):
+    """A run lasts far beyond its deadline, and for 15 minutes on the clock of the rules."""
+    more_options = ("--every", "50s", "--work", "45s")
 
 
 class Recipe(Service):

@@ -10,7 +10,8 @@ from prometheus import Prometheus
 DASHBOARDS = pathlib.Path(__file__).resolve().parent.parent
 BOARDS = [DASHBOARDS / "tower-lock-overview.json", DASHBOARDS / "tower-lock-detail.json"]
 # Together, these causes move every metric and fill every panel.
-BUSY = ("outage", "overwritten", "too_long", "hot_order", "blocked", "leader")
+ORDERS = ("outage", "overwritten", "too_long", "hot_order", "blocked")
+BUSY = (*ORDERS, "leader", "job_fails", "job_panics")
 NEEDED = {*BUSY, "idle"}
 
 
@@ -37,7 +38,8 @@ def problems(prometheus: Prometheus, victoria: Prometheus | None, phases: pathli
     if "empty" not in panels("loaded", prometheus, "idle"):
         yield "panels.py does not notice the empty panels of a service without requests"
     # The instance without requests shows how many series there are before the first order.
-    sizes = prometheus.get("/api/v1/query", query=f'max_over_time(scrape_samples_scraped{{job=~"{jobs}|idle",job!="leader"}}[1h])')
+    orders = "|".join(ORDERS)
+    sizes = prometheus.get("/api/v1/query", query=f'max_over_time(scrape_samples_scraped{{job=~"{orders}|idle"}}[1h])')
     if len(counts := {series["value"][1] for series in sizes["data"]["result"]}) != 1:
         yield f"the number of series depends on the traffic: {counts}"
     for group in prometheus.get("/api/v1/rules")["data"]["groups"]:

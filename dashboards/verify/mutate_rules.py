@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 FOLDER = pathlib.Path(sys.argv[1])
 RULE_FILES = ["tower-lock.rules.yml", "tower-lock.alerts.yml", "tower-lock.latency-slo.yml"]
-TEST_FILES = ["tower-lock.test.yml", "tower-lock.slow.test.yml"]
+TEST_FILES = ["tower-lock.test.yml", "tower-lock.slow.test.yml", "tower-lock.jobs.test.yml"]
 
 
 def read_rules():
@@ -81,6 +81,13 @@ def mutants(text):
         ("without late", r"error\|late\|not_owned", "error|not_owned"),
         ("without not_owned", r"error\|late\|not_owned", "error|late"),
         ("without error", r"error\|late\|not_owned", "late|not_owned"),
+        ("without panicked", r"failed\|panicked", "failed"),
+        ("stopped counts", 'outcome!="stopped"', 'outcome=~".+"'),
+        ("new series ignored", r"\n +\(last_over_time.* offset 15m\)\n +or", ""),
+        ("no memory", r"\n +or\n +last_over_time\(job_lock:.*", ""),
+        ("everything remembered", r" (<= time\(\)|< \+Inf)", ""),
+        ("end of the schedule ignored", r"\n.* == \+Inf\n +or", ""),
+        ("removed job recorded", r"\n +and on \(.*\)\n +tower_lock_job_deadline.*", ""),
         ("max for min", r"min by", "max by"),
         ("no unless", r"\n +unless on.*\n.*", ""),
         ("short window ignored", r"\n +and on \(.*job, lock\)\n.*ratio_rate.*", ""),

@@ -87,7 +87,7 @@ same("the table of reasons in RUNBOOK.md",
      scraped["tower_lock_lost_total"]["reason"])
 same("the table of alerts in README.md",
      set(re.findall(r"^\| `(TowerLock\w+)` ", (here / "README.md").read_text(), re.M)), alerts)
-tests = "\n".join((here / name).read_text() for name in ("tower-lock.test.yml", "tower-lock.slow.test.yml"))
+tests = "\n".join((here / name).read_text() for name in ("tower-lock.test.yml", "tower-lock.slow.test.yml", "tower-lock.jobs.test.yml"))
 tested = {a for a in alerts if re.search(rf"alertname: {a}\n +exp_alerts", tests)}
 silent = {a for a in alerts if re.search(rf"alertname: {a}(\}}|\n(?! +exp_alerts))", tests)}
 same("the set of tests that fire", tested, alerts)

@@ -1,0 +1,110 @@
+//! A scheduled job that can be made to fail or hang, to try the alerts in `dashboards`.
+//!
+//! `cargo run --example faulty_job -- --listen 127.0.0.1:3000 --fault fails` serves `/metrics`.
+//! `POST /report` calls `run_once` with work that always fails.
+
+#![allow(missing_docs, reason = "a program, not a library")]
+#![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
+
+#[path = "common/arguments.rs"]
+mod arguments;
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::State;
+use axum::routing::post;
+use clap::{Parser, ValueEnum};
+use tokio::net::TcpListener;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use tower_redis_lock::{LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule, lock_key};
+
+/// Runs the job `bills` on a schedule, and serves its metrics.
+#[derive(Parser)]
+struct Options {
+    /// Address on which to serve /metrics and /report
+    #[arg(long, default_value = "127.0.0.1:3000")]
+    listen: SocketAddr,
+
+    /// URL of the Redis server that stores the locks; without it, this is the only instance
+    #[arg(long, env = "REDIS_URL", hide_env_values = true)]
+    redis_url: Option<String>,
+
+    /// Name of this instance, for the logs of the others
+    #[arg(long, default_value = "faulty-job", value_parser = OwnerLabel::new)]
+    instance: OwnerLabel,
+
+    /// The ttl of the locker
+    #[arg(long, default_value = "30s", value_parser = arguments::duration)]
+    ttl: Duration,
+
+    /// The period of the job
+    #[arg(long, default_value = "2s", value_parser = arguments::duration)]
+    every: Duration,
+
+    /// How late a run may start
+    #[arg(long, default_value = "3s", value_parser = arguments::duration)]
+    start_within: Duration,
+
+    /// How long a healthy run takes
+    #[arg(long, default_value = "1s", value_parser = arguments::duration)]
+    work: Duration,
+
+    /// What goes wrong in each run
+    #[arg(long)]
+    fault: Option<Fault>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Fault {
+    Fails,
+    Panics,
+    Hangs,
+}
+
+async fn send_bills(run: Run, work: Duration, fault: Option<Fault>) -> Result<(), &'static str> {
+    let work = match fault {
+        Some(Fault::Fails) => return Err("the mail server refuses the bills"),
+        Some(Fault::Panics) => panic!("a bill has no address"),
+        Some(Fault::Hangs) => Duration::MAX,
+        None => work,
+    };
+    tokio::select! {
+        () = sleep(work) => Ok(()),
+        () = run.shutting_down() => Err("the bills are left to another instance"),
+    }
+}
+
+async fn report(State(locker): State<Locker>) -> Result<String, String> {
+    let key = lock_key!("report").map_err(|error| error.to_string())?;
+    let work = |_| async { Err::<(), _>("the report has no template") };
+    Ok(format!("{:?}\n", locker.with_name("report").run_once(&key, Duration::from_secs(60), work).await))
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let Options { listen, redis_url, instance, ttl, every, start_within, work, fault } = arguments::parse();
+    let mut terminate = signal(SignalKind::terminate())?;
+
+    let app = Router::new().route("/report", post(report));
+    #[cfg(feature = "prometheus")]
+    let app = app.route_service("/metrics", tower_redis_lock::telemetry::prometheus::install_all()?);
+
+    let locker = match redis_url {
+        Some(url) => Locker::builder(RedisStore::new(&url)?, "billing:"),
+        None => Locker::builder(MemoryStore::new(), "billing:"),
+    };
+    let settings = LockSettings::builder().ttl(ttl).build()?;
+    let locker = locker.name("bills").owner(instance).settings(settings).build()?;
+    let schedule = Schedule::every(every)?.start_within(start_within);
+    tokio::spawn(locker.run_on_schedule("bills", schedule, move |run| send_bills(run, work, fault)));
+
+    let (listener, app) = (TcpListener::bind(listen).await?, app.with_state(locker.clone()));
+    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    locker.serve_until(terminate.recv(), Duration::from_secs(5), server).await?;
+    Ok(())
+}
