@@ -350,6 +350,14 @@ def job_skipped(service: RareJobs) -> None:
         service.replace_instance(i)
 
 
+@cause(also=STORE_FAILS, service=SingleJob, quick=True)
+def job_interrupted(service: SingleJob) -> None:
+    """Redis restarts three times under a job, which recovers before it is overdue."""
+    for _ in range(3):
+        service.restart_redis(after=3)
+        time.sleep(6)
+
+
 @cause(service=Jobs, quick=True)
 def job_deployed(service: Jobs) -> None:
     """A healthy job has two rolling restarts, then a scale-down."""

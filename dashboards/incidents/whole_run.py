@@ -11,7 +11,7 @@ DASHBOARDS = pathlib.Path(__file__).resolve().parent.parent
 BOARDS = [DASHBOARDS / "tower-lock-overview.json", DASHBOARDS / "tower-lock-detail.json"]
 # Together, these causes move every metric and fill every panel.
 ORDERS = ("outage", "overwritten", "too_long", "hot_order", "blocked")
-BUSY = (*ORDERS, "leader", "job_fails", "job_panics")
+BUSY = (*ORDERS, "leader", "job_fails", "job_panics", "job_interrupted")
 NEEDED = {*BUSY, "idle"}
 
 
