@@ -113,9 +113,9 @@ groups:
       # whose next try succeeds gives 50 %. A run that was stopped counts as neither.
       - alert: TowerLockJobFailing
         expr: |
-          sum by (cluster, namespace, job, lock) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome=~"failed|panicked"})
+          sum without (outcome) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome=~"failed|panicked"})
           /
-          sum by (cluster, namespace, job, lock) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome!="stopped"})
+          sum without (outcome) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome!="stopped"})
           > 0.6
         for: 10m
         keep_firing_for: 15m

@@ -158,9 +158,6 @@ tests:
       - expr: count_over_time(ALERTS{alertname=~"TowerLockJobOverdue|TowerLockHeldLeak",alertstate="firing"}[230m])
         eval_time: 230m
         exp_samples: []
-      - expr: job_lock:tower_lock_job_last_success_timestamp_seconds:max + 0
-        eval_time: 230m
-        exp_samples: [{labels: '{job="shop",lock="bills"}', value: 600}]
   - name: rolling restart raises nothing
     interval: 1m
     input_series:

@@ -101,12 +101,11 @@ def mutants(text):
 def related(name):
     """Names that the rule uses or that use it, itself included; read from the texts."""
     names = {name}
+    # A rule reads only earlier ones, so one pass in each direction also finds indirect uses.
     for _, other, text in RULES:
-        if name in text:
+        if any(n in text for n in names):
             names.add(other)
-        if other == name:
-            names |= {n for _, n, _ in RULES if n in text}
-    for _, other, text in RULES:  # what the dependents need in turn
+    for _, other, text in reversed(RULES):
         if other in names:
             names |= {n for _, n, _ in RULES if n in text}
     return names
