@@ -21,7 +21,8 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Why a prefix is probably not what was meant: a file or a shell has left something in it.
+/// Describes what is suspicious about a key prefix: it is empty, or contains a character such as a
+/// quote or a line end that a file or a shell has probably left in it. `None` if it looks right.
 pub(crate) fn prefix_problem(prefix: &[u8]) -> Option<String> {
     if prefix.is_empty() {
         return Some("is empty".to_owned());

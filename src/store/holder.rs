@@ -17,11 +17,13 @@ pub struct Holder {
     remaining: Option<Duration>,
     in_this_process: bool,
     key: Option<LockKey>,
-    /// The position of the refused token in the queue of the store, from 1; 0 without an entry.
+    /// The position in the store's queue of the waiter whose attempt this holder has blocked,
+    /// counted from 1. Zero if that waiter has no entry in the queue.
     pub(crate) position: u8,
 }
 
-/// Most characters of another program's text that are shown: enough for a name, and not for a secret.
+/// If another program has stored its own text in a lock's key, logs show at most this many
+/// characters of it: enough to recognise a name, and too few to reveal a secret token.
 const SHOWN: usize = 20;
 
 impl Holder {
@@ -102,7 +104,8 @@ impl fmt::Display for Holder {
         match &self.token {
             None => f.write_str("unknown"),
             Some(token) if token.is_finished() => {
-                // First, because the label can be any text.
+                // The mark comes before the token. After it, the mark could be confused with the
+                // label, which can be any text.
                 f.write_str("(finished) ")?;
                 token.show(f)
             }

@@ -27,7 +27,8 @@ pub struct MemoryStore {
 #[derive(Default)]
 struct Locks {
     held: HashMap<LockKey, Entry>,
-    /// One counter for all keys, so the numbers of each key increase.
+    /// The last fencing token that was issued. One counter serves all keys, which is enough to make
+    /// the tokens of each key increase.
     last_fence: u64,
     sweep_at: usize,
 }
@@ -44,7 +45,8 @@ impl Entry {
     }
 }
 
-/// Expired locks are removed when the number of locks has doubled, but not below this.
+/// The store removes expired locks whenever its map has doubled in size since the last sweep, but
+/// only if the map has at least this many entries.
 const MIN_SWEEP: usize = 1024;
 
 impl MemoryStore {
@@ -95,7 +97,7 @@ impl Locks {
     }
 }
 
-/// Without the keys, which must not get into logs.
+/// Leaves out the keys of the locks, which must not get into logs.
 impl fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryStore").finish_non_exhaustive()

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct ServerMonitor {
     pub(super) server: Arc<dyn Monitored>,
-    /// Counts how often all held locks have to be renewed at once.
+    /// A counter that the store increases whenever all held locks have to be renewed at once. A
+    /// notification without an increase asks for the retry of just one failed renewal.
     pub(super) changes: watch::Receiver<u64>,
     pub(super) seen: u64,
 }
@@ -20,7 +21,8 @@ pub struct ServerMonitor {
 /// Which held locks the engine has to renew at once, to find out whether they are still there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recheck {
-    /// The server may have been replaced.
+    /// Renew all held locks, because the server may have been restarted or replaced and have lost
+    /// them.
     All,
     /// Retry only one failed renewal: retrying all of them would flood a server that is still loading.
     OneThatFails,
@@ -32,19 +34,22 @@ pub(super) trait Monitored: Debug + Send + Sync {
 }
 
 impl ServerMonitor {
-    /// For how long no work may start, so that earlier holders can notice their loss. Usually zero.
+    /// For how long new work has to wait after a restart or fail-over, so that earlier holders can
+    /// notice that their locks are lost. Usually zero.
     pub(crate) fn start_delay(&self) -> Duration {
         self.server.start_delay()
     }
 
-    /// Stays connected to the server, or to its successor, as long as it is polled.
+    /// Returns a future that keeps reconnecting to the server, or to the new master after a
+    /// fail-over, so that holders notice a restart quickly. It runs until it is dropped.
     pub(crate) fn follow(&self) -> BoxFuture<'static, ()> {
         self.server.follow()
     }
 
-    /// Returns when held locks have to be renewed at once. Cancel safe.
+    /// Waits until the store asks for held locks to be renewed at once, and returns which ones.
+    /// Cancel safe.
     pub(crate) async fn changed(&mut self) -> Recheck {
-        // The sender lives as long as `server`.
+        // `changed` cannot fail, because `self.server` keeps the sender of the channel alive.
         let _ = self.changes.changed().await;
         let count = *self.changes.borrow_and_update();
         if std::mem::replace(&mut self.seen, count) == count { Recheck::OneThatFails } else { Recheck::All }

@@ -14,7 +14,8 @@ use parking_lot::Mutex;
 #[derive(Default)]
 pub struct Unanswered {
     connections: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
-    /// See [`has_reached_redis`](Self::has_reached_redis).
+    /// Set when Redis has answered an attempt of this acquisition, see
+    /// [`has_reached_redis`](Self::has_reached_redis).
     has_reached_redis: AtomicBool,
 }
 

@@ -13,16 +13,16 @@ use crate::store::{
     StoreErrorKind, Unanswered,
 };
 
-/// Longer than any test runs.
+/// A ttl that is longer than any test runs, for locks that must not expire.
 pub(super) const LONG: Duration = Duration::from_secs(60);
-/// Short enough to wait for.
+/// A ttl that is short enough for a test to wait until the lock expires.
 pub(super) const SHORT: Duration = Duration::from_millis(300);
 /// Time limit for each operation, so that a test cannot hang.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
 /// By how much the clocks of store and test may differ over [`SHORT`].
 pub(super) const TOLERANCE: Duration = Duration::from_millis(20);
 
-/// A token and the key that it acquires.
+/// One contender in a test: a token, the key that it tries to lock, and the store.
 pub(super) struct Claim<'a, S> {
     pub(super) store: &'a S,
     pub(super) key: LockKey,
@@ -37,7 +37,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
         Self { store, key, token, unanswered: Unanswered::new() }
     }
 
-    /// Another token for the same key.
+    /// A second contender for the same key, with a new token.
     pub(super) fn rival(&self) -> Self {
         Self {
             store: self.store,
@@ -64,7 +64,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
         assert_eq!(acquired, Acquire::Acquired, "{:?} was not free", self.key);
     }
 
-    /// The remaining time that a refused attempt reports.
+    /// Makes an attempt that must be refused, and returns the remaining ttl that the store reports
+    /// for the holder.
     pub(super) async fn refused(&self) -> Duration {
         match self.acquire(LONG).await {
             Acquire::Held(holder) if holder.remaining().is_some() => holder.remaining().unwrap_or_default(),
@@ -72,7 +73,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
         }
     }
 
-    /// The holder that a refused attempt reports.
+    /// Makes an attempt with another token, which must be refused, and returns the holder's token
+    /// that the store reports.
     pub(super) async fn reported_holder(&self) -> Option<OwnerToken> {
         match self.rival().acquire(LONG).await {
             Acquire::Held(holder) => holder.token().cloned(),
@@ -116,7 +118,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
         match self.store.clean_up(self.owned(), &self.unanswered).await {
             Ok(Release::Released | Release::Missing) => {}
             Ok(Release::NotOwned | Release::PassedOn) => panic!("{:?} is held by another token", self.key),
-            // The connection is lost. An acquire that is still on its way arrives within the time limit.
+            // The store has lost the connection, and cannot order the release after the acquire.
+            // Wait until a late acquire has arrived, and then release the lock.
             Err(error) if error.kind() == StoreErrorKind::Connect => {
                 sleep(SHORT).await;
                 self.release().await;

@@ -44,7 +44,8 @@ pub async fn a_token_that_holds_the_lock_acquires_it_again_with_a_fresh_ttl<S: L
     };
     holder.lock(LIMIT * 3).await;
     again(LONG, holder.attempt(LONG).next()).await;
-    // A first attempt that was sent twice, because the connection was closed.
+    // An attempt with the number 1 must succeed too: a store may send the first attempt twice if
+    // its connection was closed.
     again(LONG * 2, holder.attempt(LONG * 2)).await;
     assert_eq!(holder.release().await, Release::Released);
 }
@@ -81,7 +82,8 @@ pub async fn keys_are_kept_apart_byte_by_byte<S: LockStore>(store: &S) {
     ];
     let base = Claim::on(store, "bytes");
     let claims = names.map(|name| {
-        // The name comes first, because a cluster evaluates the first braces of a key.
+        // Put the name first, so that its braces are the key's hash tag: a cluster uses only the
+        // first pair of braces.
         let key = key(&[name, base.key.as_bytes()]);
         Claim { key, token: OwnerToken::random(), store, unanswered: Unanswered::new() }
     });

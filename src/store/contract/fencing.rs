@@ -10,7 +10,8 @@ pub async fn fencing_tokens_grow_strictly_over_all_holders<S: LockStore>(store: 
     for round in 0..50 {
         let holder = first.rival();
         holder.lock(LONG).await;
-        // The holders get 0, 1 and 2 numbers in turn. Those without a number renew their locks.
+        // The holders take 0, 1 and 2 fencing tokens in turn. A holder that takes none renews its
+        // lock instead, which must not disturb the sequence.
         if round % 3 == 0 {
             holder.renew(LONG).await;
         }

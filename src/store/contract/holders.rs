@@ -16,7 +16,7 @@ use crate::store::{
 pub async fn a_refusal_names_the_holder<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "holder");
     let Some(part) = OwnerLabel::from_untrusted([b'x'; 64]) else { panic!("a label") };
-    // The longest possible token.
+    // Two joined labels make the longest possible token, which the store must report in full.
     let labelled = Claim { token: OwnerToken::labelled(&part.and(&part)), ..holder.rival() };
     holder.lock(LONG).await;
     assert_eq!(holder.reported_holder().await, Some(holder.token.clone()));

@@ -1,4 +1,8 @@
-//! Releases that cannot overtake an attempt without an answer.
+//! Removes a token from Redis after an attempt to acquire a lock got no answer.
+//!
+//! Such an attempt may still be on its way, so the release is sent behind it on the same
+//! connection. On another connection, the release could arrive first, and the late attempt would
+//! then leave the key locked until its ttl ends.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,22 +15,26 @@ use super::connection::link::{Order, Reply, Sent};
 use super::protocol::request::Request;
 use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// A connection that does not answer a release within this time and two round trips is replaced. It is
-/// the default time limit of a command.
+/// If a connection does not answer a clean-up's release within this time plus two round trips, it
+/// is marked for replacement. The value is the default time limit of a command.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
-/// The result of an attempt whose reply has arrived.
+/// Passes on `result`, the parsed reply to an attempt. If the reply could not be parsed, the
+/// attempt is recorded as unanswered, so that its token is cleaned up later.
 pub(super) fn resolved<T>(
     attempt: &Attempt<'_>,
     reply: &Reply,
     result: Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    // It was the reply to another command.
+    // A reply that does not fit belongs to another command, so the attempt itself has no answer and
+    // may still take the lock.
     result.inspect_err(|_| attempt.unanswered.add(reply.link.sent()))
 }
 
-/// Sends `release` on every connection that may still deliver an attempt of the token. If one of them has
-/// answered its attempts and ended, this also awaits the `usual` release.
+/// Sends `release` on every connection that may still deliver an attempt of the token, so that
+/// Redis executes it after that attempt. If an attempt can no longer arrive but its connection has
+/// not executed the release, this also awaits `usual`, an ordinary release on the current
+/// connection.
 pub(super) async fn clean_up(
     release: &Request<'_>,
     limit: Duration,
@@ -37,7 +45,8 @@ pub(super) async fn clean_up(
     let mut attempts: Vec<Arc<Sent>> = attempts.collect();
     attempts.sort_unstable_by_key(|sent| sent.link.as_ptr());
     attempts.dedup_by_key(|sent| sent.link.as_ptr());
-    // Replies may not arrive, so it cannot wait to hear that the script is unknown.
+    // Send the script as source text. The replies on these connections may never arrive, so the
+    // clean-up cannot wait for `NOSCRIPT` and then send the script again.
     let release = &release.in_full();
     let answers = join_all(attempts.iter().map(|sent| timeout(limit, follow(sent, release, limit)))).await;
     let answers =
@@ -53,7 +62,9 @@ pub(super) async fn clean_up(
         .unwrap_or(Release::Missing))
 }
 
-/// `None` if the attempt cannot arrive any more, but may have been executed.
+/// Sends `release` on the connection of one unanswered attempt. Returns `None` if the attempt can
+/// no longer arrive but may have taken the lock, so that the caller must release it on another
+/// connection. Fails if the attempt may still arrive.
 async fn follow(sent: &Sent, release: &Request<'_>, limit: Duration) -> Result<Option<Release>, StoreError> {
     let mut order = sent.order.clone();
     let ended = async {
@@ -68,27 +79,31 @@ async fn follow(sent: &Sent, release: &Request<'_>, limit: Duration) -> Result<O
         let reply = match timeout(SILENT_AFTER + link.round_trip() * 2, &mut reply).await {
             Ok(reply) => reply,
             Err(_) => {
-                // If requests are cancelled early, none of them notices that the connection is silent.
+                // Have the silent connection replaced. If all requests are cancelled before their
+                // time limit, none of them would notice that it no longer answers.
                 link.suspect();
                 reply.await
             }
         };
         match reply.and_then(|reply| reply.released()) {
             Ok(release) => Ok(Some(release)),
-            // The server has refused the release, so it has read the attempt before it.
+            // The server has refused the release, so it has already read the attempt that was sent
+            // before it. The attempt cannot arrive late any more.
             Err(error) if error.kind().is_refusal() => Ok(None),
             Err(error) => Err(order_is_lost(&error.to_string())),
         }
     };
     tokio::select! {
         biased;
-        // A connection that has answered its attempts answers this release too, which may have removed the token.
+        // Stop waiting only if the connection was lost. If it was closed in order, it has answered
+        // this release too, and that answer says whether the token was removed.
         Err(error) = ended => Err(error),
         answered = answered => answered,
     }
 }
 
-/// The kind that the contract of a store prescribes.
+/// The error for a clean-up that cannot make sure that its release runs after the attempt. The
+/// contract of `LockStore::clean_up` prescribes the kind `Connect` for this.
 fn order_is_lost(cause: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Connect, format!("an attempt may still arrive: {cause}"))
 }

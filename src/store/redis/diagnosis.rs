@@ -127,8 +127,9 @@ pub(super) fn tls(connector: &Connector) -> Finding {
     }
 }
 
-/// The store follows the majority of the addresses in its URL. With one address, it believes
-/// whichever sentinel answers there, so an outdated one gives some processes another master.
+/// Warns if the URL lists only one sentinel. The store follows the majority of the listed
+/// sentinels. With one address it believes whichever sentinel answers there, so an outdated one can
+/// send some processes to another master.
 pub(super) fn sentinels(router: &Router) -> Option<Finding> {
     let Router::Master(sentinels) = router else { return None };
     let names: BTreeSet<_> = sentinels.names().map(|name| name.to_ascii_lowercase()).collect();
@@ -146,7 +147,8 @@ pub(super) fn prefix(prefix: &[u8]) -> Option<Finding> {
     Some(Finding::weak("prefix", prefix_problem(prefix)?, advice))
 }
 
-/// The topics that a store has warned about.
+/// The topics of the start-up check for which the store has logged a warning, so that each is
+/// logged only once.
 #[derive(Default)]
 pub(super) struct Warned(Mutex<Vec<&'static str>>);
 
@@ -155,7 +157,8 @@ impl Warned {
         self.0.lock().contains(&topic)
     }
 
-    /// Logs a finding with advice, once. The connector logs the role itself, also without a check.
+    /// Logs a warning for a finding that has advice, once for each topic. The finding that the
+    /// server is a replica is skipped, because the handshake has already logged it.
     pub(super) fn log(&self, finding: &Finding) {
         let Finding { topic, state, advice: Some(advice) } = finding.clone() else { return };
         let mut topics = self.0.lock();

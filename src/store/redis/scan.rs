@@ -12,7 +12,8 @@ use super::store::RedisStore;
 use crate::key::LockKey;
 use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
 
-/// Time limit of one command. It is long, because an operator also needs the answer of a slow server.
+/// The time limit of one command of a scan. It is long, because an operator also needs the answer
+/// of a slow server.
 const LIMIT: Duration = Duration::from_secs(5);
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
@@ -42,7 +43,8 @@ impl RedisStore {
         for of_master in of_masters {
             let mut cursor = "0".to_owned();
             loop {
-                // 1,000 keys keep Redis busy for about a millisecond.
+                // Each `SCAN` examines about 1,000 keys, which blocks Redis for only about a
+                // millisecond.
                 let scan = ["SCAN", &cursor, "MATCH", &pattern, "COUNT", "1000"];
                 let reply =
                     self.router.run(&of_master, LIMIT, &Request::new(Command::Questions(&[&scan]))).await;
@@ -59,7 +61,8 @@ impl RedisStore {
         Ok(keys.into_iter().collect())
     }
 
-    /// Keys that route a command to each master.
+    /// Returns one key for each master. `SCAN` has no key of its own, so the router needs these
+    /// keys to send it to every master.
     async fn key_of_each_master(&self, prefix: &str) -> Result<Vec<LockKey>, StoreError> {
         let check = Check::new(prefix.as_bytes());
         let examination = Examination { store: self, router: &self.router, check };
@@ -70,13 +73,15 @@ impl RedisStore {
         if topology.advice().is_some() {
             return Err(StoreError::new(StoreErrorKind::NoPermission, topology.state()));
         }
-        // Without the prefix, whose braces could keep a key from reaching a slot.
+        // These keys only select a master, so they need no prefix. A hash tag in the prefix would
+        // put them all into one slot, and the other masters would not be scanned.
         let any_key = || LockKey::new(OwnerToken::random().as_str()).ok();
         Ok(self.router.cluster().map_or(keys, |cluster| cluster.key_of_each_master(any_key)))
     }
 
-    /// The store learns of a cluster from its first redirect, and random keys get none from a node
-    /// that has nearly all slots. So this reads a key in each range of slots.
+    /// Finds out whether the single server in the URL is a cluster node, by reading a key in each
+    /// range of slots. The store switches to cluster mode at its first redirect, and random keys
+    /// may get none from a node that owns nearly all slots.
     async fn finds_cluster(&self, key: &LockKey) -> bool {
         let question = Request::new(Command::Questions(&[&["CLUSTER", "SLOTS"]]));
         let answer = self.router.run(key, LIMIT, &question).await.map(|reply| reply.value);
@@ -87,14 +92,17 @@ impl RedisStore {
         self.router.cluster().is_some()
     }
 
-    /// The server has just answered other commands. twemproxy closes the connection for a command
-    /// that it does not know, and other proxies refuse it. Envoy sends `SCAN` to all shards, and
-    /// returns a cursor for each. The next `SCAN` takes only one, so the list cannot be continued.
+    /// Adds advice to an error of `SCAN`. The server has just answered other commands, so the
+    /// likely cause is a missing permission or a proxy. twemproxy closes the connection for a
+    /// command that it does not know, and other proxies refuse it. Envoy sends `SCAN` to all shards
+    /// and returns a cursor for each, but the next `SCAN` takes only one, so the scan cannot be
+    /// continued.
     fn scan_error(&self, error: StoreError) -> StoreError {
         let advice = match error.kind() {
             _ if error.to_string().contains("no permission") => "use an administrator's account",
             StoreErrorKind::Connect if self.router.is_one_address() => {
-                // Its text names the reply to an earlier command, which is not the cause.
+                // Replace the message. The original quotes the last error reply on the connection,
+                // which belongs to an earlier command and is not the cause.
                 let closed = StoreError::new(error.kind(), "SCAN failed: the connection was closed");
                 return closed.with_advice(Some(NO_SCAN)).with_source(error);
             }

@@ -32,7 +32,8 @@ use crate::store::{
 #[derive(Clone)]
 pub struct RedisStore {
     pub(super) router: Router,
-    /// The `GET` after `SET`. If it is of no use here, each attempt uses the script.
+    /// Whether first attempts use plain `SET` and `GET`. If `GET` is refused or cannot confirm the
+    /// `SET` on this server, it is turned off, and every attempt uses the acquire script.
     get: Arc<Optional>,
     queue: Arc<Queue>,
     warned: Arc<Warned>,
@@ -84,7 +85,9 @@ impl RedisStore {
         }
     }
 
-    /// Lets the script decide what the `first` reply, to `SET` and `GET`, has left open.
+    /// Finishes an attempt whose `SET` and `GET` (the reply `first`) have not confirmed that we
+    /// hold the lock. The acquire script then takes the lock, finds our own token in it, or reports
+    /// the holder.
     async fn acquire_after(
         &self,
         first: Reply,
@@ -101,7 +104,8 @@ impl RedisStore {
                 if is_large {
                     self.avoid_get("the key of a lock contains a large value");
                 }
-                // The store works, even if the script was refused or not answered.
+                // Redis has just answered `SET`, so a failure of the script must not count as an
+                // outage of the store.
                 Reply::after(first.was_repeated, second.map_err(StoreError::key_only))?
             }
             _ => {
@@ -132,7 +136,8 @@ impl RedisStore {
         }
     }
 
-    /// Sends a script that does without the queue.
+    /// Sends a script that does not use the queue of waiting processes. Its result also helps to
+    /// decide whether an earlier failure of the queue script was a refusal.
     async fn run_plain(
         &self,
         key: &LockKey,
@@ -144,7 +149,9 @@ impl RedisStore {
         result
     }
 
-    /// `None` if the attempt has to do without the queue.
+    /// Tries to acquire one of `places` through the queue of waiting processes. Returns `None` if
+    /// the attempt has no queue entry or the queue is unavailable; the caller then sends a plain
+    /// command.
     async fn attempt_in_order(
         &self,
         attempt: &Attempt<'_>,
@@ -177,7 +184,8 @@ impl RedisStore {
                 Some((next, ttl)) => commands::hand_over(owned, next, ttl),
                 None => commands::release(owned),
             };
-            // Boxed, because most releases use the queue.
+            // The plain release is boxed, so that it does not enlarge the future of every release.
+            // Most releases use the queue and return above.
             let result = Box::pin(self.run_plain(owned.key, owned.timeout, &request)).await;
             self.given_up(owned, next, &Reply::after(was_sent, result)?)
         }
@@ -190,14 +198,18 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // An earlier try may have succeeded without an answer. A hand-over would show that itself.
+            // If the request was sent twice, the first try may have released the lock and lost its
+            // answer, so a token that is gone is not reported as a lost lock. This does not apply
+            // to a plain hand-over: its script recognises a repetition by the next token.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
             Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
                 Release::PassedOn
             }
             release => release,
         };
-        // Other processes wait. The next `SET NX` of this one would pass them during a pause.
+        // Other processes wait for this key. Mark it as contended, so that this process's next
+        // attempt joins the queue. A plain `SET NX` could jump the queue while the lock is briefly
+        // free.
         if release == Release::PassedOn {
             self.queue.note_contention(owned.key);
         }
@@ -207,7 +219,8 @@ impl RedisStore {
         Ok(release)
     }
 
-    /// Asks for one place after the other, because Redis refuses to look at keys on two nodes.
+    /// Tries the places of a key with a limit one at a time. This is the fallback while a cluster
+    /// moves their slot: Redis refuses a single script whose keys are on two nodes.
     async fn acquire_one_of(
         &self,
         attempt: &Attempt<'_>,
@@ -216,7 +229,8 @@ impl RedisStore {
     ) -> Result<AcquirePlace, StoreError> {
         let clock = Clock::system();
         if attempt.number > 1 {
-            // An earlier attempt may have acquired one of them.
+            // An earlier attempt whose answer was lost may already hold one of the places. Try that
+            // place first, or the token could end up holding two.
             for index in 0..places.len() {
                 let holder = self.holder(&places[index], end.since(clock.now())).await?;
                 if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {
@@ -268,7 +282,8 @@ impl LockStore for RedisStore {
         self.get.worked();
         match resolved(&attempt, &reply, reply.set(attempt.token))? {
             Set::Decided(acquire) => Ok(acquire),
-            // Boxed, because most acquisitions end before.
+            // The second step is boxed, so that it does not enlarge the future of every
+            // acquisition. Most acquisitions are decided by the first reply.
             set => {
                 Box::pin(self.acquire_after(
                     reply,
@@ -362,7 +377,8 @@ impl LockStore for RedisStore {
     }
 
     async fn check_with(&self, check: Check<'_>) -> Result<(), StoreError> {
-        // A user with the documented permissions may not send `INFO`, and Redis logs each refusal.
+        // Only the default user asks for the eviction policy. A user with the documented
+        // permissions may not send `INFO`, and Redis would log a refusal at each start.
         let is_default_user = self.router.connector().settings().is_some_and(|settings| {
             settings.options.credentials.is_none()
                 && settings.info.redis_settings().username().is_none_or(|user| user == "default")
@@ -394,7 +410,8 @@ impl LockStore for RedisStore {
 mod tests {
     use super::*;
 
-    /// glibc's allocator serves up to 1032 bytes from its cache for each thread, and the metrics add 88.
+    /// These futures are boxed for each request, so they should fit into the fast per-thread cache
+    /// of glibc's allocator. That cache serves up to 1032 bytes, of which the metrics need 88.
     #[test]
     fn commands_of_a_free_lock_are_small_enough_for_the_cache_of_the_allocator() {
         let store = RedisStore::new("redis://127.0.0.1/").expect("valid");

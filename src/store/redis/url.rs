@@ -1,4 +1,5 @@
-//! Redis URLs, as people paste them. No error contains a part of the URL.
+//! Parses Redis URLs, and tolerates the quotes and blanks that come with pasting them. No error
+//! quotes a part of the URL, because any part could be a password.
 
 #[cfg(test)]
 mod tests;
@@ -9,9 +10,11 @@ use url::{ParseError, Url, form_urlencoded};
 
 use crate::store::ConfigError;
 
-/// What a URL says.
+/// A parsed Redis URL: the hosts to connect to, and whether they are one server, cluster nodes or
+/// sentinels.
 pub(super) struct Location {
-    /// At least one. Each has the credentials and the database of the servers.
+    /// The hosts in the URL; there is at least one. Each carries the credentials and the database
+    /// for the Redis servers, even if the host itself is a sentinel.
     pub(super) hosts: Vec<ConnectionInfo>,
     pub(super) topology: Topology,
 }
@@ -28,7 +31,7 @@ pub(super) enum Topology {
 }
 
 const HAS_TLS: bool = cfg!(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"));
-/// The default of Redis Sentinel.
+/// The default port of Redis Sentinel, used if the URL gives none.
 const SENTINEL_PORT: u16 = 26_379;
 const SCHEMES: &str = "must be redis://, redis+sentinel://, redis-cluster:// or unix://, or begin with rediss for TLS, \
     as in rediss://:password@host:6380";
@@ -63,7 +66,8 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     let (path, query) = before.split_once('?').unwrap_or((before, ""));
     let parts = Parts { is_tls, user, hosts, database: path.trim_matches('/'), query, fragment };
     parts.location(topology).map_err(|error| match rest.split("sentinel_").next() {
-        // One of these characters has ended the host too early, so the error names the wrong part.
+        // An `@` after the host suggests a password with an unencoded `/`, `?` or `#`. That
+        // character has ended the host too early, so the original error would blame the wrong part.
         Some(rest) if rest.contains('@') => {
             refuse("password", "must come before the host, and be encoded: write / ? # in a password as %2F %3F %23, and @ as %40")
         }
@@ -71,7 +75,7 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     })
 }
 
-/// Without the blanks and quotes that files and shells leave around a value.
+/// Removes the blanks and quotes that configuration files and shells leave around a value.
 pub(super) fn unwrapped(value: &str) -> &str {
     let value = value
         .trim_matches(|c: char| c.is_whitespace() || c.is_control() || matches!(c, '\u{feff}' | '\u{200b}'));
@@ -84,7 +88,8 @@ pub(super) fn unwrapped(value: &str) -> &str {
 
 struct Parts<'a> {
     is_tls: bool,
-    /// With its password and `@`.
+    /// The credentials as the URL has them, `user:password@`, including the `@`. Empty if there are
+    /// none.
     user: &'a str,
     hosts: &'a str,
     database: &'a str,
@@ -133,7 +138,8 @@ impl Parts<'_> {
         Ok(Location { hosts, topology })
     }
 
-    /// The master's name is the first part of the path, or the fragment.
+    /// Takes the Sentinel master name out of the URL. It is the first segment of the path, or the
+    /// fragment after `#` if the path has no name.
     fn take_name(&mut self) -> Result<String, ConfigError> {
         let has_name_in_path = !self.database.is_empty() && self.database.parse::<u32>().is_err();
         let name;
@@ -142,7 +148,8 @@ impl Parts<'_> {
         } else {
             name = std::mem::take(&mut self.fragment);
         }
-        // What follows the `@` is a host: the name is the rest of a password.
+        // A name with `@` and then something like a host is really the rest of a password with an
+        // unencoded character. Refuse it, so that it is not sent or logged as the master name.
         let has_host = name.split_once('@').is_some_and(|(_, rest)| rest.contains(['/', '#', ':', ',']));
         if name.is_empty() || has_host {
             return Err(refuse("master name", "is missing, as in redis+sentinel://host1,host2/mymaster"));
@@ -150,8 +157,9 @@ impl Parts<'_> {
         Ok(percent_decode_str(name).decode_utf8_lossy().into_owned())
     }
 
-    /// Returns the protocol. An option of another client is accepted if it changes nothing. Others
-    /// are refused, or two services could use different databases without notice.
+    /// Reads the URL's query options, and returns the protocol version. Options of other Redis
+    /// clients are accepted if they change nothing. All others are refused: if an option such as
+    /// `db` were ignored, two services could use different databases without notice.
     fn options(&self, topology: &mut Topology) -> Result<&'static str, ConfigError> {
         let mut protocol = "2";
         for (name, value) in form_urlencoded::parse(self.query.as_bytes()) {
@@ -164,7 +172,8 @@ impl Parts<'_> {
                 }
                 ("protocol", "2" | "resp2", _) => protocol = "2",
                 ("protocol", "3" | "resp3", _) => protocol = "3",
-                // All addresses of a host are tried.
+                // `family` chooses IPv4 or IPv6 in other clients. It can be ignored, because the
+                // store tries all addresses of a host.
                 ("", ..) | ("family", "0" | "4" | "6", _) => {}
                 ("ssl" | "tls", "true" | "1", _) if self.is_tls => {}
                 ("ssl" | "tls", "false" | "0", _) if !self.is_tls => {}
@@ -184,7 +193,8 @@ impl Parts<'_> {
         protocol: &str,
     ) -> Result<ConnectionInfo, ConfigError> {
         let Self { user, database, fragment, .. } = self;
-        // Not `rediss`, which the `redis` crate reads only with a TLS feature of its own.
+        // Always parse with the scheme `redis`, and switch TLS on below. The `redis` crate accepts
+        // `rediss` only if one of its own TLS features is enabled.
         let mut url =
             Url::parse(&format!("redis://{user}{host}/{database}?protocol={protocol}")).map_err(|error| {
                 match error {
@@ -207,7 +217,8 @@ impl Parts<'_> {
     }
 }
 
-/// Without the name, which can be a part of a password.
+/// The error for a query option that is not supported. The message does not repeat the option's
+/// name, which can be a part of a password.
 fn unknown_option(name: &str) -> ConfigError {
     let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
     let rule = match name {

@@ -1,4 +1,5 @@
-//! A watch: connections on which Redis reports the changes of the keys that they have read.
+//! The watch of a `RedisStore`: separate connections on which Redis reports when a key changes that
+//! was read on them. Holders thus notice a loss, and waiters a release, without polling.
 
 use std::time::Duration;
 
@@ -14,24 +15,28 @@ use crate::store::{
     ChangeSink, Evidence, KeyWatch, Looking, Owned, Ownership, Renewal, StoreError, StoreErrorKind,
 };
 
-/// How long a watch waits for its connection. An error would close the watch, and the next one would
-/// start its handshake from the beginning.
+/// For how long a watch retries a read that times out while its connection is being opened.
+/// Returning the error would close the watch, and the next watch would start the slow handshake
+/// again.
 const CONNECT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct RedisWatch {
     router: Router,
-    /// The start-up check has logged that the server reports no changes.
+    /// Whether the start-up check has already warned that the server reports no changes, so that
+    /// the engine need not log it again.
     is_refusal_logged: bool,
     _following: AbortOnDropHandle<((), ())>,
 }
 
 impl RedisWatch {
-    /// `None` for a pool, whose connections cannot receive pushes.
+    /// Opens a watch. Returns `None` if the store was built from a pool, whose connections cannot
+    /// receive Redis's push messages.
     pub(super) fn open(router: &Router, changes: &ChangeSink, is_refusal_logged: bool) -> Option<Self> {
         router.connector().settings()?;
         let router = router.isolated(|connector| connector.watching(changes));
-        // Keys that are still watched on a closed connection are read again, which opens a new one.
+        // This task follows fail-overs and closes idle connections. Closing one loses no report:
+        // the keys that are still watched are then read again, which opens a new connection.
         let following = spawn(join(router.clone().follow(), router.clone().close_idle()));
         Some(Self { router, is_refusal_logged, _following: following })
     }
@@ -44,7 +49,8 @@ impl KeyWatch for RedisWatch {
             let mut was_connecting = true;
             let reply = loop {
                 match self.router.run(owned.key, owned.timeout, &commands::look(owned)).await {
-                    // Also once after that, because the handshake may have used most of the time.
+                    // Retry while the connection is being opened, and once more after it is open,
+                    // because the handshake may have used up most of that try's time.
                     Err(error)
                         if error.kind() == StoreErrorKind::Timeout
                             && error.evidence() != Evidence::KeyOnly
@@ -52,17 +58,21 @@ impl KeyWatch for RedisWatch {
                     {
                         was_connecting = Stage::of(&error).is_some() && Clock::system().now() < end;
                     }
-                    // Data of another program has replaced the lock.
+                    // Another program has overwritten the key with a value of another type, so our
+                    // token does not hold the lock.
                     Err(error) if error.kind() == StoreErrorKind::WrongType => return Ok(Ownership::Other),
                     reply => break reply?,
                 }
             };
-            // A borrowed connection reports nothing. But the tries of the watch keep it from being closed
-            // as idle, which would end the renewals.
+            // A connection that was borrowed from another part of the store reports no changes, so
+            // the read fails below. The watch still borrows, because its commands keep a full
+            // server from closing that connection as idle, which would leave the renewals without
+            // any.
             let borrowed = || {
                 let error =
                     StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection");
-                // The keys of other nodes stay watched.
+                // In a cluster, fail only for this key, so that the keys on other nodes stay
+                // watched.
                 Err(if self.router.cluster().is_some() { error.key_only() } else { error })
             };
             let tracking = reply

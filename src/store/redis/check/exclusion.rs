@@ -14,17 +14,22 @@ use crate::store::redis::diagnosis::SEVERAL_SERVERS;
 use crate::store::redis::routing::router::Router;
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// If a load balancer chooses between two servers at random, one check in 256 misses the second.
+/// How often new connections compete for the test lock. If a load balancer chooses between two
+/// servers at random, one check in 256 misses the second.
 const ROUNDS: usize = 2;
-/// New connections in each round. They are few, because small plans of providers permit only 20.
+/// The number of new connections that compete for the test lock in each round. It is small, because
+/// some hosted Redis plans permit only 20 connections.
 const RIVALS: usize = 4;
-/// A proxy may choose a server for each command, so a release can miss the server with the lock.
+/// How often the release of a test lock is tried. A proxy may choose a server for each command, so
+/// a single release can miss the server that has the lock.
 const RELEASES: usize = 24;
 
-/// Fails only if two connections have provably held one lock at the same time. A connection that
-/// cannot be opened proves nothing: the server may be full.
+/// Lets several connections compete for one lock, and fails only if two of them have provably held
+/// it at the same time. A connection that cannot be opened does not fail the check, because the
+/// server may merely be at its connection limit.
 pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Result<(), StoreError> {
-    // Sentinels and the nodes of a cluster name each master by an address of its own.
+    // Sentinel and Cluster need no test: they give the store each master's own address, so no load
+    // balancer is in between.
     if !router.is_one_address() {
         return Ok(());
     }
@@ -32,8 +37,9 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
         let rivals: Vec<_> = (0..RIVALS).map(|_| router.isolated(Connector::apart)).collect();
         let attempts = rivals.iter().chain([router]).map(|router| acquire(router, key, limit));
         let attempts = join_all(attempts).await;
-        // All attempts have ended before the first release, and a release succeeds only if its token
-        // is still stored. A lock that expired, or was lost in a restart, therefore does not count.
+        // Count the releases that succeed, not the grants. All attempts have ended before the first
+        // release, and a release succeeds only if its token is still stored. So two grants do not
+        // count as two holders if the first lock expired, or was lost in a restart.
         let releases = attempts.iter().flatten().flatten().map(|holder| holder.release(key, limit));
         let holders = join_all(releases).await.into_iter().filter(|&was_held| was_held).count();
         if holders > 1 {
@@ -41,7 +47,8 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
             let advice = "use an address that leads to one master only";
             return Err(StoreError::new(StoreErrorKind::Server, message).with_advice(Some(advice)));
         }
-        // A further round would wait for the same time-out, or burden a full server again.
+        // Skip the remaining rounds if an attempt has failed: they would wait for the same
+        // time-out, or open more connections to a server that is already full.
         if attempts.iter().any(Result::is_err) {
             break;
         }
@@ -49,7 +56,7 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
     Ok(())
 }
 
-/// A connection that was granted the lock.
+/// A connection that has acquired the test lock, and the token that it has used.
 struct Granted<'a> {
     router: &'a Router,
     token: OwnerToken,
@@ -61,14 +68,15 @@ async fn acquire<'a>(
     limit: Duration,
 ) -> Result<Option<Granted<'a>>, StoreError> {
     let (token, unanswered) = (OwnerToken::random(), Unanswered::new());
-    // The lock has to outlast the slowest of the other attempts.
+    // The ttl is twice the time limit. If the lock expired before the slowest competing attempt has
+    // ended, the check could miss a second holder.
     let attempt = Attempt::new(key, &token, limit * 2, limit, &unanswered);
     let acquired = router.run(key, limit, &commands::acquire(&attempt)).await?.acquired()?;
     Ok((acquired == Acquire::Acquired).then_some(Granted { router, token }))
 }
 
 impl Granted<'_> {
-    /// Returns whether the token was still stored.
+    /// Releases the test lock, and returns whether a server still had it under this token.
     async fn release(&self, key: &LockKey, limit: Duration) -> bool {
         let release = commands::release(Owned::new(key, &self.token, limit));
         for _ in 0..RELEASES {

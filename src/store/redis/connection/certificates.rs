@@ -10,7 +10,7 @@ use super::pem::tidy;
 #[must_use]
 pub struct Certificates {
     pub(crate) authorities: Option<String>,
-    /// Certificate and key.
+    /// The client's certificate chain and its private key, both as PEM.
     pub(crate) client: Option<(String, String)>,
 }
 

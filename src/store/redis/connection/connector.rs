@@ -1,5 +1,8 @@
 //! How to reach one server, and the connections that the parts of a store have to it.
 //!
+//! A *part* of a store is a copy of it with its own connections. A locker uses four: for the
+//! application's requests, for renewals, for the watch, and for other background work.
+//!
 //! `handshake.rs` opens these connections.
 
 use std::fmt;
@@ -22,10 +25,12 @@ use crate::store::ChangeSink;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::Address;
 
-/// Silent connections to one server that a runtime keeps beside their successors. Each of the four parts of
-/// a store has one connection or two handshakes, so the runtime has at most 12.
+/// How many unresponsive connections to one server a runtime may keep open while or after they are
+/// replaced. The limit keeps a stalled server from collecting connections. Each of the four parts
+/// of a store also has one connection or two handshakes, so a runtime has at most 12.
 const MAX_SPARE: usize = 4;
-/// Time limit of asking for the role. No request waits for it, so it is generous.
+/// The time limit for asking a server whether it is still a master. It is generous, because the
+/// question runs in the background and no request waits for it.
 const ROLE: Duration = Duration::from_secs(2);
 pub(crate) const ON_REPLICA: &str =
     "Its locks do not exclude those on the master: use the master's address, and set replica-read-only yes.";
@@ -33,9 +38,11 @@ pub(crate) const ON_REPLICA: &str =
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(super) source: Source,
-    /// The address that a cluster or a sentinel gave. `None`: the one in the URL.
+    /// The server's address, if a cluster or a sentinel has named it. With `None`, the connector
+    /// uses the address in the URL.
     pub(super) announced: Option<Address>,
-    /// Receives the changes of all keys that a connection has read.
+    /// Set only for a watch: receives Redis's reports that a key has changed which one of these
+    /// connections has read.
     pub(super) changes: Option<ChangeSink>,
     pub(super) shared: Arc<Shared>,
 }
@@ -46,20 +53,22 @@ pub(super) enum Source {
     Pool(Pool),
 }
 
-/// What the connectors of one store know together.
+/// The state that all connectors of one store share, including the connections that they can borrow
+/// from each other.
 #[derive(Default)]
 pub(crate) struct Shared {
-    /// All open connections, with the names of their servers.
+    /// All open connections of the store, each with the name of its server.
     links: Mutex<Vec<(String, Weak<Link>)>>,
     spares: Mutex<Vec<Spare>>,
     replacements: Replacements,
     pub(super) fastest_handshake: Mutex<Option<Duration>>,
     pub(super) hello: Arc<Optional>,
-    /// The server in the URL has said so in the last handshake.
+    /// Whether the server in the URL has reported the role of a replica in the last handshake.
     pub(super) is_replica: Arc<AtomicBool>,
 }
 
-/// See [`MAX_SPARE`].
+/// The record of one unresponsive connection that is kept open beside its replacement. It counts
+/// towards [`MAX_SPARE`] as long as `is_used` can be upgraded.
 struct Spare {
     server: String,
     runtime: Option<Id>,
@@ -75,12 +84,14 @@ impl Connector {
         Self { source: Source::Pool(pool), announced: None, changes: None, shared: Arc::default() }
     }
 
-    /// `None` for a pool, which can neither reach other servers nor receive changes.
+    /// The connection settings, or `None` if the store was built from a pool. A pool hides its
+    /// settings, so such a store can neither connect to other servers nor watch keys.
     pub(crate) fn settings(&self) -> Option<&Settings> {
         if let Source::Settings(settings) = &self.source { Some(settings) } else { None }
     }
 
-    /// The same server over connections that report the changes of the keys they have read.
+    /// A connector to the same server for a watch: Redis reports to `changes` when a key changes
+    /// that one of its connections has read.
     pub(crate) fn watching(&self, changes: &ChangeSink) -> Self {
         Self { changes: Some(changes.clone()), ..self.clone() }
     }
@@ -89,7 +100,8 @@ impl Connector {
         self.changes.is_some()
     }
 
-    /// The same server over connections that are neither lent nor borrowed.
+    /// A connector to the same server that shares no connections with the rest of the store: it
+    /// borrows none, and lends none.
     pub(crate) fn apart(&self) -> Self {
         let (hello, is_replica) = (Arc::clone(&self.shared.hello), Arc::clone(&self.shared.is_replica));
         Self {
@@ -99,7 +111,8 @@ impl Connector {
         }
     }
 
-    /// The same settings for another server. Without a host, it is on the same one.
+    /// A connector with the same settings for another server. An empty host means the host of this
+    /// connector, because a cluster node may leave out its own host in a reply.
     pub(crate) fn to(&self, (host, port): &Address) -> Self {
         let host = match (&self.announced, self.settings()) {
             (Some((same, _)), _) if host.is_empty() => same,
@@ -109,12 +122,14 @@ impl Connector {
         Self { announced: Some((host.to_owned(), *port)), ..self.clone() }
     }
 
-    /// The address that the cluster or the sentinels gave.
+    /// The address that a cluster or the sentinels have named, or `None` for the server in the URL.
     pub(crate) fn address(&self) -> Option<&Address> {
         self.announced.as_ref()
     }
 
-    /// The name of the server in messages, after a connection has reached `stage`.
+    /// The name of the server for errors and logs. `stage` is how far the connection has come:
+    /// until DNS has resolved it, an odd host name is hidden, because it could be a misplaced
+    /// password.
     pub(crate) fn name(&self, stage: Stage) -> String {
         match (&self.announced, self.settings()) {
             (Some((host, port)), _) => format!("{host}:{port}"),
@@ -123,35 +138,42 @@ impl Connector {
         }
     }
 
-    /// Within this time, a server that works is expected to complete a handshake.
+    /// The time within which a healthy server is expected to complete a handshake: twice the
+    /// fastest handshake so far, or zero before the first one.
     pub(crate) fn usual_handshake(&self) -> Duration {
         self.shared.fastest_handshake.lock().unwrap_or_default() * 2
     }
 
-    /// The connections of all parts of the store to this server.
+    /// All open connections that the store has to this server, including those for renewals and for
+    /// the watch.
     pub(super) fn links(&self) -> Vec<Arc<Link>> {
         let name = self.name(Stage::Greeting);
         let links = self.shared.links.lock();
         links.iter().filter(|(server, _)| *server == name).filter_map(|(_, link)| link.upgrade()).collect()
     }
 
-    /// Lets other parts of the store borrow a new connection.
+    /// Registers a new connection, so that other parts of the store can borrow it when they cannot
+    /// open their own.
     pub(crate) fn share(&self, link: &Arc<Link>) {
         let mut links = self.shared.links.lock();
         links.retain(|(_, link)| link.strong_count() > 0);
         links.push((self.name(Stage::Greeting), Arc::downgrade(link)));
     }
 
-    /// A connection to the same server that another part of the store has opened.
+    /// Returns an open connection to this server from any part of the store, for a command that
+    /// cannot get a connection of its own.
     pub(crate) fn borrow(&self) -> Option<Arc<Link>> {
-        // At random, because one of them may be silent.
+        // Choose at random among equally good connections. One of them may have stopped answering
+        // unnoticed, and a fixed order would pick that one every time.
         self.links()
             .into_iter()
             .filter(|link| !link.is_broken() && (link.tracking.is_none() || !self.is_watching()))
             .max_by_key(|link| (link.is_good(), link.tracking.is_none(), fastrand::u8(..)))
     }
 
-    /// Lets a runtime keep one more connection beside its successor, as long as the result exists.
+    /// Reserves the right to keep one more unresponsive connection open beside its replacement,
+    /// until the returned value is dropped. Returns `None` if `runtime` already keeps [`MAX_SPARE`]
+    /// such connections to this server.
     pub(crate) fn spare(&self, runtime: Option<Id>) -> Option<Arc<()>> {
         let server = self.name(Stage::Greeting);
         let mut spares = self.shared.spares.lock();
@@ -166,7 +188,7 @@ impl Connector {
         &self.shared.replacements
     }
 
-    /// Whether this server may have been replaced.
+    /// The store's record of whether this server may have been restarted or replaced.
     pub(crate) fn server(&self) -> Arc<Server> {
         self.shared.replacements.server(self.name(Stage::Greeting))
     }
@@ -175,8 +197,9 @@ impl Connector {
         self.shared.is_replica.load(Ordering::Relaxed)
     }
 
-    /// A master that becomes a replica can keep its connections, and can accept writes. If that has
-    /// happened, the next commands open new connections.
+    /// Asks the server whether it is still a master. If it has become a replica, all connections to
+    /// it are retired, so that the next commands open new ones. No error would reveal this
+    /// otherwise, because a demoted master can keep its connections and can even accept writes.
     pub(crate) async fn confirm_role(self) {
         let Some(link) = self.borrow() else { return };
         let Some(question) = link.role_question else { return };

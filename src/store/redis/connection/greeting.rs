@@ -1,4 +1,5 @@
-//! The first commands on a connection.
+//! The first commands on a new connection: the login, and a greeting that tests the server and
+//! negotiates the protocol.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,12 +14,14 @@ use crate::store::{StoreError, StoreErrorKind};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Greeting {
-    /// No command that a lock does not need.
+    /// Sends only an `EVALSHA` of an unknown script. This works with servers and proxies that
+    /// support nothing but the commands that locks need.
     Minimal,
-    /// `HELLO`, which every user may send.
+    /// Sends `HELLO`, which needs no permission. Its reply contains the server's role and the id of
+    /// the connection.
     Hello,
     Resp3,
-    /// RESP3 and `CLIENT TRACKING`.
+    /// Sends `HELLO 3` and `CLIENT TRACKING ON`, so that Redis reports changes of keys to a watch.
     Tracking,
 }
 
@@ -35,9 +38,11 @@ impl Greeting {
 pub(super) struct Greeted {
     pub(super) round_trip: Duration,
     pub(super) hello: Hello,
-    /// If the server is a master: the command that asks again, and does not change the protocol.
+    /// Set if the server has said that it is a master: the `HELLO` command with which to ask for
+    /// its role again later. It repeats the greeting, so that the protocol version stays the same.
     pub(super) role_question: Option<&'static [&'static str]>,
-    /// The answer to an optional command that was refused. The connection works without it.
+    /// The error with which the server has refused `HELLO` or `CLIENT TRACKING`. Locks work on the
+    /// connection all the same.
     pub(super) refusal: Option<StoreError>,
 }
 
@@ -54,7 +59,9 @@ pub(super) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
         send(transport, &words).await.and_then(accepted).map_err(|error| {
-            // These never repeat the password, and a cut would show which of their words it contains.
+            // An error from `AUTH` is cut where it repeats a part of the password, except for these
+            // well-known messages. They never repeat the password, and cutting a known text would
+            // reveal that the password contains the word at the cut.
             let usual = [
                 "or user is disabled",
                 "without any password configured",
@@ -75,7 +82,8 @@ pub(super) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     Ok(())
 }
 
-/// Shows that the server works and accepts this client, and finds out what it offers.
+/// Sends the greeting on a new connection. The reply proves that the server works and accepts this
+/// client, and shows the server's role and the round-trip time.
 pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<Greeted, StoreError> {
     let sent = Clock::system().now();
     let reply = match greeting.hello() {
@@ -86,7 +94,8 @@ pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
     let mut refused = refusal(&reply);
     match refused {
         Some(error) if error.kind() == StoreErrorKind::Connect => return Err(error),
-        // An error can also be the last words of a server that closes the connection.
+        // The server has refused `HELLO`. Test the connection with another command, because a
+        // server may also send an error just before it closes the connection.
         Some(_) => drop(call_unknown_script(transport).await?),
         None if greeting == Greeting::Tracking => {
             refused = refusal(&send(transport, &["CLIENT", "TRACKING", "ON"]).await?)
@@ -98,7 +107,8 @@ pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
     Ok(Greeted { round_trip, hello, role_question, refusal: refused })
 }
 
-/// Sends a command that changes nothing. Any user may send `hello`, if the server has it.
+/// Tests a connection with a command that changes nothing: `hello` if it is given, because `HELLO`
+/// needs no permission, and otherwise a call of an unknown script.
 pub(super) async fn ask_harmless(transport: &Transport, hello: Option<&[&str]>) -> Result<Value, StoreError> {
     match hello {
         Some(hello) => send(transport, hello).await,
@@ -106,9 +116,11 @@ pub(super) async fn ask_harmless(transport: &Transport, hello: Option<&[&str]>) 
     }
 }
 
-/// Changes nothing, and every server or proxy on which a lock works answers it.
+/// Sends `EVALSHA` with a digest that no script has. This serves as a ping: it changes nothing, and
+/// every server or proxy that supports locks answers it.
 async fn call_unknown_script(transport: &Transport) -> Result<Value, StoreError> {
-    // Random, because one of the servers behind a proxy may be down.
+    // The key is random, because a proxy chooses the server by the key. With a fixed key, every
+    // handshake would fail while that one server is down.
     let key = format!("tower-redis-lock:{}", fastrand::u32(..));
     let reply = send(transport, &["EVALSHA", &"0".repeat(40), "1", &key]).await?;
     match refusal(&reply) {
@@ -118,7 +130,7 @@ async fn call_unknown_script(transport: &Transport) -> Result<Value, StoreError>
     }
 }
 
-/// What a server says about itself. Empty if it has not answered `HELLO`.
+/// The fields of a server's reply to `HELLO`. Empty if `HELLO` was not sent or was refused.
 pub(super) struct Hello(HashMap<String, Value>);
 
 impl Hello {
@@ -130,12 +142,15 @@ impl Hello {
         from_redis_value(self.0.get(field)?.clone()).ok()
     }
 
-    /// A server counts its connections from its start.
+    /// The id that the server has given this connection. A server numbers its connections from its
+    /// start, so an id that is lower than an earlier one reveals a restart.
     pub(super) fn connection_id(&self) -> Option<i64> {
         from_redis_value(self.0.get("id")?.clone()).ok()
     }
 
-    /// `None` if the role is unknown, or does not matter: a replica in a cluster redirects all writes.
+    /// Whether the server says that it is a replica. `None` if the reply has no role, or if the
+    /// server is a cluster node: there the role does not matter, because a replica redirects all
+    /// writes.
     pub(super) fn is_replica(&self) -> Option<bool> {
         let role = self.text("role").filter(|_| self.text("mode").as_deref() != Some("cluster"))?;
         Some(role == "replica" || role == "slave")

@@ -25,14 +25,20 @@ use crate::log;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
-/// A handshake may never be answered although the server works. So a further one begins beside it, and is
-/// replaced after the first of these pauses. TCP would wait for longer and longer, and a holder would reconnect
-/// later than new work starts. Until the time of a handshake is known, the pauses double up to the second.
+/// If a handshake has not ended after `FIRST_PAUSE`, a second one starts beside it, and that second
+/// one is restarted after each further pause. A single handshake can hang although the server
+/// works, and TCP retries at growing intervals. After a restart of Redis, a holder would then
+/// reconnect too late to notice its lost lock before other processes start new work.
+///
+/// Until one handshake has succeeded and its duration is known, the pause doubles up to
+/// `LAST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
 impl Connector {
-    /// Refuses a replica that sentinels have named. For one in the URL, there is no other server.
+    /// Fails if the sentinels have named this server as the master, but it says that it is a
+    /// replica. A replica that the URL names only causes a warning, because the store has no other
+    /// server to use.
     fn accept_role(&self, is_replica: bool) -> Result<(), StoreError> {
         if self.announced.is_some() && is_replica {
             let message = "the server is a replica, although the sentinels name it as the master";
@@ -45,7 +51,8 @@ impl Connector {
         Ok(())
     }
 
-    /// Opens a connection. The first of several handshakes to succeed or fail decides.
+    /// Opens a connection within `limit`. If the handshake is slow, a second one runs beside it,
+    /// and the first of them to succeed or fail decides the result.
     pub(crate) async fn open(&self, limit: Duration, progress: &Progress) -> Result<Arc<Link>, StoreError> {
         let started = Clock::system().now();
         let (first, further) = self.greetings();
@@ -71,7 +78,9 @@ impl Connector {
                 };
                 let has_other = !first_handshake.is_terminated() || !further_handshake.is_terminated();
                 match result {
-                    // The other handshake may have the last free connection.
+                    // The server is at its connection limit, perhaps because our other handshake
+                    // has taken the last free connection. Wait for that handshake, and start no
+                    // more.
                     Err(error) if is_full(&error) && has_other => has_room = false,
                     result => return result,
                 }
@@ -80,12 +89,15 @@ impl Connector {
         let timed_out =
             |_| Err(StoreError::new(StoreErrorKind::Timeout, format!("no connection within {limit:?}")));
         let link = timeout(limit, race).await.unwrap_or_else(timed_out);
-        // A server that is slow or full, or that refuses the login, is still the same.
+        // A failed connection suggests that the server is restarting, so new work will be delayed.
+        // A time-out, a connection limit or a refused login does not: the same server is still
+        // running.
         if let Err(error) = &link
             && error.kind() == StoreErrorKind::Connect
             && error.evidence() == Evidence::StoreFailed
             && !is_full(error)
-            // With TLS, a full server closes the connection without a word.
+            // With TLS, a server at its connection limit closes the connection without an error
+            // message. If another connection has just been answered, the server is only full.
             && !self.links().iter().any(|link| link.is_good() && link.is_in_use())
         {
             self.server().suspect_from_now(replacement::Evidence::RefusedConnection);
@@ -97,16 +109,20 @@ impl Connector {
         Ok(link)
     }
 
-    /// Names the server and the likely cause in the error of a connection.
+    /// Adds the server's name and advice on the likely cause to an error that occurred while a
+    /// connection was being opened.
     pub(crate) fn explain(&self, error: StoreError, stage: Stage) -> StoreError {
-        // After one connection has worked, the scheme is not the cause.
+        // If an earlier connection has worked, the URL's scheme is right. Treat the error as one of
+        // the last stage, so that the advice does not suggest switching TLS on or off.
         let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
         let stage = if has_worked { Stage::Greeting } else { stage };
         let advice = stage.advice(&error, self.announced.is_some());
         error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
     }
 
-    /// The greeting to try first, and the one for a server that stays silent after it.
+    /// Returns the greeting to try first, and the greeting for later handshakes if the first ones
+    /// get no answer. The later one leaves out `HELLO`, which a proxy may never answer. A watch
+    /// cannot do without `HELLO`, so it uses the same greeting for both.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
             _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),
@@ -117,7 +133,8 @@ impl Connector {
         (first, Greeting::Minimal)
     }
 
-    /// A handshake that does without the optional commands if they cost the connection.
+    /// Performs a handshake with `greeting`. If the server or a proxy reacts to `HELLO` or
+    /// `CLIENT TRACKING` by breaking the connection, this connects again without those commands.
     async fn negotiate(&self, greeting: Greeting, progress: &Progress) -> Result<Link, StoreError> {
         let has_callback = self.settings().is_some_and(|settings| settings.options.credentials.is_some());
         let is_refusal = |error: &StoreError| {
@@ -128,7 +145,8 @@ impl Connector {
                 && !is_full(error)
         };
         let first = match self.handshake(greeting, progress).await {
-            // The password may have been replaced after it was given.
+            // The password may have been rotated just after the `credentials` callback returned it.
+            // A second handshake calls the callback again.
             Err(error) if has_callback && error.kind() == StoreErrorKind::Auth => {
                 self.handshake(greeting, progress).await
             }
@@ -138,7 +156,8 @@ impl Connector {
             return first;
         }
         let minimal = self.handshake(Greeting::Minimal, progress).await?;
-        // Once more, because the server may have been restarting.
+        // The minimal greeting works. Try the full one once more before giving up on `HELLO`,
+        // because the first failure may have come from a restart of the server.
         let again = self.handshake(greeting, progress).await;
         if again.as_ref().is_err_and(is_refusal)
             && greeting != Greeting::Tracking
@@ -216,13 +235,17 @@ impl Connector {
                 let transport =
                     match Box::pin(super::tls::connect(stream, peer, &settings.options, &certificates)).await
                     {
-                        // The application may have given the `redis` crate other roots than the system's.
+                        // The system's authorities do not know the server's certificate. Try to
+                        // connect through the `redis` crate, which the application may have set up
+                        // with other roots.
                         Err(error)
                             if certificates.authorities.is_none()
                                 && error.to_string().contains("UnknownIssuer") =>
                         {
                             let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
-                                // The second: `redis` is compiled without TLS.
+                                // If that fails too, report the original certificate error.
+                                // `InvalidClientConfig` only means that the `redis` crate is
+                                // compiled without TLS.
                                 redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
                                 _ => other,
                             });
@@ -233,7 +256,8 @@ impl Connector {
                 (transport, Stage::Greeting)
             }
             _ => {
-                // The `redis` crate sends `HELLO 3` itself, and does not tell how far it has come.
+                // The `redis` crate opens this connection and sends `HELLO 3` itself. It does not
+                // report its progress, so assume the last stage.
                 progress.reach(Stage::Greeting);
                 (Transport::Multiplexed(by_redis_rs(tracking).await?), Stage::Greeting)
             }

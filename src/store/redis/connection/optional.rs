@@ -1,8 +1,9 @@
-//! Commands that a lock can do without.
+//! Tracks commands that locks can do without, such as `HELLO`. The store stops sending such a
+//! command if the server or a proxy refuses it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Whether a store still sends one such command.
+/// Whether the store still sends one optional command, and whether that command has ever worked.
 #[derive(Default)]
 pub(crate) struct Optional {
     has_worked: AtomicBool,
@@ -15,18 +16,21 @@ impl Optional {
     }
 
     pub(crate) fn worked(&self) {
-        // Read first, because other threads need not wait for a flag that nothing writes.
+        // Write only if the flag is not set yet. This runs for each command, and a write each time
+        // would make the threads compete for the flag's cache line.
         if !self.has_worked() {
             self.has_worked.store(true, Ordering::Relaxed);
         }
     }
 
-    /// If so, a connection that is closed after the command is no refusal of it.
+    /// Whether the command has succeeded at least once. If so, the server supports it, and a
+    /// connection that closes after the command is not taken for a refusal.
     pub(crate) fn has_worked(&self) -> bool {
         self.has_worked.load(Ordering::Relaxed)
     }
 
-    /// Returns `true` the first time.
+    /// Stops the use of the command. Returns `true` only for the first call, so that the caller
+    /// logs the change once.
     pub(crate) fn turn_off(&self) -> bool {
         !self.is_off.swap(true, Ordering::Relaxed)
     }

@@ -1,27 +1,32 @@
 //! Prepares PEM for the reader of rustls, and says why it cannot be used.
 //!
-//! No message contains the text itself or an error of the reader, because those can show a key.
+//! Error messages never quote the PEM text or the reader's own error, because either can contain a
+//! private key.
 
 use rustls::pki_types::pem::{Error, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 const BEGIN: &str = "-----BEGIN ";
 
-/// Puts each marker on a line of its own. The reader silently skips a block whose marker is
-/// indented, or follows a byte order mark or another block.
+/// Puts each `BEGIN` and `END` marker on a line of its own. The PEM reader of rustls silently skips
+/// a block whose marker is indented, or follows a byte order mark or another block.
 pub(crate) fn tidy(mut pem: Vec<u8>) -> String {
-    // PEM is ASCII. This removes byte order marks, and the zeros of UTF-16.
+    // PEM is ASCII, so drop all other bytes. This removes byte order marks, and the zero bytes of a
+    // file that was saved as UTF-16.
     pem.retain(|byte| byte.is_ascii() && *byte != 0);
-    // JSON and environment files write a line end as two characters.
+    // JSON and environment files write a line end as a backslash and a letter. Turn these escapes
+    // into real line ends.
     let text = String::from_utf8_lossy(&pem).replace("\\r", "\n").replace("\\n", "\n");
-    // An authority that was commented out must stay untrusted.
+    // Drop comment lines. Otherwise the next step would move a commented-out marker to a line of
+    // its own, and a certificate that the user has disabled would be trusted.
     let lines = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let text = lines.collect::<Vec<_>>().join("\n");
     let text = text.replace(BEGIN, "\n-----BEGIN ").replace("-----END ", "\n-----END ");
     text.replace("CERTIFICATE-----", "CERTIFICATE-----\n").replace("KEY-----", "KEY-----\n")
 }
 
-/// At least one certificate. The error completes a sentence about the setting.
+/// Parses all certificates in `pem`, and fails if there is none. The error is a phrase such as "is
+/// empty", which the caller puts after the name of the setting.
 pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(all) if all.is_empty() => Err(cause(pem, "CERTIFICATE", &Error::NoItemsFound)),
@@ -29,13 +34,15 @@ pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, St
     }
 }
 
-/// Whether the reader skips a certificate, because it has an unknown label or has lost its first line.
+/// Whether the PEM reader silently skips one of the certificates in `pem`, because its label is
+/// unknown or its `BEGIN` line is missing.
 pub(crate) fn skips_certificate(pem: &str) -> bool {
     let ends = pem.lines().filter(|line| line.starts_with("-----END ") && line.contains("CERTIFICATE-"));
     certificates(pem).is_ok_and(|read| read.len() < ends.count())
 }
 
-/// The first private key. The error completes a sentence about the setting.
+/// Parses the first private key in `pem`. The error is a phrase such as "is empty", which the
+/// caller puts after the name of the setting.
 pub(super) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| match pem.contains("ENCRYPTED") {
         true => "is encrypted: remove its passphrase with `openssl pkey`".to_owned(),
@@ -44,7 +51,8 @@ pub(super) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 fn cause(pem: &str, wanted: &str, error: &Error) -> String {
-    /// The length of one line of PEM. The name of a file is shorter, or has a dot.
+    /// The length of one line of PEM. Only text of at least this length is reported as bare base64,
+    /// so that a file name that was passed by mistake is not.
     const LINE: usize = 64;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=\n".contains(c);
     let label = pem.lines().find_map(|line| line.strip_prefix(BEGIN)?.strip_suffix("-----"));

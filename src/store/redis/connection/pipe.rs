@@ -1,8 +1,9 @@
-//! One connection that many tasks share. Commands are written in the order in which they are sent, many at a time, and each
-//! task gets its replies.
+//! One connection that many tasks share. A background task, the *driver*, writes their commands in
+//! order and in batches, and passes each reply to the task that waits for it.
 //!
-//! The `redis` crate has the same kind of connection. This one does less for each command: it has no channel between tasks and no
-//! parser state on the heap. That saves about a quarter of the instructions of a request, and bounds the size of replies.
+//! The `redis` crate has the same kind of connection. This one does less for each command: it has
+//! no channel between tasks and no parser state on the heap. That saves about a quarter of the
+//! instructions of a request. This connection also bounds the size of replies.
 
 #[cfg(test)]
 mod tests;
@@ -32,21 +33,27 @@ use super::task::spawn;
 use super::tracking::Tracking;
 use crate::store::redis::protocol::parser::Parser;
 
-/// Bytes that are reserved for replies: enough for those to a few hundred commands in one read.
+/// The initial size of the read buffer, in bytes: enough to receive the replies to a few hundred
+/// commands in one read.
 const READ: usize = 8 * 1024;
 
-/// More than a server answers within any time limit. Without a bound, a server that never answers costs ever more memory.
+/// The most requests that may wait for a reply on one connection; further ones fail at once.
+/// Without this bound, a server that never answers would make memory grow forever. A healthy server
+/// could not answer this many within a time limit anyway.
 const MAX_PENDING: usize = 1 << 18;
 
-/// With so many commands under way, others follow soon. So it is better to wait for them than to write at once.
+/// With at least this many requests awaiting replies, more are likely to follow soon. The driver
+/// then yields once before it writes, so that it can send several commands in one system call.
 const BUSY: usize = 4;
 
-/// Less than half of the usual time limit of a command.
+/// The duration of the driver's own timer, see `keep_ticking`. The timer has to expire before those
+/// of the commands, whose first one is set to half of the usual time limit, 250 ms.
 const TICK: Duration = Duration::from_millis(200);
 
 const RUNTIME_ENDED: &str = "the runtime of the connection has ended";
 
-/// Closes the connection when it is dropped.
+/// The handle through which tasks send commands on the connection. Dropping it stops the driver
+/// task and closes the connection.
 pub(crate) struct Pipe {
     shared: Arc<Shared>,
     driver: AbortOnDropHandle<()>,
@@ -62,24 +69,28 @@ struct Shared {
 
 #[derive(Default)]
 struct Queue {
-    /// Commands that are not written yet.
+    /// The encoded commands that the driver has not written to the socket yet.
     commands: Vec<u8>,
-    /// The tasks that have sent them, in the same order.
+    /// One entry for each request in `commands`, in the same order, through which its caller will
+    /// get the reply.
     waiting: VecDeque<PendingReply>,
-    /// How many tasks waited for replies to earlier commands at the last write.
+    /// How many written requests were awaiting replies at the driver's last write. They count
+    /// towards `MAX_PENDING`.
     unanswered: usize,
-    /// Why the connection was closed.
+    /// Set when the connection has closed. Later requests fail at once with this error.
     closed: Option<RedisError>,
-    /// How many requests were accepted so far.
+    /// How many requests this connection has accepted so far. If it has answered fewer, a request
+    /// is still waiting.
     sent: u64,
 }
 
-/// A task that waits for replies.
+/// A request whose caller waits for the replies to its commands.
 struct PendingReply {
     missing: usize,
-    /// Every other reply belongs to `ASKING`.
+    /// Each command of the request is preceded by `ASKING`, so every other reply belongs to
+    /// `ASKING` and is discarded.
     is_asking: bool,
-    /// The reply to the first of two commands.
+    /// For a request of two commands: the first reply, kept until the second one has arrived.
     first: Option<Value>,
     answer: Answer,
 }
@@ -112,28 +123,32 @@ impl Pipe {
         Self { shared, writer, driver: spawn(poll_fn(move |cx| driver.lock().poll_to_end(cx))) }
     }
 
-    /// Whether it has noticed that the connection was closed. No command is sent then.
+    /// Whether the driver task has ended, as it does when it notices that the connection is closed.
+    /// No command is written after that.
     pub(crate) fn is_closed(&self) -> bool {
         self.driver.is_finished()
     }
 
-    /// Why it was closed, if it was.
+    /// The error with which the connection has closed, or `None` while it is open.
     pub(crate) fn closed(&self) -> Option<RedisError> {
         self.shared.queue.lock().closed.clone()
     }
 
-    /// The silence from now on. `None` if no request waits for its reply.
+    /// Returns a marker that tells later whether this connection has answered anything since now.
+    /// `None` if no request waits for a reply, because then no answer is expected.
     pub(super) fn silence(&self) -> Option<Silence> {
         let sent = self.shared.queue.lock().sent;
         let answered = self.shared.answered.get();
         (answered < sent).then(|| Silence::new(&self.shared.answered, answered))
     }
 
-    /// Sends the commands that `write` appends, in one write. It returns how many there are. The future returns the reply, or an
-    /// array of two replies, without those to `ASKING`.
+    /// Sends the commands of one request together. `write` appends them to the buffer, and returns
+    /// how many there are. The future returns the reply, or an array of both replies for two
+    /// commands. Replies to `ASKING` are left out.
     pub(crate) fn send(&self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize) -> Replies {
         let (answer, answered) = oneshot::channel();
-        // Only the first command after the driver's last look has to wake it.
+        // Only the request that finds the queue empty has to write or to wake the driver. Later
+        // requests are written in the same batch.
         let is_first = self.shared.queue.lock().push(is_asking, write, answer);
         let is_written = || self.writer.upgrade()?.try_lock()?.write_if_idle();
         if is_first && is_written().is_none() {
@@ -155,7 +170,8 @@ impl Future for Replies {
 }
 
 impl Queue {
-    /// Whether the driver has to be woken.
+    /// Queues a request, or fails it at once if the connection is closed or overloaded. Returns
+    /// `true` if the queue was empty before, so that the caller has to write it or wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
         if let Some(reason) = &self.closed {
             let _ = answer.send(Err(reason.clone()));
@@ -174,30 +190,38 @@ impl Queue {
     }
 }
 
-/// The task that writes and reads.
+/// The state of the connection's background task, which writes the queued commands to the socket
+/// and reads the replies.
 struct Driver<S> {
     shared: Arc<Shared>,
     stream: S,
     writing: io::Cursor<Vec<u8>>,
-    /// It has let other tasks run, so that their commands are part of the next write.
+    /// Whether the driver has already yielded before the next write, to let other tasks add their
+    /// commands to it. The driver yields only once for each write.
     has_yielded: bool,
-    /// In the order of their commands, which are written.
+    /// The requests that were taken for writing and await their replies, oldest first. Redis
+    /// replies in the same order.
     waiting: VecDeque<PendingReply>,
     read: BytesMut,
     parser: Parser,
-    /// The last reply, if it was an error. A server that refuses a connection sends one before it closes it.
+    /// The text of the last reply, if that was an error. A server that refuses a connection sends
+    /// its reason and then closes, so this text is added to the error for the closed connection.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
-    /// Of its task, while callers may write.
+    /// The waker of the connection's task. It is set while callers may write to the socket
+    /// themselves. They poll the socket with it, so that the connection's task finishes a partial
+    /// write.
     waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
-    /// Of a write in the task of a caller. Nothing is written after it, because TLS would repeat bytes.
+    /// The error of a write that a caller has made in its own task, kept for the driver to report.
+    /// Nothing is written after a failed write, because TLS would send some bytes twice.
     write_error: Option<io::Error>,
 }
 
 impl Shared {
-    /// Ends all commands with an error, and those that are sent later. The first reason counts.
+    /// Fails all queued requests with `reason`, and makes later requests fail too. If this is
+    /// called again, later requests still get the first reason.
     fn close(&self, reason: RedisError) {
         let waiting = {
             let mut queue = self.queue.lock();
@@ -217,17 +241,19 @@ impl<S> Drop for Driver<S> {
     }
 }
 
-/// A driver, whatever its stream is.
+/// Hides the stream type of a `Driver`, so that `Pipe` can write through it without being generic.
 trait Writer: Send {
-    /// Writes the queued commands in the caller's task, which saves waking that of the connection.
-    /// `None` if that task has to run: to collect more commands under load, or to report an error.
+    /// Writes the queued commands from the caller's task if no reply is outstanding, which saves
+    /// waking the connection's task. Returns `None` if the caller has to wake that task instead, so
+    /// that it batches commands under load or reports a write error.
     fn write_if_idle(&mut self) -> Option<()>;
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Writer for Driver<S> {
     fn write_if_idle(&mut self) -> Option<()> {
         let waker = self.waker.take_if(|_| self.waiting.is_empty())?;
-        // If the socket takes only a part, the task of the connection is woken for the rest.
+        // Poll with the waker of the connection's task. If the socket accepts only a part of the
+        // bytes, that task is then woken to write the rest.
         if let Poll::Ready(error) = self.poll_write(&mut Context::from_waker(&waker)) {
             self.write_error = Some(error);
             return None;
@@ -249,12 +275,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         Poll::Ready(())
     }
 
-    /// Ready when the connection cannot be used any more, with the reason.
+    /// Writes commands and reads replies. Returns `Ready` only when the connection has become
+    /// unusable, with the reason.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<RedisError> {
-        // Before the first look at the queue, so that no command is missed.
+        // Register the waker before reading the queue. Otherwise a command that is queued in
+        // between would not wake the driver, and would stay unsent.
         self.shared.driver.register(cx.waker());
         let written = self.write_error.take().map_or_else(|| self.poll_write(cx), Poll::Ready);
-        // Also after an error, because replies may have arrived before the connection was closed.
+        // Read even if the write has failed: replies that arrived before the connection was closed
+        // must still reach their callers.
         match (self.poll_read(cx), written) {
             (Poll::Pending, Poll::Ready(error)) => Poll::Ready(self.ended(error)),
             (read, _) => read,
@@ -267,7 +296,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             match ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.read)) {
                 Ok(0) => return Poll::Ready(self.closed()),
                 Ok(_) => {}
-                // Few servers end TLS before they close the connection.
+                // Most servers close a TLS connection without `close_notify`, which rustls reports
+                // as this error. Treat it as an ordinary close.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     return Poll::Ready(self.closed());
                 }
@@ -290,11 +320,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Pending when everything is written, or as much as the connection accepts.
+    /// Writes the queued commands. Returns `Pending` when all are written or the socket accepts no
+    /// more, and `Ready` only with an error.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         loop {
             if !self.writing.has_remaining() {
-                // TLS keeps what the socket did not accept.
+                // Flush before the next batch. A TLS stream buffers the bytes that the socket did
+                // not accept, and would not send them by itself.
                 if !self.is_flushed
                     && let Err(error) = ready!(Pin::new(&mut self.stream).poll_flush(cx))
                 {
@@ -332,12 +364,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Has a timer that ends before the time limits of the commands. Without one, tokio wakes a thread for the first limit after
-    /// each pause: at one connection, that is one system call and one `epoll_wait` more for each request.
+    /// Keeps a timer running that expires before the time limit of any usual command. This is only
+    /// an optimisation: tokio wakes a thread whenever a new timer is the earliest one. Without this
+    /// timer, each request on a quiet connection would cost one more system call and `epoll_wait`.
     fn keep_ticking(&mut self, cx: &mut Context<'_>) {
         if self.tick.as_ref().is_none_or(|tick| tick.is_elapsed()) {
             let mut tick = Box::pin(sleep(TICK));
-            // Without a budget, the task would not start the timer.
+            // Poll the timer once to start it. `unconstrained` is needed, because tokio would not
+            // start the timer if this task has used up its cooperative budget.
             let _ = unconstrained(tick.as_mut()).poll_unpin(cx);
             self.tick = Some(tick);
         }

@@ -1,32 +1,40 @@
-//! Compares a new connection with the one that it replaces, for [evidence](Evidence) of another server.
+//! Compares a new connection with the one that it replaces, to find [evidence](Evidence) that the
+//! server was restarted or replaced in between.
 //!
-//! Only a connection's own predecessor counts. Any two connections can have unrelated ids, because
-//! each proxy of a provider counts on its own.
+//! A connection is compared only with its own predecessor. The ids of two arbitrary connections can
+//! be unrelated, because each proxy of a hosting provider numbers its connections on its own.
 
 use super::link::Link;
 use super::replacement::Evidence;
 use super::silence::Silence;
 use crate::clock::{Clock, Moment};
 
-/// What is known about the last connection of a runtime, until its successor is open.
+/// What is known about a connection that is being replaced. It is kept until the new connection is
+/// open, and then shows whether the server may have changed.
 #[derive(Debug, Default)]
 pub(crate) struct Predecessor {
-    /// When the connection was first to be replaced. The evidence concerns all that were opened since.
+    /// When the store first decided to replace the connection. If the server has changed, any
+    /// connection that was opened since then may lead to the new server.
     noted_at: Option<Moment>,
-    /// Set if the connection was waiting for a reply when it was to be replaced.
+    /// Set if the old connection was waiting for a reply when its replacement began. It tells
+    /// whether that connection has answered anything since.
     silence: Option<Silence>,
-    /// The connection was in use when the other end closed it.
+    /// The server has closed the old connection while it was in use, so an idle time-out was not
+    /// the cause.
     was_cut: bool,
-    /// The id that the server had given the connection, if the other end has closed it.
+    /// The id that the server had given the old connection, set only if the server has closed it.
+    /// If the new connection has no higher id, the server has restarted.
     closed_id: Option<i64>,
 }
 
 impl Predecessor {
-    /// Notes the state of a connection that is to be replaced. It may be called again when that changes.
+    /// Records the state of a connection that is about to be replaced. The caller may call this
+    /// again, for example if the connection is closed during the new handshake.
     pub(crate) fn note(&mut self, link: &Link) {
         self.noted_at.get_or_insert_with(|| Clock::system().now());
         if link.is_closed() {
-            // A command that only finds an idle connection closed was never awaited, so that is no silence.
+            // A closed connection is not recorded as silent. A command may merely have found an
+            // idle connection closed, which would delay new work without a reason.
             self.closed_id = link.connection_id;
             self.was_cut |= link.is_in_use();
         } else if !self.silence.as_ref().is_some_and(Silence::lasts) {
@@ -34,9 +42,12 @@ impl Predecessor {
         }
     }
 
-    /// Reports the evidence against `successor`. This must happen before any command is sent on it.
+    /// Marks the server as possibly replaced if the old connection was cut or stayed silent, or if
+    /// `successor` has no higher id. Call this before any command is sent on `successor`, or the
+    /// work of a lock that it grants would start without the delay.
     pub(crate) fn compare(self, successor: &Link) {
-        // Envoy gives each connection the id 0.
+        // Ignore an old id of 0. Envoy gives every connection that id, so each reconnect would look
+        // like a restart.
         let ids = self.closed_id.zip(successor.connection_id).filter(|(old, _)| *old > 0);
         let evidence = if self.was_cut {
             Evidence::Closed

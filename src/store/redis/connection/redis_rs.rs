@@ -22,7 +22,8 @@ use super::tracking::Tracking;
 use crate::store::StoreError;
 use crate::store::redis::protocol::classify::store_error;
 
-/// Commands that may queue on one connection: so many that no sender has to wait.
+/// The capacity of the `redis` crate's command queue for one connection. It is so large that no
+/// caller ever has to wait for room in it.
 const QUEUE: usize = 1 << 20;
 
 pub(crate) type Pool = bb8::Pool<RedisConnectionManager>;
@@ -56,7 +57,8 @@ impl Multiplexed {
         }
         let mut server = info.addr().clone();
         if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut server, &options.server_name) {
-            // The certificate is checked for the name, and the connection goes to the host.
+            // To verify the certificate for `server_name`, give that name to the `redis` crate as
+            // the host, with a resolver that still connects to the real host.
             config = config.set_dns_resolver(Fixed(std::mem::replace(host, name.clone())));
         }
         #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
@@ -78,25 +80,29 @@ impl Multiplexed {
         Ok(Self(connection, AnswerCount::default()))
     }
 
-    /// The silence from now on. The `redis` crate does not show replies to commands that were cancelled,
-    /// so a connection that is only slow can count as silent.
+    /// Returns a marker that tells later whether this connection has answered anything since now.
+    /// The `redis` crate hides the replies to cancelled commands, so a connection that is only slow
+    /// can be taken for a silent one.
     pub(super) fn silence(&self) -> Silence {
         Silence::new(&self.1, self.1.get())
     }
 
-    /// Starts a harmless command and cancels it, because the `redis` crate has no way to ask.
+    /// Whether the connection is closed. The `redis` crate has no method for this, so this starts a
+    /// harmless command, checks whether it fails at once, and cancels it.
     pub(super) fn is_closed(&self) -> bool {
         let mut command = Pipeline::new();
         command.cmd("EVALSHA").arg("0".repeat(40)).arg(1).arg("tower-redis-lock");
         self.send(command, false).now_or_never().is_some_and(|reply| reply.is_err())
     }
 
-    /// Returns the reply, or an array of two replies, without those to `ASKING`.
+    /// Sends the commands. Returns the reply, or an array of both replies for two commands. Replies
+    /// to `ASKING` are left out.
     pub(super) async fn send(&self, commands: Pipeline, is_asking: bool) -> Result<Value, StoreError> {
         let mut connection = self.0.clone();
         let mut sending = std::pin::pin!(connection.send_packed_commands(&commands, 0, commands.len()));
         let replies = match sending.as_mut().now_or_never() {
-            // The only sign that the connection was closed while it was idle.
+            // An error at the first poll means that the connection was already closed while it was
+            // idle, so the commands were not sent. The `redis` crate gives no other sign of that.
             Some(replies) => replies.map_err(|error| store_error(&error).never_sent())?,
             None => sending.await.map_err(|error| store_error(&error))?,
         };
@@ -107,7 +113,8 @@ impl Multiplexed {
     }
 }
 
-/// Resolves every name to the addresses of this host.
+/// A DNS resolver that ignores the requested name, and returns the addresses of the host that it
+/// contains.
 struct Fixed(String);
 
 impl AsyncDNSResolver for Fixed {

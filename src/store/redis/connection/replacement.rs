@@ -1,16 +1,18 @@
-//! When new work is delayed, because the server may have been restarted or replaced.
+//! Decides when new work is delayed, because the server may have been restarted or replaced.
 //!
 //! After a restart or fail-over, the server may lack locks whose work still runs. Each process then
 //! renews its held locks at once, and delays new work until the other processes have done the same.
 //!
-//! **The delay belongs to the connection that grants a lock.** A connection that was open before the
-//! event still leads to the same server, so its grants are never delayed. A newer one may lead to a
-//! successor. Its grants are delayed if there was [`Evidence`] before it was opened, **from the first
-//! lock command that such a connection has executed, for 0.5 s.** Before that command, the server may
-//! still load its data, and holders cannot notice their loss.
+//! **The delay belongs to the connection that grants a lock.** A connection that was open before
+//! the event still leads to the same server, so the work of its locks is never delayed. A newer
+//! connection may lead to a new server. If there was [`Evidence`] of a replacement before it was
+//! opened, the work of its locks is delayed **for 0.5 s, counted from the first lock command that
+//! any such connection has executed.** The delay cannot start earlier: until then the server may
+//! still be loading its data, and holders cannot notice their loss.
 //!
 //! The close of an idle connection is no evidence, because many providers close idle ones. The
-//! documented permissions allow no `INFO`, and a marker key would survive in snapshots and replicas.
+//! store cannot ask the server whether it has restarted: the documented permissions allow no
+//! `INFO`, and a marker key would survive in snapshots and replicas.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,25 +26,28 @@ use tokio::sync::watch;
 use crate::clock::{Clock, Moment};
 use crate::log;
 
-/// A holder needs up to 250 ms to find the new master, and as long again to check its lock and stop
-/// its handler.
+/// For how long new work waits after a server may have been replaced, so that holders of lost locks
+/// can stop first. A holder needs up to 250 ms to find the new master, and as long again to check
+/// its lock and stop its handler.
 const START_DELAY: Duration = Duration::from_millis(500);
-/// How many addresses of one name are remembered. A load balancer has a few, and returns them by turns.
+/// How many IP addresses are remembered for one host name. A load balancer has a few and returns
+/// them in turn, which must not look like a move to another server.
 const MAX_ADDRESSES: usize = 16;
 
-/// What suggests that newer connections may lead to another server.
+/// An observation which suggests that the server was restarted or replaced, so that newer
+/// connections may lead to a server without our locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Evidence {
-    /// The other end has closed a connection that was in use.
+    /// The server has closed a connection that was in use, not idle.
     Closed,
-    /// A connection has left a command unanswered until its successor was open. That is all that a
-    /// host shows which dies without closing anything. A long stall looks the same.
+    /// A connection has left a command unanswered until its replacement was open. This is the only
+    /// sign of a host that dies without closing its connections. A long stall looks the same.
     Silent,
-    /// The server is a replica now, or loads its data.
+    /// The server has refused a write, because it has become a replica or is loading its data.
     RefusedWrite,
     RefusedConnection,
-    /// A connection was closed, and its successor has no higher id. A server counts its connections
-    /// from its start, so this shows a restart to a process that was idle.
+    /// A connection was closed, and its replacement has no higher id. A server numbers its
+    /// connections from its start, so this reveals a restart even to a process that was idle.
     LowerId,
     OtherAddress,
     /// The sentinels or the cluster name this server instead of another one.
@@ -63,21 +68,26 @@ impl Evidence {
     }
 }
 
-/// What the connections of one store know about its servers.
+/// Tracks for each server of a store whether it may have been restarted or replaced. All
+/// connections of the store share it.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
-    /// The servers by their names. A store meets few in its life, so none is removed.
+    /// The state of each server, by its name. Entries are never removed, because a store meets only
+    /// a few servers in its life.
     servers: Mutex<HashMap<String, Arc<Server>>>,
     signals: Arc<Signals>,
 }
 
-/// What the engine reads, through a [`ServerMonitor`](crate::store::ServerMonitor).
+/// The values that the lock engine reads, through a [`ServerMonitor`](crate::store::ServerMonitor),
+/// to delay new work and to renew held locks after a restart or fail-over.
 #[derive(Debug, Default)]
 struct Signals {
-    /// The [`Moment`] from which work may start. Only an attempt on a delayed connection sets it, and
-    /// each grant reads it. So a lock that is handed over within the process inherits the delay.
+    /// The [`Moment`] before which the work of a newly granted lock must not start. Only an attempt
+    /// on a connection to a possibly new server sets it, but every grant reads it. A lock that is
+    /// handed over within the process therefore waits for the same delay.
     work_starts_at: AtomicU64,
-    /// Counts how often all held locks have to be renewed at once.
+    /// A counter that is increased whenever the engine has to renew all held locks at once. A
+    /// notification without an increase asks it to retry just one failed renewal.
     rechecks: watch::Sender<u64>,
 }
 
@@ -85,40 +95,45 @@ struct Signals {
 pub(crate) struct Server {
     name: String,
     signals: Arc<Signals>,
-    /// Whether `state` has a suspicion or a delay. Each reply reads this instead of locking the mutex.
+    /// Whether `state` has a suspicion or a delay. Each reply reads this flag, so that it need not
+    /// lock the mutex in the usual case.
     is_in_doubt: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Evidence after which no newer connection has executed a lock command yet.
+    /// Set from the first sign that the server was replaced until a newer connection executes a
+    /// lock command. That command turns the suspicion into a `delay` of new work.
     suspicion: Option<Suspicion>,
     delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
     has_connected: bool,
-    /// The server has refused a command because it was not ready, and no renewal has tried it since.
+    /// Set when a suspected server refuses a command because it is not ready, for example while it
+    /// loads its data. `retry_if_not_ready` clears it, and has one renewal retried.
     was_not_ready: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Suspicion {
-    /// Connections that were opened from this time on may lead to a successor.
+    /// Connections that were opened at or after this time may lead to a new server.
     since: Moment,
     evidence: Evidence,
 }
 
-/// Locks from connections that were opened `since` then may be used from `until` on.
+/// A delay of new work: if a connection that was opened at or after `since` grants a lock, the work
+/// of that lock must not start before `until`.
 #[derive(Clone, Copy, Debug)]
 struct Delay {
     since: Moment,
     until: Moment,
 }
 
-/// What a lock command can do.
+/// The kind of lock command that a server has executed. Only an attempt to acquire can lead to new
+/// work, which may have to be delayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Executed {
-    /// The command may have granted a lock.
+    /// An attempt to acquire, which may have granted a lock.
     Attempt,
     Other,
 }
@@ -137,10 +152,12 @@ impl Replacements {
         Arc::clone(self.servers.lock().entry(name).or_insert_with_key(new))
     }
 
-    /// For how long the work of a lock that was just granted has to wait. Usually zero.
+    /// For how long the work of a lock that was just granted has to wait, so that earlier holders
+    /// can notice a loss. Zero unless a server may just have been replaced.
     pub(crate) fn start_delay(&self) -> Duration {
         let until = Moment(self.signals.work_starts_at.load(Ordering::Acquire));
-        // Most processes never have a delay, and need not read the clock.
+        // Zero means that no delay was ever set. That is so in most processes, which thus avoid
+        // reading the clock for each lock.
         if until == Moment(0) { Duration::ZERO } else { until.since(Clock::system().now()) }
     }
 
@@ -150,7 +167,8 @@ impl Replacements {
 }
 
 impl Server {
-    /// Whether there is evidence, and no newer connection has executed a lock command yet.
+    /// Whether there is a sign that the server was replaced, and no newer connection has executed a
+    /// lock command yet.
     pub(crate) fn is_suspected(&self) -> bool {
         self.state.lock().suspicion.is_some()
     }
@@ -164,7 +182,8 @@ impl Server {
         self.state.lock().has_connected = true;
     }
 
-    /// Notes evidence that concerns the connections which are opened from `since` on.
+    /// Records a sign that the server was replaced. Connections that are opened from `since` on may
+    /// lead to the new server. Of several signs, the one with the earliest `since` is kept.
     pub(super) fn suspect(&self, since: Moment, evidence: Evidence) {
         let mut state = self.state.lock();
         if state.suspicion.is_none_or(|earlier| since < earlier.since) {
@@ -173,12 +192,14 @@ impl Server {
         self.is_in_doubt.store(true, Ordering::Release);
     }
 
-    /// Notes evidence that concerns all connections which are not open yet.
+    /// Records a sign that the server was replaced. It affects only connections that are opened
+    /// from now on, because open ones still lead to the old server.
     pub(super) fn suspect_from_now(&self, evidence: Evidence) {
         self.suspect(Clock::system().now(), evidence);
     }
 
-    /// The server's name has been resolved to these addresses.
+    /// Records the addresses that DNS has returned for the server's name. If none of them was seen
+    /// before, the name may lead to another server now, and the server is marked as suspected.
     pub(super) fn resolved(&self, addresses: &[SocketAddr]) {
         let mut state = self.state.lock();
         let known = &mut state.addresses;
@@ -192,14 +213,18 @@ impl Server {
         }
     }
 
-    /// The sentinels or the cluster name this server instead of another one.
+    /// Records that the sentinels or the cluster have made this server a master instead of another
+    /// one. It may lack locks, so new work is delayed and all held locks are renewed at once.
     pub(crate) fn promoted(&self) {
-        // All connections count, because one may have been opened while the server was a replica.
+        // The delay applies to all connections to this server, however old, because one may have
+        // been opened while the server was still a replica.
         self.suspect(Moment(0), Evidence::Promoted);
         self.request_recheck();
     }
 
-    /// The server has executed a lock command on a connection that was opened at `opened_at`.
+    /// Called after each lock command that the server has executed, on a connection that was opened
+    /// at `opened_at`. If the server may have been replaced, this starts or applies the delay of
+    /// new work.
     #[inline]
     pub(super) fn executed(&self, opened_at: Moment, command: Executed) {
         if self.is_in_doubt.load(Ordering::Acquire) {
@@ -207,7 +232,9 @@ impl Server {
         }
     }
 
-    /// The rule of this module.
+    /// The first lock command on a connection that is newer than the suspicion starts the delay,
+    /// and has all held locks renewed. While the delay lasts, an attempt on such a connection
+    /// postpones the start of new work to the end of the delay.
     #[cold]
     fn apply_rule(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
@@ -230,7 +257,8 @@ impl Server {
         drop(state);
         let Some(Suspicion { evidence, .. }) = confirmed else { return };
         self.request_recheck();
-        // One replacement leaves evidence on each connection, and is logged once.
+        // Warn only if no delay was running yet. One restart is noticed on each connection of the
+        // store, and would otherwise be logged several times.
         if running.is_none() {
             let server = self.name.clone();
             log::write(move || {
@@ -244,19 +272,23 @@ impl Server {
         }
     }
 
-    /// Makes the engine renew all its held locks at once. That alone delays no work, so it needs no evidence.
+    /// Makes the engine renew all its held locks at once, to find out whether they still exist.
+    /// This delays no work, so callers may use it without any evidence of a replacement.
     pub(crate) fn request_recheck(&self) {
         self.signals.rechecks.send_modify(|count| *count += 1);
     }
 
-    /// The server has refused a command, because it loads its data or has not taken over its role yet.
+    /// Records that the server has refused a command because it is not ready: it loads its data, or
+    /// has not taken over its role yet. This matters only while the server is suspected to be new.
     pub(super) fn note_not_ready(&self) {
         let mut state = self.state.lock();
         state.was_not_ready |= state.suspicion.is_some();
     }
 
-    /// If a suspected server was not ready, makes the engine repeat one failed renewal now. Its success
-    /// starts the delay and renews all other locks. Their own retries could come after the delay has ended.
+    /// If a suspected server was not ready, makes the engine retry one failed renewal now. When
+    /// that renewal succeeds, it starts the delay of new work and has all other locks renewed. Left
+    /// to their own schedule, holders could notice a loss only after other processes have started
+    /// new work.
     pub(crate) fn retry_if_not_ready(&self) {
         if std::mem::take(&mut self.state.lock().was_not_ready) {
             self.signals.rechecks.send_modify(|_| ());

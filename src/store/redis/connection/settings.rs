@@ -13,17 +13,19 @@ use super::certificates::Certificates;
 use crate::store::redis::protocol::topology::Address;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// Username and password; an empty username is that of the default user.
+/// The application's callback that returns a username and a password. An empty username means the
+/// default user of Redis.
 type GetCredentials = dyn Fn() -> BoxFuture<'static, Result<(String, String), BoxError>> + Send + Sync;
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 type ReadCertificates = dyn Fn() -> Result<Certificates, BoxError> + Send + Sync;
 type MapAddress = dyn Fn(&str, u16) -> Address + Send + Sync;
 
-/// What is the same for all servers of a store.
+/// The builder's options, which apply to all servers of a store.
 #[derive(Clone, Default)]
 pub(crate) struct Options {
     pub(crate) server_name: Option<String>,
-    /// A server that is announced by its IP address may have a certificate for one of these.
+    /// The host names in the URL. If a cluster or a sentinel names a server by its IP address, a
+    /// certificate for one of these names is accepted too.
     #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub(crate) hosts_in_url: Vec<String>,
     #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
@@ -34,7 +36,8 @@ pub(crate) struct Options {
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 impl Options {
-    /// Reads the certificates again, because they may have been renewed.
+    /// Calls the application's callback for the certificates. This runs for each new connection, so
+    /// that renewed certificates are used without a restart.
     pub(crate) fn read_certificates(&self) -> RedisResult<Certificates> {
         let Some(read) = &self.certificates else { return Ok(Certificates::default()) };
         let message = "cannot read the TLS certificates";
@@ -43,25 +46,29 @@ impl Options {
 }
 
 pub(crate) struct Settings {
-    /// All but the address is also used for the servers that this one names.
+    /// The address, login and TCP settings from the URL. Servers that a cluster or a sentinel names
+    /// get the same settings, with only the address replaced.
     pub(crate) info: ConnectionInfo,
     pub(crate) options: Options,
 }
 
 impl Settings {
     pub(crate) fn new(info: ConnectionInfo, options: Options) -> Self {
-        // A connection that was cut silently is closed after 30 s without traffic.
+        // With keepalive, the kernel closes a connection after 30 s if the other end has vanished
+        // without closing it: 15 s without traffic, and three probes 5 s apart.
         let keepalive = TcpKeepalive::new()
             .with_time(Duration::from_secs(15))
             .with_interval(Duration::from_secs(5))
             .with_retries(3);
-        // Commands are small, and a task waits for each.
+        // Set `TCP_NODELAY`: commands are small and a task waits for each, so the kernel must not
+        // hold them back to fill a packet.
         let tcp = info.tcp_settings().clone().set_nodelay(true).set_keepalive(keepalive);
         Self { info: info.set_tcp_settings(tcp), options }
     }
 
-    /// The server in the URL, as messages show it. A misplaced password can look like a host or a
-    /// path, so the name is shown only if it `exists`, or has the form of a domain or a socket.
+    /// The server in the URL, as errors and logs name it. In a malformed URL, a password can end up
+    /// as the host or path. So the name is shown only if it is known to exist (`exists`), or looks
+    /// like a domain, an IP address or a socket file.
     pub(super) fn shown(&self, exists: bool) -> String {
         let is_plain = |name: &str| {
             name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b'/'))
@@ -78,7 +85,8 @@ impl Settings {
         if exists || is_safe { server.to_string() } else { "the server in the URL".to_owned() }
     }
 
-    /// Where to connect for a server that was `announced`, or else for the one in the URL.
+    /// The address to connect to. An address that a cluster or a sentinel has `announced` is passed
+    /// through the application's `map_address`. Without one, this is the address in the URL.
     pub(super) fn server(&self, announced: Option<&Address>) -> ConnectionAddr {
         let mut server = self.info.addr().clone();
         if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = &mut server
@@ -92,9 +100,11 @@ impl Settings {
         server
     }
 
-    /// Credentials and database.
+    /// The username, password and database for a new connection. If the application has a
+    /// `credentials` callback, its result replaces the username and password of the URL.
     pub(super) async fn login(&self) -> RedisResult<RedisConnectionInfo> {
-        // Older servers and proxies refuse `CLIENT SETINFO`.
+        // Keep the `redis` crate from sending `CLIENT SETINFO`, which older servers and proxies
+        // refuse.
         let login = self.info.redis_settings().clone().set_skip_set_lib_name();
         let Some(credentials) = &self.options.credentials else { return Ok(login) };
         let (user, password) = credentials().await.map_err(|error| {
@@ -103,14 +113,15 @@ impl Settings {
         let login = login.set_password(password);
         Ok(match (user.is_empty(), login.username()) {
             (true, None) => login,
-            // Not the one in the URL.
+            // An empty username from the callback means the default user, so it has to replace the
+            // username in the URL.
             (true, Some(_)) => login.set_username("default"),
             (false, _) => login.set_username(user),
         })
     }
 }
 
-/// Empty for a Unix socket.
+/// The host name or IP address in `info`. Empty for a Unix socket.
 pub(crate) fn host(info: &ConnectionInfo) -> &str {
     match info.addr() {
         ConnectionAddr::Tcp(host, _) | ConnectionAddr::TcpTls { host, .. } => host,

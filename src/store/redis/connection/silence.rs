@@ -1,6 +1,7 @@
 //! Tells whether a connection has answered anything since a certain moment.
 //!
-//! The commands that were waiting may have timed out long ago, so their futures cannot tell.
+//! This uses a counter of answers. The futures of the waiting commands cannot tell, because they
+//! may have timed out and been dropped long ago.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Clone, Debug, Default)]
 pub(super) struct AnswerCount(Arc<AtomicU64>);
 
-/// The count of a connection at one moment. It does not keep the connection open.
+/// A snapshot of how many requests a connection had answered at one moment. While that count stays
+/// the same, the connection is silent. The snapshot does not keep the connection open.
 #[derive(Debug)]
 pub(super) struct Silence {
     count: AnswerCount,
@@ -27,12 +29,12 @@ impl AnswerCount {
 }
 
 impl Silence {
-    /// The silence of a connection that has answered `began_at` requests so far.
+    /// Starts to observe a connection that has answered `began_at` requests so far.
     pub(super) fn new(count: &AnswerCount, began_at: u64) -> Self {
         Self { count: count.clone(), began_at }
     }
 
-    /// Whether the connection has answered nothing since.
+    /// Whether the connection has answered no request since this snapshot was taken.
     pub(super) fn lasts(&self) -> bool {
         self.count.get() == self.began_at
     }

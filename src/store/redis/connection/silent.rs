@@ -1,7 +1,9 @@
-//! Connections that may be silent.
+//! Tests and closes connections that have stopped answering.
 //!
-//! One that was replaced while commands on it had no answer stays open until it has answered them, so a release can still follow its attempt on
-//! the same way. Otherwise the kernel could deliver the attempt after the close, and drop the release.
+//! A connection that is replaced while it has unanswered commands stays open until it has answered
+//! them. A clean-up can then send its release behind the attempt on the same connection. If the
+//! connection were closed, the kernel could still deliver the attempt but drop the release, and the
+//! key would stay locked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,8 @@ use super::link::{Link, Order};
 use super::task::detach;
 use crate::clock::Clock;
 
-/// Its successor is open, so the server works. TCP has then sent a lost packet again several times.
+/// For how long a replaced connection stays open to answer its remaining commands. In this time TCP
+/// resends a lost packet several times, so a working server would have answered.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Whether `link` answers a harmless command within `limit`.
@@ -23,13 +26,17 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
     answer.is_ok_and(|answer| answer.inspect(|_| link.answered(sent)).is_ok())
 }
 
-/// Closes `link` when it has answered all commands, or after [`LINGER`]. It counts as `spare` until then.
+/// Takes `link` out of use, and closes it when it has answered all its commands, or after
+/// [`LINGER`]. `spare` is held until then, so that the connection counts towards the limit of
+/// replaced connections that are still open.
 pub(crate) fn close_when_answered(link: Arc<Link>, spare: Arc<()>) {
     link.retire();
-    // Otherwise no command is under way, and no clean-up will use the connection.
+    // Keep the connection open only if a command still uses it or a clean-up may need it. Otherwise
+    // it is closed at once.
     if Arc::strong_count(&link) > 1 || link.order.receiver_count() > 0 {
         detach(async move {
-            // Replies arrive in the order of their commands.
+            // Send one more command. Replies arrive in order, so its reply proves that all earlier
+            // commands were answered too.
             let is_settled = answers(&link, LINGER).await;
             link.order.send_replace(if is_settled { Order::Settled } else { Order::Lost });
             drop((link, spare));

@@ -1,4 +1,4 @@
-//! How far a connection has come, so that an error can name the likely cause.
+//! Tracks how far the opening of a connection has come, so that an error can name the likely cause.
 
 use std::error::Error;
 use std::fmt;
@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 use crate::store::{StoreError, StoreErrorKind};
 
-/// As the source of a time-out, a stage means that the connection is still being opened.
+/// A step in opening a connection. If a command times out while it still waits for its connection,
+/// the step is attached to the error as its source.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     #[default]
@@ -17,13 +18,15 @@ pub(crate) enum Stage {
     Socket,
     #[cfg_attr(not(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc")), expect(dead_code))]
     Tls,
-    /// The first commands, on TCP without TLS.
+    /// The first commands are being sent over TCP without TLS. A failure here may mean that the
+    /// port requires TLS.
     PlainGreeting,
     Greeting,
 }
 
 impl Stage {
-    /// The stage of the connection that the command of this error was still waiting for.
+    /// If the command that failed with `error` was still waiting for its connection, returns the
+    /// step that the opening had reached.
     pub(crate) fn of(error: &StoreError) -> Option<Self> {
         error.source()?.downcast_ref().copied()
     }
@@ -71,7 +74,7 @@ impl fmt::Display for Stage {
 
 impl Error for Stage {}
 
-/// The furthest stage of the handshakes for one connection.
+/// The furthest step that any of the parallel handshakes for one connection has reached.
 #[derive(Debug, Default)]
 pub(crate) struct Progress(Mutex<Stage>);
 

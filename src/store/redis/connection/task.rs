@@ -1,4 +1,5 @@
-//! Tasks of the client. They are tied to the runtime of their connection.
+//! Spawns the background tasks of the Redis client. Each runs on the caller's runtime, like the
+//! connection that it serves, and ends with that runtime.
 
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
@@ -10,7 +11,8 @@ pub(crate) fn spawn<T: Send + 'static>(
     AbortOnDropHandle::new(detach(task))
 }
 
-/// Runs `task` to its end, even if the command that waits for it runs out of time.
+/// Spawns `task`, which runs to its end even if the command that waits for it times out and drops
+/// the handle.
 #[expect(clippy::disallowed_methods, reason = "a connection is tied to its runtime, not to the keeper")]
 pub(crate) fn detach<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(task)

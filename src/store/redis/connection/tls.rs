@@ -23,9 +23,9 @@ use super::settings::Options;
 /// The server at the other end of a stream.
 pub(super) struct Peer<'a> {
     pub(super) host: &'a str,
-    /// A cluster or a sentinel has named it.
+    /// Whether the address came from a cluster or a sentinel, and not from the URL.
     pub(super) is_announced: bool,
-    /// The URL ends with `#insecure`.
+    /// Whether the URL ends with `#insecure`, which turns off the verification of certificates.
     pub(super) is_insecure: bool,
 }
 
@@ -59,8 +59,9 @@ pub(super) async fn connect(
     Ok(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
 }
 
-/// rustls panics if a program has no default provider, or the features of its dependencies select
-/// several. The program's own choice wins.
+/// Returns the process's default crypto provider, and installs ours if the application has
+/// installed none. Without a default, rustls panics unless the enabled features select exactly one
+/// provider.
 #[allow(deprecated, reason = "programs that want post-quantum algorithms install another provider")]
 pub(super) fn ensure_provider() -> Arc<CryptoProvider> {
     #[cfg(not(feature = "tls-rustls"))]
@@ -70,7 +71,8 @@ pub(super) fn ensure_provider() -> Arc<CryptoProvider> {
     loop {
         match CryptoProvider::get_default() {
             Some(provider) => return Arc::clone(provider),
-            // Fails only if another thread was faster.
+            // The installation fails only if another thread has just installed a provider. The next
+            // round of the loop then returns that one.
             None => drop(default_provider().install_default()),
         }
     }
@@ -82,7 +84,8 @@ pub(crate) struct Parsed {
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
-/// The error names the setting and the cause.
+/// Parses the application's PEM certificates and key. The error names the builder setting that is
+/// wrong, and the cause.
 pub(crate) fn parse(certificates: &Certificates) -> Result<Parsed, String> {
     let mut parsed = Parsed { given: Vec::new(), roots: None, identity: None };
     if let Some(authorities) = &certificates.authorities {
@@ -107,7 +110,8 @@ pub(crate) fn parse(certificates: &Certificates) -> Result<Parsed, String> {
     Ok(parsed)
 }
 
-/// rustls compares the key with the first certificate only, and would blame the key.
+/// Fails with a clear message if the client's own certificate is not the first in its chain. rustls
+/// compares the key with the first certificate only, and would report a wrong key instead.
 fn check_order(chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'static>) -> RedisResult<()> {
     let provider = ensure_provider();
     let is_own = |certificate: &CertificateDer<'static>| {
@@ -125,7 +129,8 @@ fn unusable(reason: impl Display) -> RedisError {
     (ErrorKind::InvalidClientConfig, "the TLS settings cannot be used", reason.to_string()).into()
 }
 
-/// Read once, because that takes milliseconds.
+/// The root certificates of the operating system. They are cached, because loading them takes
+/// milliseconds. An empty result is loaded again at the next call.
 fn system_roots() -> Arc<RootCertStore> {
     static ROOTS: Mutex<Option<Arc<RootCertStore>>> = Mutex::new(None);
     let mut cached = ROOTS.lock();
@@ -137,12 +142,14 @@ fn system_roots() -> Arc<RootCertStore> {
     }))
 }
 
-/// The checks of rustls, with more than one valid name, and for self-signed certificates.
+/// Verifies the server's certificate as rustls does, with two additions: it accepts one of several
+/// host names, and a self-signed certificate that the application has given as an authority.
 #[derive(Debug)]
 struct Verifier {
-    /// `None`: any certificate is accepted.
+    /// The trusted authorities. With `None` (`#insecure` in the URL), any certificate is accepted.
     roots: Option<Arc<RootCertStore>>,
-    /// The application's authorities. A server may present one of them as its own certificate.
+    /// The certificates that the application has passed to `ca_certificates`. A self-signed server
+    /// presents one of them as its own certificate.
     given: Vec<CertificateDer<'static>>,
     other_names: Vec<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -167,13 +174,16 @@ impl ServerCertVerifier for Verifier {
             now,
             self.algorithms.all,
         ) {
-            // `openssl req -x509` marks its certificates as authorities. Dates are checked before.
+            // `openssl req -x509` marks a self-signed certificate as an authority, which rustls
+            // refuses for a server. Accept it if the application trusts this very certificate.
+            // rustls has checked the dates before it returns this error.
             Err(error) if is_given && format!("{error:?}").contains("CaUsedAsEndEntity") => {}
             result => result?,
         }
         match verify_server_name(&parsed, name) {
             Err(_) if self.other_names.iter().any(|name| verify_server_name(&parsed, name).is_ok()) => {}
-            // The same command adds no name unless it is asked to.
+            // `openssl req -x509` adds no host name by default. Accept a certificate without any
+            // name if the application trusts this very certificate.
             Err(Error::InvalidCertificate(CertificateError::NotValidForNameContext {
                 presented, ..
             })) if is_given && presented.is_empty() => {}

@@ -1,4 +1,4 @@
-//! The changes of keys that one connection reports.
+//! Forwards Redis's reports of changed keys from one connection to the watch.
 //!
 //! After `CLIENT TRACKING ON`, Redis remembers which keys a RESP3 connection has read. Redis pushes
 //! one invalidation when such a key is changed, deleted, evicted or expires, and one for all keys
@@ -12,7 +12,8 @@ use redis::{PushKind, Value};
 use crate::key::LockKey;
 use crate::store::{Change, ChangeSink};
 
-/// Dropped with its connection. Then every key may have changed.
+/// Forwards the reports of one connection to the watch. When it is dropped with its connection, it
+/// reports that every key may have changed, because later changes would go unnoticed.
 pub(super) struct Tracking {
     changes: ChangeSink,
     is_on: AtomicBool,

@@ -1,4 +1,4 @@
-//! From an error of the redis crate to a [`StoreErrorKind`].
+//! Converts errors of the `redis` crate and error replies of the server into a [`StoreErrorKind`].
 
 use std::error::Error;
 
@@ -7,43 +7,49 @@ use redis::{ErrorKind, RedisError, ServerErrorKind, Value};
 use super::topology::{self, Address};
 use crate::store::{StoreError, StoreErrorKind};
 
-/// The error without the arguments that a server repeats if it does not know a command. They contain keys and tokens, and
-/// those of `HELLO` the password.
+/// Converts an error of the `redis` crate. If the server does not know a command, its error repeats
+/// the arguments. They are cut off here, because they can contain keys, tokens or a password.
 pub(crate) fn store_error(error: &RedisError) -> StoreError {
     let text = error.to_string();
     let result = match text.split_once(", with args") {
         Some((text, _arguments)) => StoreError::new(kind(error), text),
         None => StoreError::new(kind(error), text).with_source(error.clone()),
     };
-    // A proxy says that it has no connection to the server, so it has not passed the command on.
+    // With these messages, a proxy says that it has no connection to Redis. It has not passed the
+    // command on, so the command had no effect.
     if result.kind() == StoreErrorKind::Server && mentions(error, &["connection refused", "no upstream host"])
     {
         return result.never_sent();
     }
-    // Clients can cause this with many connections.
+    // Two errors must not count as an outage of the store: running out of file descriptors, which
+    // the service's own clients can cause with many connections, and a missing permission for just
+    // this key.
     let is_out_of_files = error.is_io_error() && mentions(error, &["too many open files"]);
     let is_forbidden_key =
         result.kind() == StoreErrorKind::NoPermission && !mentions(error, FORBIDDEN_COMMAND);
     if is_out_of_files || is_forbidden_key { result.key_only() } else { result }
 }
 
-/// The error that a reply is, if it is one.
+/// Converts an error reply of the server into a `StoreError`. `None` for any other reply.
 pub(crate) fn refusal(reply: &Value) -> Option<StoreError> {
     if let Value::ServerError(error) = reply { Some(store_error(&error.clone().into())) } else { None }
 }
 
-/// The node that the server names, and whether the slot has moved there for good.
+/// If `error` is a cluster redirect, returns the node that it names, and `true` if the slot has
+/// moved there permanently (`MOVED`) instead of for this command only (`ASK`).
 pub(crate) fn redirect(error: &StoreError) -> Option<(Address, bool)> {
     topology::redirect(error.source()?.downcast_ref()?)
 }
 
-/// Whether the keys of the command are on two nodes, because Redis is moving their slot.
+/// Whether the error is `TRYAGAIN`: the cluster is moving the slot, and the keys of this command
+/// are on two nodes for the moment.
 pub(crate) fn is_split(error: &StoreError) -> bool {
     let error = error.source().and_then(|source| source.downcast_ref::<RedisError>());
     error.is_some_and(|error| error.code() == Some("TRYAGAIN"))
 }
 
-/// The command is refused for all keys: by the user's permissions, inside a script, or because it was renamed.
+/// Phrases in an error which show that the command is refused for all keys, not just for this one:
+/// the user may not run it, directly or in a script, or the server does not know it.
 const FORBIDDEN_COMMAND: &[&str] = &[
     "permissions to run the",
     "can't run this command",
@@ -52,7 +58,8 @@ const FORBIDDEN_COMMAND: &[&str] = &[
     "unsupported command",
 ];
 
-/// Whether no other command may use a connection on which this happened.
+/// Whether an error of this kind makes its connection unusable, so that later commands need a new
+/// one.
 pub(crate) fn breaks_connection(kind: StoreErrorKind) -> bool {
     matches!(
         kind,
@@ -61,8 +68,9 @@ pub(crate) fn breaks_connection(kind: StoreErrorKind) -> bool {
             | StoreErrorKind::Tls
             | StoreErrorKind::Protocol
             | StoreErrorKind::Auth
-            // A demoted server keeps its connections; a new one may lead to its successor. Before it refuses writes as a replica, it
-            // may load the successor's data.
+            // A master that was demoted keeps its connections, but a new connection may lead to the
+            // new master. The demoted server answers `LOADING` while it copies the new master's
+            // data, and `READONLY` afterwards.
             | StoreErrorKind::ReadOnly
             | StoreErrorKind::Loading
     )
@@ -70,14 +78,16 @@ pub(crate) fn breaks_connection(kind: StoreErrorKind) -> bool {
 
 fn kind(error: &RedisError) -> StoreErrorKind {
     match error.kind() {
-        // Redis refuses the connection, and sends this as the reply to its first command, which may be `AUTH`.
+        // A server at its connection limit sends this text as the reply to the first command. Test
+        // for it first, because as a reply to `AUTH` it would look like a wrong password.
         _ if mentions(error, &["max number of clients"]) => StoreErrorKind::Connect,
         ErrorKind::AuthenticationFailed => StoreErrorKind::Auth,
         ErrorKind::Parse | ErrorKind::UnexpectedReturnType | ErrorKind::RESP3NotSupported => {
             StoreErrorKind::Protocol
         }
         ErrorKind::Io if error.is_timeout() => StoreErrorKind::Timeout,
-        // Also during the TLS handshake, and if the server closes without `close_notify`.
+        // A dropped connection is a `Connect` error even if the message mentions TLS, as it does
+        // during the TLS handshake or if the server closes without `close_notify`.
         ErrorKind::Io if error.is_connection_dropped() => StoreErrorKind::Connect,
         ErrorKind::Io if mentions(error, &["tls", "certificate", "fatal alert"]) => StoreErrorKind::Tls,
         ErrorKind::Io => StoreErrorKind::Connect,
@@ -104,8 +114,10 @@ fn kind_of_code(code: &str) -> Option<StoreErrorKind> {
     })
 }
 
-/// Before Redis 7, an error inside a script arrives as `ERR Error running script …: -CODE …` or `@user_script: 16: -CODE …`. A
-/// missing permission inside a script does so in Redis 7 too, in words.
+/// Finds the kind of an error in its message, for errors whose code is only `ERR`. Before Redis 7,
+/// an error inside a script arrives as `ERR Error running script …: -CODE …` or
+/// `@user_script: 16: -CODE …`. Redis 7 too reports a missing permission inside a script only in
+/// words.
 fn kind_in_text(error: &RedisError) -> StoreErrorKind {
     if mentions(error, FORBIDDEN_COMMAND)
         || mentions(error, &["can't access at least one", "no acl permissions"])
@@ -115,7 +127,8 @@ fn kind_in_text(error: &RedisError) -> StoreErrorKind {
     if mentions(error, &["out of memory"]) {
         return StoreErrorKind::OutOfMemory;
     }
-    // The first one: the URL contains a password, and the server has none.
+    // All of these are failed logins. Redis says "without any password configured" if the URL
+    // contains a password and the server has none.
     if mentions(error, &["without any password configured", "invalid password", "authenticat", "expired"]) {
         return StoreErrorKind::Auth;
     }

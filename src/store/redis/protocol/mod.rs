@@ -1,4 +1,4 @@
-//! Commands, replies and errors as data. Nothing here waits.
+//! Encodes commands, parses replies and classifies errors. These modules do no I/O.
 
 pub(super) mod classify;
 pub(super) mod parser;

@@ -3,24 +3,31 @@
 use bytes::{Buf, BytesMut};
 use redis::{ErrorKind, PushKind, RedisError, RedisResult, Value, parse_redis_value};
 
-/// More than any reply to our commands has.
+/// The deepest nesting of arrays that the parser accepts. No reply to our commands is nested as
+/// deeply, so a deeper one counts as malformed.
 const MOST_NESTED: usize = 8;
-/// The slots of the largest cluster have a third as many.
+/// The most values that one reply may contain, so that an endless reply cannot use up the memory.
+/// `CLUSTER SLOTS` of the largest possible cluster returns a third as many.
 const MOST_VALUES: usize = 1 << 20;
-/// The capacity that is reserved for an array, whose values may never arrive.
+/// The most elements for which memory is reserved when an array begins. The announced length is not
+/// trusted, because the elements may never arrive.
 const MOST_RESERVED: usize = 8;
-/// The longest string that Redis stores.
+/// The limit on the size of a reply, in bytes. It is the length of the longest string that Redis
+/// stores.
 const MOST_BYTES: usize = 512 * 1024 * 1024;
 
-/// Errors repeat arguments of their command.
+/// The longest line that the parser accepts, in bytes. It is generous, because an error message can
+/// repeat the arguments of its command.
 const LONGEST_LINE: usize = 64 * 1024;
 
-/// Takes replies from the bytes that a connection receives. Each byte is parsed once, however small the pieces are.
+/// Parses replies from the bytes that a connection receives. It keeps its progress between reads,
+/// so a reply that arrives in many small pieces is not parsed from the start each time.
 #[derive(Default)]
 pub(crate) struct Parser {
-    /// The arrays that are incomplete, the outermost first, and how many values each of them lacks.
+    /// The nested arrays that are still being read, the outermost first. Each has its constructor,
+    /// the number of values that it still lacks, and the values so far.
     arrays: Vec<(Shape, usize, Vec<Value>)>,
-    /// How many values the incomplete reply has so far.
+    /// How many values of the current reply were read so far, to enforce `MOST_VALUES`.
     values: usize,
     bytes: usize,
 }
@@ -54,7 +61,8 @@ impl Parser {
         }
     }
 
-    /// Adds a value to the innermost array. Returns the reply if it is complete.
+    /// Adds a value to the innermost unfinished array, and closes each array that this completes.
+    /// Returns the whole reply once no unfinished array is left.
     fn add(&mut self, mut value: Value) -> Option<Value> {
         while let Some((shape, missing, mut values)) = self.arrays.pop() {
             values.push(value);
@@ -70,11 +78,11 @@ impl Parser {
 
 enum Item {
     Value(Value),
-    /// The beginning of an array with so many values.
+    /// The header of an array, a map or a push message, with the number of values that follow.
     Array(Shape, usize),
 }
 
-/// Makes an array, a map or a push of its values.
+/// A constructor that turns the collected values into an array, a map or a push message.
 type Shape = fn(Vec<Value>) -> Value;
 
 fn map(values: Vec<Value>) -> Value {
@@ -95,13 +103,15 @@ fn item(rest: &mut &[u8]) -> RedisResult<Option<Item>> {
     Ok(Some(Item::Value(match kind {
         b'+' if text == b"OK" => Value::Okay,
         b'+' => Value::SimpleString(String::from_utf8_lossy(text).into_owned()),
-        // Can contain a part of a key, which may be no UTF-8.
+        // An error message can quote a part of a binary key. Replace invalid UTF-8, or the reply
+        // would count as malformed.
         b'-' => parse_redis_value(format!("{}\r\n", String::from_utf8_lossy(line)).as_bytes())?,
         b':' => Value::Int(number(text)?),
         b'$' | b'*' if text == b"-1" => Value::Nil,
         b'_' => Value::Nil,
         b'#' | b',' => parse_redis_value(&[line, b"\r\n"].concat())?,
-        // A verbatim string keeps the name of its format. Only `INFO` and its like send one.
+        // A verbatim string (`=`) is read like a bulk string, so its format prefix such as `txt:`
+        // stays in the text. That is harmless, because only commands like `INFO` return one.
         b'$' | b'=' => {
             let length = length(text)?;
             let Some((bytes, after)) = rest.split_at_checked(length) else { return Ok(None) };
@@ -119,7 +129,8 @@ fn item(rest: &mut &[u8]) -> RedisResult<Option<Item>> {
     })))
 }
 
-/// Takes a line, and returns it without its end.
+/// Takes the next line from `rest`, and returns it without its CRLF. `None` if the line has not
+/// arrived completely.
 fn line<'a>(rest: &mut &'a [u8]) -> RedisResult<Option<&'a [u8]>> {
     let Some(end) = rest.iter().take(LONGEST_LINE).position(|&byte| byte == b'\r') else {
         return if rest.len() < LONGEST_LINE { Ok(None) } else { Err(malformed()) };
@@ -136,7 +147,7 @@ fn line<'a>(rest: &mut &'a [u8]) -> RedisResult<Option<&'a [u8]>> {
 }
 
 fn number(text: &[u8]) -> RedisResult<i64> {
-    // The usual case, which cannot overflow.
+    // Fast path for the usual case: up to 18 digits without a sign cannot overflow an `i64`.
     if (1..=18).contains(&text.len()) && text.iter().all(u8::is_ascii_digit) {
         return Ok(text.iter().fold(0, |number, digit| number * 10 + i64::from(digit - b'0')));
     }

@@ -1,8 +1,10 @@
-//! A Redis Cluster: each key belongs to a slot, and each slot to one master.
+//! Routes commands in a Redis Cluster, where each key belongs to a slot, and each slot is owned by
+//! one master.
 //!
-//! One node is asked for the owners of all slots, and each redirect corrects them. While an owner does not answer or refuses
-//! commands, other nodes are asked whether the slot has a new one. A refusal, for example because a master is full, counts as an
-//! outage of the store only if no other master grants locks.
+//! The store asks one node for the owners of all slots, and each redirect corrects that map. While
+//! an owner does not answer or refuses commands, the store asks other nodes whether the slot has a
+//! new owner. A refusal, for example because a master is out of memory, counts as an outage of the
+//! store only if no other master grants locks.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -29,49 +31,57 @@ use crate::store::redis::protocol::request::Request;
 use crate::store::redis::protocol::topology::{Address, Shard};
 use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 
-/// Pause before a command is sent again, and between two questions for the owners.
+/// The pause before a failed command is sent again, and between two queries for the slot map that
+/// failures cause.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time limit of a question for the owners, if the node is nearby.
+/// The time limit for asking a nearby node for the slot map. Distant nodes get more time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
-/// If a node has not answered after this time, the next one is asked too.
+/// If a node has not returned the slot map after this time, the next node is asked too, so that a
+/// dead node does not use up the time limit.
 const NEXT_NODE: Duration = Duration::from_millis(50);
-/// For how long a failed question shows that the cluster is down.
+/// For this time after a query for the slot map has found no working cluster, failed commands count
+/// as an outage of the whole cluster.
 const VERDICT: Duration = Duration::from_secs(2);
-/// More redirects in a row mean that the nodes disagree, which takes them some time to settle.
+/// How many redirects one command follows at once. More mean that the nodes disagree about the
+/// slot's owner, so the command pauses before each further try.
 const REDIRECTS: u32 = 2;
-/// What a server without a cluster answers to the question for the owners.
+/// The text in the error with which a standalone server answers `CLUSTER SLOTS`.
 const NO_CLUSTER: &str = "cluster support disabled";
 
-/// The last answer about the owners that any part of the store has received. So renewals find their
-/// node without asking, also if the nodes accept no more connections.
+/// The latest slot map that any part of the store has received. It is shared so that renewals find
+/// their node without a query of their own, even if the nodes accept no more connections.
 pub(crate) type LastAnswer = Arc<Mutex<Option<Arc<Vec<Shard>>>>>;
 
 pub(crate) struct Cluster {
-    /// The nodes in the URL.
+    /// The connectors for the nodes that the URL lists.
     entries: Vec<Connector>,
-    /// The same, connected only until a node answers, so that their names are resolved again.
+    /// The nodes in the URL, used only to ask for the slot map. Their connections are closed once a
+    /// map has arrived, so that the next query resolves their names again and finds replaced nodes.
     by_name: Vec<Arc<Node>>,
     last_answer: LastAnswer,
     state: Mutex<State>,
     pub(crate) reconnects: Reconnects,
-    /// The server in the URL says that it is no node of a cluster.
+    /// Set when a server in the URL answers that it has cluster support disabled. A store with a
+    /// `redis://` URL then treats it as a single server again.
     has_ended: AtomicBool,
     clock: Clock,
 }
 
 struct State {
     slots: Slots,
-    /// The answer that `slots` has learnt last.
+    /// The slot map that was last applied to `slots`. It is compared with the shared one to notice
+    /// that another part of the store has received a newer map.
     answer: Option<Arc<Vec<Shard>>>,
     ask_at: Moment,
-    /// When a node said last that the cluster works.
+    /// When a node last reported that the cluster is healthy.
     worked_at: Moment,
-    /// When a question ended last without that answer.
+    /// When a query for the slot map last failed, or found the cluster down. `None` after a node
+    /// has reported that the cluster is healthy.
     failed_at: Option<Moment>,
 }
 
 impl Cluster {
-    /// `entries` are not empty.
+    /// Creates the router for a cluster. `entries` are the nodes in the URL, and must not be empty.
     pub(crate) fn new(entries: Vec<Connector>, reconnects: Reconnects, last_answer: LastAnswer) -> Arc<Self> {
         let by_name = entries.iter().map(|entry| Node::new(entry.apart(), &Arc::default())).collect();
         let nodes = entries.iter().map(|entry| Node::new(entry.clone(), &reconnects)).collect();
@@ -91,18 +101,20 @@ impl Cluster {
         &self.entries[0]
     }
 
-    /// The same cluster over connections of its own.
+    /// A router for the same cluster that opens its own connections, and shares the slot map with
+    /// this one.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Arc<Self> {
         Self::new(self.entries.iter().map(connector).collect(), Arc::default(), Arc::clone(&self.last_answer))
     }
 
-    /// Whether the server in the URL was replaced by one without a cluster, or has never been a node of one.
+    /// Whether the server in the URL has answered that it is no cluster node. It never was one, or
+    /// a standalone server has replaced it.
     pub(crate) fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Relaxed)
     }
 
-    /// As [`Node::run`], on the owner of the key's slot. A request that is redirected, or refused for the moment, is sent
-    /// again.
+    /// Sends the request to the master that owns the key's slot, with [`Node::run`]. Follows
+    /// redirects, and retries after temporary errors until `limit` has passed.
     pub(crate) async fn run(
         self: &Arc<Self>,
         key: &LockKey,
@@ -115,7 +127,8 @@ impl Cluster {
         let slot = usize::from(slot(key.as_bytes()));
         let mut may_be_executed = false;
         let mut redirects = 0;
-        // The node that a slot is being moved to has the keys that its owner does not have.
+        // Set after an `ASK` redirect: the slot is being moved, and its owner does not have the
+        // key. The next try goes to the node that imports the slot.
         let mut importing = None;
         loop {
             let request = if importing.is_some() { request.asking() } else { *request };
@@ -137,7 +150,9 @@ impl Cluster {
             if !concerns_one_node(error.kind()) {
                 let owner = self.state.lock().slots.owners[slot].clone();
                 let is_owner = owner.is_some_and(|owner| Arc::ptr_eq(&owner, &server));
-                // Permissions are checked before the slot, so a node can refuse commands for keys that it does not have.
+                // The command may have gone to a node that does not own the slot. Redis checks
+                // permissions before the slot, so such a node can refuse it instead of redirecting.
+                // Fetch the slot map, and try once more.
                 if !is_owner && redirects == 0 && matches!(timeout(left(), self.learn(ASK)).await, Ok(Ok(())))
                 {
                     redirects += 1;
@@ -168,19 +183,22 @@ impl Cluster {
                 }
             }
             let is_time_left = || left() > pause;
-            // Otherwise, the next error would be a time-out and hide the cause.
+            // Retry only if enough time is left, both before and after the pause. A retry without
+            // time would end in a time-out, which would hide the real error.
             let is_tried_again =
                 is_time_left() && timeout(left(), self.pause(&server, pause)).await.is_ok() && is_time_left();
             if !is_tried_again {
-                // For the next command, if this one had no time to ask.
+                // Refresh the slot map in the background. This command may have had no time for
+                // that, and the next one would go to the same failing node.
                 drop(self.ask_others(&server));
                 return Err(self.judged(of_node(error, &server), started));
             }
         }
     }
 
-    /// If other nodes work, or have not answered yet, requests must not run without their lock because
-    /// of the error of one node.
+    /// Decides whether the error of one node shows an outage of the whole cluster. It does so only
+    /// if a recent query has found no working cluster. Otherwise the failure of one node could let
+    /// requests run without their lock, as an application may allow during an outage.
     fn judged(&self, error: StoreError, started: Moment) -> StoreError {
         let question = self.connector().usual_handshake() * 2;
         let state = self.state.lock();
@@ -191,13 +209,15 @@ impl Cluster {
         }
     }
 
-    /// Whether another master than `suspect`, which has refused a command for `key`, grants locks.
+    /// Whether any master other than `suspect` can still grant locks, tested with a probe script.
+    /// If so, the error that `suspect` has returned for `key` is no outage of the whole store.
     async fn works_without(&self, suspect: &Arc<Node>, key: &LockKey) -> bool {
         let are_known = self.state.lock().slots.owners.iter().all(Option::is_some);
         if !are_known {
             let _known = self.learn(ASK).await;
         }
-        // With the beginning of the key, for which the user has permissions, but in any slot.
+        // The probe keys begin like `key`, so that the user's permissions cover them. They leave
+        // out its hash tag, which would put them all into the same slot.
         let start = key.as_bytes().split(|byte| *byte == b'{').next().unwrap_or_default();
         let make = || LockKey::stored([start, b":probe:", OwnerToken::random().as_str().as_bytes()].concat());
         let mut others = self.state.lock().slots.key_of_each_master(make);
@@ -215,7 +235,8 @@ impl Cluster {
         false
     }
 
-    /// See [`Node::keep_open`]. A master that the store has never used has no lock of this process.
+    /// Calls [`Node::keep_open`] for each master to which the store has been connected. The other
+    /// masters are skipped, because they cannot have a lock of this process.
     pub(super) fn keep_open(&self) {
         let state = self.state();
         let masters = state.answer.as_deref().map(|shards| masters(shards)).unwrap_or_default();
@@ -231,7 +252,8 @@ impl Cluster {
         self.state.lock().slots.nodes.iter().for_each(|node| node.close_if_idle());
     }
 
-    /// Asks for the owners of all slots, over an open connection if there is one.
+    /// Fetches the slot map from the cluster. Nodes to which a connection is already open are asked
+    /// first.
     pub(crate) async fn learn(&self, limit: Duration) -> Result<(), StoreError> {
         let mut nodes = self.state.lock().slots.nodes.clone();
         fastrand::shuffle(&mut nodes);
@@ -239,12 +261,14 @@ impl Cluster {
         self.ask(nodes, limit).await
     }
 
-    /// Keys from `make` that are on different masters, one for each.
+    /// Returns one key for each master, so that the caller can send a command to every master.
+    /// `make` generates the candidates.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<LockKey> {
         self.state().slots.key_of_each_master(make).into_iter().map(|(_, key)| key).collect()
     }
 
-    /// The state, with what other parts of the store have learnt.
+    /// Locks the state, and first updates it if another part of the store has received a newer slot
+    /// map.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let last = self.last_answer.lock().clone();
@@ -259,8 +283,9 @@ impl Cluster {
 
     fn moved(self: &Arc<Self>, slot: usize, owner: Arc<Node>) {
         self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
-        // The command follows at once, before the answer to the question below could show a fail-over. So a
-        // master that was only added delays work too, once.
+        // If the last slot map did not list the new owner as a master, assume a fail-over and delay
+        // new work. The redirected command is sent at once, so there is no time to ask first. A
+        // master that was merely added to the cluster therefore delays work too, once.
         let last = self.last_answer.lock().clone();
         if last
             .zip(owner.connector().address())
@@ -268,14 +293,16 @@ impl Cluster {
         {
             owner.connector().server().promoted();
         }
-        // It is likely that other slots have moved too.
+        // Fetch the whole slot map in the background, because other slots have probably moved too.
         if self.claim_question() {
             let cluster = Arc::clone(self);
             detach(async move { cluster.ask(vec![owner], ASK).await });
         }
     }
 
-    /// Returns when another node than `server` owns the slot.
+    /// Completes when the slot has another owner than `server`, and asks the other nodes at
+    /// intervals until then. A command that waits for a dead master can thus switch to its
+    /// successor.
     async fn replaced(self: &Arc<Self>, slot: usize, server: &Arc<Node>, pause: Duration) {
         loop {
             self.pause(server, pause + server.round_trip()).await;
@@ -292,7 +319,8 @@ impl Cluster {
         }
     }
 
-    /// Asks other nodes than `suspect` for the owners, unless another task does so.
+    /// Starts a background query for the slot map that leaves out `suspect`. Returns `None` if
+    /// another task is asking already, or has just done so.
     fn ask_others(self: &Arc<Self>, suspect: &Arc<Node>) -> Option<JoinHandle<()>> {
         self.claim_question().then(|| {
             let cluster = Arc::clone(self);
@@ -303,7 +331,8 @@ impl Cluster {
         })
     }
 
-    /// `true` for one task at a time.
+    /// Returns whether the caller may ask for the slot map now, and if so keeps other callers from
+    /// asking for a while. Otherwise each failing command would send its own query.
     fn claim_question(&self) -> bool {
         let now = self.clock.now();
         let mut state = self.state.lock();
@@ -314,9 +343,10 @@ impl Cluster {
         may_ask
     }
 
-    /// Asks one node after the other for the owners of all slots, until one answers.
+    /// Asks one node after the other for the slot map until one answers, and stores that map.
     async fn ask(&self, nodes: Vec<Arc<Node>>, limit: Duration) -> Result<(), StoreError> {
-        // If all nodes were replaced, they may be silent, and the names in the URL lead to others now. So both are asked by turns.
+        // Alternate between the known nodes and the names in the URL. If all nodes were replaced,
+        // the known addresses may not answer, and only the names lead to the new nodes.
         let mut entries = self.by_name.clone();
         let limit = nodes.iter().chain(&entries).map(|node| node.patience(limit)).max().unwrap_or(limit);
         fastrand::shuffle(&mut entries);
@@ -369,7 +399,8 @@ impl Cluster {
             state.failed_at = None;
         }
         self.by_name.iter().for_each(|entry| entry.close());
-        // An address without a host is on the host of the node that has answered.
+        // A node may leave the host of an address empty. Fill in the host of the node that has sent
+        // the map.
         for (address, _) in shards.iter_mut().flat_map(|(_, nodes)| nodes) {
             *address = node.connector().to(address).address().cloned().unwrap_or_default();
         }
@@ -378,7 +409,9 @@ impl Cluster {
         if last.as_deref() != Some(&shards) {
             let before = last.as_deref().map(|last| masters(last)).unwrap_or_default();
             let now = masters(&shards);
-            // A master that is only added gets its keys from the others.
+            // Treat new masters as a fail-over only if a former master is gone. A master that is
+            // merely added receives its keys from the others, so no lock is lost and no work has to
+            // be delayed.
             if !before.is_subset(&now) {
                 now.difference(&before).for_each(|address| self.connector().to(address).server().promoted());
             }
@@ -393,13 +426,15 @@ fn masters(shards: &[Shard]) -> HashSet<&Address> {
     shards.iter().filter_map(|(_, nodes)| Some(&nodes.first()?.0)).collect()
 }
 
-/// Whether the same command can succeed on another node, or on this one after a moment.
+/// Whether a command that has failed with this kind of error is worth retrying: it may succeed on
+/// another node, or on the same node shortly afterwards.
 fn concerns_one_node(kind: StoreErrorKind) -> bool {
     matches!(
         kind,
         StoreErrorKind::Timeout
             | StoreErrorKind::Connect
-            // Each node has its own list of users.
+            // Each node has its own list of users, so another node may accept a login that this one
+            // has refused.
             | StoreErrorKind::Auth
             | StoreErrorKind::ReadOnly
             | StoreErrorKind::Loading

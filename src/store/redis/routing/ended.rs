@@ -1,8 +1,10 @@
-//! Locks that ended a short time ago.
+//! Remembers recently released locks, to release them again on the new master after a Sentinel
+//! fail-over.
 //!
-//! A new master still has the locks whose release was not replicated: those just before a crash, or all
-//! since the replication was cut. After a planned fail-over, the old master also releases locks for some
-//! seconds more. They are released on the new master too. Otherwise they would stay for their ttl.
+//! A new master still has the locks whose release was not replicated: those released just before a
+//! crash, or all since the replication was cut. After a planned fail-over, the old master also
+//! keeps executing releases for some seconds. Without a second release, these locks would block
+//! their keys until their ttl ends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,16 +21,20 @@ use crate::store::redis::commands;
 use crate::store::redis::node::Node;
 use crate::store::{Owned, OwnerToken};
 
-/// Counted back from the last release on the old master, because the switch can follow much later. A lock
-/// with the default ttl that has ended earlier has expired on the new master too.
+/// For how long a released lock is remembered. This is the default ttl, so older locks have expired
+/// on the new master too. The time counts back from the latest release, not from now, because the
+/// switch to the new master can come much later.
 const KEPT: Duration = Duration::from_secs(30);
-/// About 2 MB. Further ones replace the oldest.
+/// The most released locks that are remembered, which takes about 2 MB. Beyond that, the oldest are
+/// forgotten.
 const MOST: usize = 16_384;
-/// All are sent within a second, and requests on the same connection hardly wait for them.
+/// How many releases are sent to the new master at a time: enough to send all within a second, and
+/// so few that requests on the same connection are hardly delayed.
 const AT_A_TIME: usize = 64;
-/// Time limit of one command. No request waits for it.
+/// The time limit of one repeated release. It is generous, because no request waits for it.
 const LIMIT: Duration = Duration::from_secs(1);
-/// A new master can refuse commands at first. They are repeated after this pause, for the default ttl.
+/// A new master can refuse commands at first. A failed release is then retried after `PAUSE`, until
+/// `GIVE_UP` has passed. That is the default ttl, after which the lock has expired anyway.
 const PAUSE: Duration = Duration::from_millis(100);
 const GIVE_UP: Duration = Duration::from_secs(30);
 
@@ -39,7 +45,8 @@ pub(crate) struct Ended(Mutex<VecDeque<Lock>>);
 struct Lock {
     key: LockKey,
     token: OwnerToken,
-    /// The token that keeps the key locked, and until when.
+    /// Set if `hold_at_least` keeps the key locked after the work: the token that has replaced the
+    /// holder's, and until when. The new master then gets that hand-over instead of a release.
     kept: Option<(OwnerToken, Moment)>,
     at: Moment,
 }
@@ -56,7 +63,8 @@ impl Ended {
         locks.push_back(Lock { key, token, kept, at: now });
     }
 
-    /// Ends them on `server` too. It may refuse commands at first, for example because it has no replica yet.
+    /// Repeats all remembered releases on `server`, the new master. Each is retried, because a new
+    /// master may refuse commands at first, for example while it has no replica.
     pub(crate) async fn repeat_on(&self, server: Arc<Node>, clock: &Clock) {
         let started = clock.now();
         let locks = std::mem::take(&mut *self.0.lock());
@@ -73,7 +81,8 @@ impl Ended {
                     Err(error) if error.kind().may_heal() && now.since(started) < GIVE_UP => {
                         sleep(PAUSE).await;
                     }
-                    // Otherwise the lock expires.
+                    // The release has succeeded, or retrying is pointless. A lock that was not
+                    // released expires with its ttl.
                     _ => return,
                 }
             }

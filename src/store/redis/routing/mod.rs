@@ -1,4 +1,5 @@
-//! Which node gets a command.
+//! Chooses the server for each command: a single server, the master that sentinels name, or a node
+//! of a cluster.
 
 pub(super) mod router;
 pub(super) mod sentinels;

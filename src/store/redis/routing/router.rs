@@ -18,18 +18,24 @@ use crate::store::redis::protocol::classify::redirect;
 use crate::store::redis::protocol::request::Request;
 use crate::store::{Owned, OwnerToken, StoreError};
 
-/// While locks are held, a closed connection is opened again so often. A refused connection costs little.
+/// While locks are held, the store tries to reopen a closed connection at this interval, so that
+/// holders notice a restart quickly. A refused connection costs little.
 const RECONNECT_EVERY: Duration = Duration::from_millis(100);
-/// For a watch, which otherwise stays silent on a former master. Holders ask more often, see [`ASK`].
+/// How often a watch asks which servers are the masters. Without that, it would stay connected to a
+/// former master and miss changes. While locks are held, the store asks more often, see [`ASK`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// With one address, only a writable replica makes the question necessary, so it is asked rarely.
+/// With a single address, a watch asks the server for its role only in every fifth round of
+/// `FOLLOW_EVERY`. That is enough, because only a demoted master that still accepts writes would go
+/// unnoticed otherwise.
 const ROLE_EVERY: u64 = 5;
-/// A connection to a node is closed when no key has needed it for one to two of these.
+/// The interval at which a watch closes its connections to cluster nodes that it has not used since
+/// the previous check. An unused connection thus stays open for one to two minutes.
 const IDLE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Router {
-    /// The cluster is set when the server turns out to be a node of one.
+    /// The URL names a single server. If that server turns out to be a cluster node, the `Cluster`
+    /// is created and routes the commands from then on.
     One(Arc<Node>, Arc<OnceLock<Arc<Cluster>>>, LastAnswer),
     Master(Arc<Sentinels>),
     Cluster(Arc<Cluster>),
@@ -40,7 +46,8 @@ impl Router {
         Self::One(Node::new(connector, &Arc::default()), Arc::default(), LastAnswer::default())
     }
 
-    /// The same servers over connections of their own, which `connector` may change.
+    /// A router for the same servers that opens its own connections. `connector` derives the new
+    /// connector from the present one, for example to turn on the reports for a watch.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Self {
         match self {
             Self::One(server, _, answer) => Self::One(
@@ -75,7 +82,8 @@ impl Router {
         matches!(self, Self::One(..)) && self.cluster().is_none()
     }
 
-    /// Looks for servers that were replaced, as long as it is polled.
+    /// Asks at intervals which servers are the masters, so that a watch does not stay on a former
+    /// master after a fail-over. Runs until it is dropped.
     pub(crate) async fn follow(self) {
         for round in 1_u64.. {
             sleep(FOLLOW_EVERY).await;
@@ -89,12 +97,14 @@ impl Router {
         }
     }
 
-    /// Reconnects to the servers that may have locks of this process, and asks the sentinels if that is due.
+    /// Reopens closed connections to the servers that may have locks of this process. With
+    /// Sentinel, this also keeps the task running that asks for the current master.
     fn keep_open(&self) {
         if let Self::One(server, cluster, answer) = self
             && answer.lock().is_some()
         {
-            // Another part of the store has found out that the server is a node of a cluster.
+            // Another part of the store has received a slot map, so the server is a cluster node.
+            // Switch this router to cluster mode too.
             cluster.get_or_init(|| cluster_of(server, answer));
         }
         match (self, self.cluster()) {
@@ -105,7 +115,7 @@ impl Router {
         }
     }
 
-    /// Closes connections to nodes of a cluster that are not needed any more, as long as it is polled.
+    /// Closes unused connections to cluster nodes at intervals. Runs until it is dropped.
     pub(crate) async fn close_idle(self) {
         loop {
             sleep(IDLE).await;
@@ -122,14 +132,17 @@ impl Router {
         reconnects.load(Ordering::Relaxed)
     }
 
-    /// Notes that a lock has ended, or is kept by another token for a time. See [`Ended`](super::ended::Ended).
+    /// Remembers that a lock was released, or was handed to the token in `kept` for the given time.
+    /// With Sentinel, this is repeated on the new master after a fail-over, see
+    /// [`Ended`](super::ended::Ended).
     pub(crate) fn ended(&self, owned: Owned<'_>, kept: Option<(&OwnerToken, Duration)>) {
         if let Self::Master(sentinels) = self {
             sentinels.ended(owned, kept);
         }
     }
 
-    /// As [`Node::run`].
+    /// Sends the request to the server that is responsible for `key`, and returns its reply within
+    /// `limit`. [`Node::run`] describes the retries.
     pub(crate) async fn run(
         &self,
         key: &LockKey,
@@ -172,13 +185,16 @@ impl Monitored for Router {
                     sleep(RECONNECT_EVERY).await;
                 }
             };
-            // A master that hangs, or that was replaced by force, keeps its connections.
+            // Reconnecting is not enough: a master that hangs, or was replaced by a forced
+            // fail-over, keeps its connections open. So also fetch the slot map, or test the
+            // connection, at intervals.
             let ask = async {
                 loop {
                     match (&router, router.cluster()) {
                         (_, Some(cluster)) => drop(cluster.learn(ASK).await),
                         (Self::One(server, ..), None) => server.check_alive(ASK).await,
-                        // The sentinels are asked by `keep_open`.
+                        // Sentinel needs nothing here: `keep_open` keeps the task running that asks
+                        // the sentinels.
                         _ => {}
                     }
                     sleep(ASK).await;

@@ -1,7 +1,8 @@
 //! Asks the sentinels of a group of servers which server is the master.
 //!
-//! After a planned fail-over, the old master grants locks for up to 11 s more, until the sentinels have demoted it. So they are
-//! asked four times a second while the store is used.
+//! After a planned fail-over, the old master grants locks for up to 11 s more, until the sentinels
+//! have demoted it. No error reveals the switch in that time, so the store asks the sentinels four
+//! times a second while it is used.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -30,35 +31,43 @@ use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{self, Address};
 use crate::store::{Owned, OwnerToken, StoreError, StoreErrorKind};
 
-/// The sentinels are asked so often, in the background. New work waits twice as long after a switch.
+/// The interval at which a background task asks the sentinels for the master. After a switch, new
+/// work waits twice as long, so that all holders have learnt of the new master by then.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// An answer that is older is not used before the sentinels were asked again. The task that asks has
-/// ended then, or its runtime is blocked.
+/// If the sentinels were last asked longer ago than this, a command asks them again instead of
+/// trusting the known master. That happens if the background task has ended, or its runtime is
+/// blocked.
 const OLDEST: Duration = Duration::from_millis(500);
-/// For how long after the last command they are asked. That is longer than their default `down-after`,
-/// so a process that has become idle still repeats its releases on the new master.
+/// For how long after the last command the background task keeps asking the sentinels. This is
+/// longer than their default `down-after`, so a process that has become idle still learns of a
+/// fail-over and repeats its releases on the new master.
 const FOLLOW_FOR: Duration = Duration::from_secs(60);
-/// Time limit of asking a sentinel that is nearby. A dead one then leaves a command half of its time.
+/// The time limit for asking a nearby sentinel. It is half of the default command time-out, so a
+/// command that waits for a dead sentinel still has time to reach the master.
 const ASK: Duration = Duration::from_millis(250);
-/// A sentinel that names another master for longer is logged. During a fail-over, they learn of the new one at different times.
+/// A warning is logged if a sentinel names another master than the one in use for longer than this.
+/// A short disagreement is normal, because sentinels learn of a fail-over at different times.
 const DISAGREEMENT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Sentinels {
-    /// The name of the group of servers.
+    /// The master name from the URL, under which the sentinels know the master and its replicas.
     group: String,
     sentinels: Vec<Sentinel>,
     pub(super) servers: Connector,
     master: Mutex<Option<Master>>,
-    /// Of the masters.
+    /// Counts replaced connections to the master, and changes of the master, for the metrics.
+    /// Connections to the sentinels are not counted.
     pub(crate) reconnects: Reconnects,
-    /// The same for all connections of the store, so that they change to a new master at the same time.
+    /// The master that was chosen last. All parts of the store share it, so that requests, renewals
+    /// and the watch switch to a new master at the same time.
     choice: Arc<Mutex<Option<Choice>>>,
     ended: Arc<Ended>,
     following: Mutex<Following>,
     clock: Clock,
 }
 
-/// The task that asks the sentinels while this part of the store is used.
+/// The background task that asks the sentinels for the master, and the time at which it stops
+/// unless another command is sent.
 #[derive(Default)]
 struct Following {
     until: Moment,
@@ -70,7 +79,8 @@ struct Sentinel {
     opinion: Arc<Mutex<Opinion>>,
 }
 
-/// Whether a sentinel names the master in use.
+/// Whether a sentinel agrees with the store about the master. It is tracked so that a lasting
+/// disagreement is logged once.
 #[derive(Default)]
 enum Opinion {
     #[default]
@@ -84,12 +94,13 @@ struct Master {
     server: Arc<Node>,
 }
 
-/// The address that was chosen last.
+/// The server that the store uses as the master, chosen from the answers of the sentinels.
 struct Choice {
     address: Address,
-    /// When the sentinels were asked last.
+    /// When the sentinels were last asked for the master, whether or not they have answered.
     asked: Moment,
-    /// A command was refused there, or not answered.
+    /// Whether this master has refused a command or has not answered one. If so, the store switches
+    /// to another master even if no majority of the sentinels names it.
     has_failed: bool,
 }
 
@@ -110,7 +121,8 @@ impl Sentinels {
         })
     }
 
-    /// The same group over connections of its own.
+    /// A router for the same Sentinel group that opens its own connections, and shares the choice
+    /// of the master with this one.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Arc<Self> {
         let own = |sentinel: &Sentinel| Sentinel {
             server: Node::new(sentinel.server.connector().clone(), &Arc::default()),
@@ -138,8 +150,9 @@ impl Sentinels {
         self.ended.add(self.clock.now(), owned, kept);
     }
 
-    /// As [`Node::run`], on the master. A server that refuses writes may have been replaced, so the
-    /// sentinels are asked at once.
+    /// Sends the request to the current master, with [`Node::run`]. If that server refuses writes
+    /// or cannot be reached, it may have been replaced: the sentinels are asked at once, and the
+    /// request is repeated if they name a new master.
     pub(super) async fn run(
         self: &Arc<Self>,
         limit: Duration,
@@ -151,10 +164,13 @@ impl Sentinels {
         let is_current = self.is_current();
         let (server, confirms) = match self.chosen() {
             Some(server) if is_current => (server, false),
-            // There is no time to ask first. If they name another master, the command is repeated there.
+            // The known master may be outdated, but the round trips are too long to ask the
+            // sentinels first. Ask them while the command runs, and repeat the command if they name
+            // another master.
             Some(server) if self.distance() + server.round_trip() > limit / 4 => (server, true),
             Some(server) => (self.ask(limit / 2).await.unwrap_or(server), false),
-            // With more time, because the connections are new.
+            // No master is known yet. Give the sentinels more time than usual, because the
+            // connections to them have to be opened first.
             None => (
                 self.ask_within(ASK.max(limit / 2), Duration::MAX).await.map_err(StoreError::never_sent)?,
                 false,
@@ -165,7 +181,9 @@ impl Sentinels {
             false => server.run(left(), request).await,
         };
         let was_sent = match &result {
-            // The old master may execute commands after its successor has taken over.
+            // Even a successful command is repeated if the master has changed meanwhile. The old
+            // master still executes commands after its successor has taken over, but their effect
+            // is lost.
             Ok(_) => true,
             Err(error) if matches!(error.kind(), ReadOnly | Loading | NoReplicas | Connect | Timeout) => {
                 self.failed(&server);
@@ -182,7 +200,8 @@ impl Sentinels {
         }
     }
 
-    /// Whether the last answer is younger than [`OLDEST`]. Keeps it so from now on.
+    /// Whether the sentinels were asked within [`OLDEST`]. Also starts the background task that
+    /// asks them, or extends its life, so that their answer stays fresh for later commands.
     fn is_current(self: &Arc<Self>) -> bool {
         let now = self.clock.now();
         let mut following = self.following.lock();
@@ -194,19 +213,22 @@ impl Sentinels {
         self.choice.lock().as_ref().is_some_and(|choice| now.since(choice.asked) < OLDEST)
     }
 
-    /// See [`Node::keep_open`]. This counts as a use.
+    /// Calls [`Node::keep_open`] for the current master. Like a command, this keeps the background
+    /// task running that asks the sentinels.
     pub(super) fn keep_open(self: &Arc<Self>) {
         self.is_current();
         self.chosen().iter().for_each(Node::keep_open);
     }
 
-    /// Asks if that is due, and returns the time until it is due again.
+    /// Asks the sentinels in the background if they were not asked within `ASK_EVERY`. Returns how
+    /// long the caller should sleep before it calls again.
     fn ask_if_due(self: &Arc<Self>) -> Duration {
         let now = self.clock.now();
         let Some(choice) = &mut *self.choice.lock() else { return ASK_EVERY };
         if now.since(choice.asked) >= ASK_EVERY {
-            // Only this part of the store asks, not the others. After a pause of the process, the answer
-            // stays too old until the new one has arrived.
+            // Update the shared time now, so that the other parts of the store do not ask as well.
+            // But if the last answer is already too old, as after a pause of the process, leave the
+            // time: commands must not trust that answer before the new one has arrived.
             if now.since(choice.asked) < OLDEST {
                 choice.asked = now;
             }
@@ -221,7 +243,8 @@ impl Sentinels {
         self.sentinels.iter().map(|sentinel| sentinel.server.round_trip()).max().unwrap_or_default()
     }
 
-    /// Notes that `server` has refused a command, or has not answered.
+    /// Records that `server` has refused a command or has not answered. If it is the master in use,
+    /// a minority of the sentinels is then enough to switch to another one.
     fn failed(&self, server: &Node) {
         if let Some(choice) = &mut *self.choice.lock() {
             choice.has_failed |= server.connector().address() == Some(&choice.address);
@@ -237,9 +260,11 @@ impl Sentinels {
         self.ask_within(ASK, at_most).await
     }
 
-    /// Asks all sentinels at once, and takes the answer that most of them give.
+    /// Asks all sentinels at once for the master, and stops waiting as soon as a majority agrees.
+    /// Returns the master that the store uses from now on.
     async fn ask_within(&self, nearby: Duration, at_most: Duration) -> Result<Arc<Node>, StoreError> {
-        // After `FAILOVER` on the master, the sentinels name a replica for about 20 s.
+        // Also ask the master in use for its own role. After a `FAILOVER` command on the master, it
+        // is a replica, but the sentinels still name it for about 20 s.
         let in_use = self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address));
         drop(in_use.map(|master| detach(master.confirm_role())));
         let answers = self.sentinels.iter().map(|sentinel| async move {
@@ -257,7 +282,8 @@ impl Sentinels {
                     Some((_, voters)) => voters.push(sentinel),
                     None => votes.push((address, vec![sentinel])),
                 },
-                // An answer says more than none.
+                // If several sentinels fail, report another error rather than a time-out, because
+                // it says more about the cause.
                 Err(error) if failure.is_none() || error.kind() != StoreErrorKind::Timeout => {
                     failure = Some(error)
                 }
@@ -282,8 +308,10 @@ impl Sentinels {
         Err(error.in_step("asking the sentinels").with_advice(advice))
     }
 
-    /// Without a majority, the master in use stays until a command fails there, because the sentinels that answer may be
-    /// outdated. If none is in use, all processes choose the same.
+    /// Chooses the master from the votes of the sentinels. Without a majority, the master in use is
+    /// kept until a command fails there, because the few sentinels that answer may be outdated. A
+    /// tie goes to a server that is not in use, and then to the lowest address, so that all
+    /// processes choose the same.
     fn choose(&self, votes: &[(Address, Vec<&Sentinel>)], majority: usize) -> Option<Address> {
         let mut choice = self.choice.lock();
         let is_used = |address: &Address| choice.as_ref().is_some_and(|choice| choice.address == *address);
@@ -293,7 +321,8 @@ impl Sentinels {
         let kept = choice.as_ref().filter(|choice| voters.len() < majority && !choice.has_failed);
         let address = kept.map_or(named, |choice| &choice.address).clone();
         let is_new = !is_used(&address);
-        // Before the choice changes, so that no command reaches the new master unnoticed.
+        // Mark the new master as promoted before the choice changes. Otherwise a command could
+        // acquire a lock there, and start its work without the delay that follows a fail-over.
         if is_new && choice.is_some() {
             self.servers.to(&address).server().promoted();
         }
@@ -313,7 +342,8 @@ impl Sentinels {
         match &reply.value {
             Value::Nil => {
                 let known = groups(sentinel, limit).await.map(|known| format!(", but {known:?}"));
-                // Without the name, which may be a misplaced password.
+                // The message does not repeat the master name from the URL. In a malformed URL,
+                // that name may be a part of the password.
                 let message = format!(
                     "they know no group of servers with the master name in the URL{}",
                     known.unwrap_or_default()
@@ -324,7 +354,8 @@ impl Sentinels {
         }
     }
 
-    /// The master that was chosen last, over connections of this instance.
+    /// Returns this router's node for the master that was chosen last. If the master has changed,
+    /// this creates the node, and repeats the recent releases on it in the background.
     fn chosen(&self) -> Option<Arc<Node>> {
         let choice = self.choice.lock();
         let mut master = self.master.lock();
@@ -357,7 +388,8 @@ async fn follow(sentinels: Weak<Sentinels>) {
     }
 }
 
-/// The names of the groups that a sentinel knows, if it permits the question.
+/// Asks a sentinel for the master names that it knows, to list them in an error message. `None` if
+/// the sentinel refuses the command or does not answer.
 async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
     let question = Request::new(Command::Questions(&[&["SENTINEL", "MASTERS"]]));
     let reply = sentinel.run(limit, &question).await.ok()?;
@@ -366,7 +398,8 @@ async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
 }
 
 impl Sentinel {
-    /// It has named the master in use, or another one.
+    /// Records whether this sentinel has named the master in use. Logs one warning if it keeps
+    /// naming another master for longer than `DISAGREEMENT`.
     fn has_named(&self, the_one_in_use: bool, now: Moment) {
         let mut opinion = self.opinion.lock();
         match *opinion {

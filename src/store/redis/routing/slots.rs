@@ -14,13 +14,16 @@ use crate::store::redis::protocol::topology::{Address, SLOTS, Shard, shard};
 use crate::store::{StoreError, StoreErrorKind};
 
 pub(crate) struct Slots {
-    /// By slot, if it is known.
+    /// The master that owns each slot, indexed by the slot's number. `None` while the owner is
+    /// unknown.
     pub(crate) owners: Vec<Option<Arc<Node>>>,
-    /// At first those in the URL, then all that the cluster names. There is always one.
+    /// The known nodes: at first those in the URL, and later all that the cluster names. The list
+    /// is never empty, so there is always a node to ask.
     pub(crate) nodes: Vec<Arc<Node>>,
-    /// The id of each node in the last answer.
+    /// The node id at each address, from the last reply to `CLUSTER SLOTS`. A different id later
+    /// shows that another node has taken over the address.
     ids: HashMap<Address, Vec<u8>>,
-    /// The number of masters in the last answer.
+    /// The number of masters in the last reply to `CLUSTER SLOTS`.
     masters: usize,
 }
 
@@ -29,17 +32,19 @@ impl Slots {
         Self { owners: vec![None; SLOTS], nodes, ids: HashMap::new(), masters: 0 }
     }
 
-    /// The owner of a slot. If it is unknown, any node can name it.
+    /// The master that owns `slot`. If that is unknown, returns a random node, which will redirect
+    /// the command to the owner.
     pub(crate) fn owner(&self, slot: usize) -> Arc<Node> {
         let any = || &self.nodes[fastrand::usize(..self.nodes.len())];
         Arc::clone(self.owners[slot].as_ref().unwrap_or_else(any))
     }
 
-    /// Keys from `make` that are on different masters, one for each, in the order of their addresses.
+    /// Returns each master with one key that belongs to it, sorted by the masters' addresses.
+    /// `make` generates random keys as candidates.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<(Arc<Node>, LockKey)> {
         let mut found: Vec<(Arc<Node>, LockKey)> = Vec::new();
-        // Random keys find masters of the usual size at once. They can miss one with few slots, so
-        // a key for each slot follows.
+        // Try random keys first, which quickly hit every master with a usual share of the slots.
+        // They can miss a master with few slots, so one key for each slot is tried after them.
         let random = std::iter::repeat_with(&make).take(SLOTS / 16).flatten();
         for key in random.chain((0..SLOTS).filter_map(|slot| Some(make()?.in_slot(slot)))) {
             if let Some(owner) = &self.owners[usize::from(slot(key.as_bytes()))]
@@ -55,7 +60,7 @@ impl Slots {
         found
     }
 
-    /// The node with this address.
+    /// Returns the known node with the connector's address, or adds a new node for it.
     pub(crate) fn node(&mut self, connector: Connector) -> Arc<Node> {
         find(&self.nodes, &connector).unwrap_or_else(|| {
             let node = Node::new(connector, self.nodes[0].reconnects());
@@ -64,8 +69,9 @@ impl Slots {
         })
     }
 
-    /// Whether the node that has answered is not the one that was known at its address. It may belong to another cluster now. Names
-    /// in the URL are not checked, because they lead to the new nodes if all were replaced.
+    /// Whether the node that has sent `shards` has another id than the one known for its address.
+    /// Such a node may belong to another cluster, so its slot map must not be used. Host names from
+    /// the URL are not checked, because they lead to the new nodes if all nodes were replaced.
     pub(crate) fn is_replaced(&self, node: &Connector, shards: &[Shard]) -> bool {
         let mut nodes = shards.iter().flat_map(|(_, nodes)| nodes);
         let own = nodes.find(|(address, _)| node.to(address).address() == node.address());
@@ -73,7 +79,9 @@ impl Slots {
         own.zip(known).is_some_and(|((_, id), known)| id != known)
     }
 
-    /// Slots that are missing in the answer keep their owners, because the node may have forgotten the others.
+    /// Updates the owners and the nodes from a reply to `CLUSTER SLOTS`. Slots that the reply does
+    /// not list keep their owners, because the node that has answered may have forgotten other
+    /// nodes.
     pub(crate) fn learn(&mut self, shards: &[Shard], from: &Connector) {
         let mut nodes = Vec::new();
         let mut former: Vec<Arc<Node>> = Vec::new();
@@ -106,7 +114,8 @@ impl Slots {
         if count == SLOTS {
             self.nodes = nodes;
         }
-        // Closes the connections to servers that are not masters any more. The watch then looks at their keys again.
+        // Close the connections to servers that no longer own a slot. That makes the watch read its
+        // keys again, now on their new masters.
         former.retain(|former| !self.owners.iter().flatten().any(|owner| Arc::ptr_eq(owner, former)));
         for former in former {
             former.note_successor();
@@ -119,7 +128,7 @@ fn find(nodes: &[Arc<Node>], connector: &Connector) -> Option<Arc<Node>> {
     nodes.iter().find(|node| node.connector().address() == connector.address()).cloned()
 }
 
-/// The owners of the slots, and whether the cluster works, according to one node.
+/// Asks one node for the slot map, and for whether it considers the cluster healthy.
 pub(crate) async fn owners(node: &Arc<Node>, limit: Duration) -> Result<(Vec<Shard>, bool), StoreError> {
     let questions = Request::new(Command::Questions(&[&["CLUSTER", "SLOTS"], &["CLUSTER", "INFO"]]));
     let mut reply = node.run(limit, &questions).await?;
@@ -132,7 +141,8 @@ pub(crate) async fn owners(node: &Arc<Node>, limit: Duration) -> Result<(Vec<Sha
     if shards.is_empty() {
         return Err(StoreError::new(StoreErrorKind::ClusterDown, "the node knows no owner of any slot"));
     }
-    // If `CLUSTER INFO` is refused, no request may run without its lock for that reason.
+    // If the node refuses `CLUSTER INFO`, assume that the cluster is healthy. Otherwise a missing
+    // permission would look like an outage, during which requests may run without their lock.
     let works = from_redis_value::<String>(info).map_or(true, |info| info.contains("cluster_state:ok"));
     Ok((shards, works))
 }

@@ -43,7 +43,8 @@ fn wrong_url_is_refused_with_the_name_of_the_part() {
     }
 }
 
-/// Everything that the URL means.
+/// Parses `url`, and describes its topology, addresses and login in one line that tests can
+/// compare.
 fn meaning(url: &str) -> String {
     let Location { hosts, topology } = parse(url).unwrap_or_else(|error| panic!("{url:?}: {error}"));
     let user = |login: &RedisConnectionInfo| {

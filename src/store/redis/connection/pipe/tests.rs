@@ -6,7 +6,8 @@ use tokio::time::timeout;
 
 use super::*;
 
-/// More than any reply to our commands takes.
+/// The connection must give up on an endless reply before it has read this many bytes. No real
+/// reply to our commands is as large.
 const MOST_READ: usize = 64 * 1024 * 1024;
 
 fn pipe() -> (Pipe, DuplexStream) {
@@ -137,7 +138,8 @@ async fn command_reaches_the_server_through_a_stream_that_buffers() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_written_after_a_failed_write_of_a_caller() {
-    /// Fails once, as a socket does while the system has no buffers.
+    /// A stream whose first write fails, as that of a socket does while the system is out of
+    /// buffers.
     struct FailsOnce(bool);
 
     impl AsyncWrite for FailsOnce {
