@@ -21,7 +21,7 @@ const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 /// Passes on `result`, the parsed reply to an attempt. If the reply could not be parsed, the
 /// attempt is recorded as unanswered, so that its token is cleaned up later.
-pub(super) fn resolved<T>(
+pub(super) fn note_if_unanswered<T>(
     attempt: &Attempt<'_>,
     reply: &Reply,
     result: Result<T, StoreError>,
@@ -48,7 +48,9 @@ pub(super) async fn clean_up(
     // Send the script as source text. The replies on these connections may never arrive, so the
     // clean-up cannot wait for `NOSCRIPT` and then send the script again.
     let release = &release.in_full();
-    let answers = join_all(attempts.iter().map(|sent| timeout(limit, follow(sent, release, limit)))).await;
+    let answers =
+        join_all(attempts.iter().map(|sent| timeout(limit, release_after_attempt(sent, release, limit))))
+            .await;
     let answers =
         answers.into_iter().map(|answer| answer.unwrap_or_else(|_| Err(order_is_lost("no answer"))));
     let mut answers = answers.collect::<Result<Vec<_>, _>>()?;
@@ -65,7 +67,11 @@ pub(super) async fn clean_up(
 /// Sends `release` on the connection of one unanswered attempt. Returns `None` if the attempt can
 /// no longer arrive but may have taken the lock, so that the caller must release it on another
 /// connection. Fails if the attempt may still arrive.
-async fn follow(sent: &Sent, release: &Request<'_>, limit: Duration) -> Result<Option<Release>, StoreError> {
+async fn release_after_attempt(
+    sent: &Sent,
+    release: &Request<'_>,
+    limit: Duration,
+) -> Result<Option<Release>, StoreError> {
     let mut order = sent.order.clone();
     let ended = async {
         match order.wait_for(|order| *order != Order::Open).await.as_deref() {

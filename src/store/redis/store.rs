@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::check::Examination;
-use super::clean_up::{clean_up, resolved};
+use super::clean_up::{clean_up, note_if_unanswered};
 use super::commands::{self, Set};
 use super::connection::link::Reply;
 use super::connection::optional::Optional;
@@ -32,8 +32,9 @@ use crate::store::{
 #[derive(Clone)]
 pub struct RedisStore {
     pub(super) router: Router,
-    /// Whether first attempts use plain `SET` and `GET`. If `GET` is refused or cannot confirm the
-    /// `SET` on this server, it is turned off, and every attempt uses the acquire script.
+    /// Whether first attempts use plain `SET` and `GET`. If `GET` is refused, cannot confirm the
+    /// `SET` or returns a large value, the store stops sending it, and every attempt uses the
+    /// acquire script.
     get: Arc<Optional>,
     queue: Arc<Queue>,
     warned: Arc<Warned>,
@@ -96,7 +97,7 @@ impl RedisStore {
         left: Duration,
     ) -> Result<Acquire, StoreError> {
         if matches!(set, Set::Exists { .. }) && attempt.waiter.is_some() {
-            self.queue.note_refusal(attempt.key, attempt.timeout.saturating_sub(left));
+            self.queue.note_held(attempt.key, attempt.timeout.saturating_sub(left));
         }
         let second = self.attempt_by_script(&attempt, left).await;
         let second = match set {
@@ -117,12 +118,12 @@ impl RedisStore {
                 Reply::after(true, second)?
             }
         };
-        resolved(&attempt, &second, second.acquired())
+        note_if_unanswered(&attempt, &second, second.acquired())
     }
 
     async fn acquire_by_script(&self, attempt: Attempt<'_>, limit: Duration) -> Result<Acquire, StoreError> {
         let reply = self.attempt_by_script(&attempt, limit).await?;
-        resolved(&attempt, &reply, reply.acquired())
+        note_if_unanswered(&attempt, &reply, reply.acquired())
     }
 
     async fn attempt_by_script(&self, attempt: &Attempt<'_>, limit: Duration) -> Result<Reply, StoreError> {
@@ -162,7 +163,8 @@ impl RedisStore {
         Box::pin(self.queue.acquire(&self.router, attempt, waiter, places, limit)).await
     }
 
-    /// Releases the lock, or hands it over to `next`.
+    /// Releases the lock, or hands it over to the token in `next`. Uses the queue script if
+    /// possible, so that waiting processes get their turn, and otherwise the plain script.
     #[expect(clippy::manual_async_fn, reason = "an `async fn` stores its arguments twice")]
     fn give_up(
         &self,
@@ -266,10 +268,10 @@ impl LockStore for RedisStore {
             return Box::pin(self.acquire_by_script(attempt, attempt.timeout)).await;
         }
         let mut limit = attempt.timeout;
-        if attempt.waiter.is_some() && self.queue.is_expected(attempt.key, started) {
+        if attempt.waiter.is_some() && self.queue.is_contended(attempt.key, started) {
             let places = slice::from_ref(attempt.key);
             if let Some(reply) = Box::pin(self.attempt_in_order(&attempt, places, limit)).await {
-                return reply.and_then(|reply| resolved(&attempt, &reply, reply.acquired()));
+                return reply.and_then(|reply| note_if_unanswered(&attempt, &reply, reply.acquired()));
             }
             limit = (started + limit).since(clock.now());
         }
@@ -280,7 +282,7 @@ impl LockStore for RedisStore {
             }
         })?;
         self.get.worked();
-        match resolved(&attempt, &reply, reply.set(attempt.token))? {
+        match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
             Set::Decided(acquire) => Ok(acquire),
             // The second step is boxed, so that it does not enlarge the future of every
             // acquisition. Most acquisitions are decided by the first reply.
@@ -311,7 +313,7 @@ impl LockStore for RedisStore {
             }
             reply => reply?,
         };
-        Ok(match resolved(&attempt, &reply, reply.place(places.len()))? {
+        Ok(match note_if_unanswered(&attempt, &reply, reply.place(places.len()))? {
             Ok(number) => AcquirePlace::Acquired(places.swap_remove(number - 1)),
             Err(holder) => AcquirePlace::Full(holder),
         })

@@ -37,7 +37,7 @@ impl RedisWatch {
         let router = router.isolated(|connector| connector.watching(changes));
         // This task follows fail-overs and closes idle connections. Closing one loses no report:
         // the keys that are still watched are then read again, which opens a new connection.
-        let following = spawn(join(router.clone().follow(), router.clone().close_idle()));
+        let following = spawn(join(router.clone().follow_masters(), router.clone().close_idle()));
         Some(Self { router, is_refusal_logged, _following: following })
     }
 }

@@ -15,7 +15,7 @@ use super::greeting::{Greeting, greet, log_in};
 use super::link::{Link, Transport};
 use super::pipe::Pipe;
 use super::redis_rs::Multiplexed;
-use super::replacement;
+use super::replacement::ReplacementSign;
 use super::settings::Settings;
 use super::stage::{Progress, Stage};
 use super::tcp;
@@ -44,7 +44,8 @@ impl Connector {
             let message = "the server is a replica, although the sentinels name it as the master";
             return Err(StoreError::new(StoreErrorKind::ReadOnly, message));
         }
-        if !self.shared.is_replica.swap(is_replica, Ordering::Relaxed) && is_replica {
+        let was_replica = self.shared.is_replica.swap(is_replica, Ordering::Relaxed);
+        if is_replica && !was_replica {
             let server = self.name(Stage::Greeting);
             log::write(move || tracing::warn!(server, advice = ON_REPLICA, "lock store is a replica"));
         }
@@ -100,7 +101,7 @@ impl Connector {
             // message. If another connection has just been answered, the server is only full.
             && !self.links().iter().any(|link| link.is_good() && link.is_in_use())
         {
-            self.server().suspect_from_now(replacement::Evidence::RefusedConnection);
+            self.server().suspect_from_now(ReplacementSign::RefusedConnection);
         }
         let link = Arc::new(link.map_err(|error| self.explain(error, progress.stage()).never_sent())?);
         let took = Clock::system().now().since(started);
@@ -194,7 +195,9 @@ impl Connector {
             }
         };
         let greeted = greet(&transport, greeting).await?;
-        greeted.hello.is_replica().map_or(Ok(()), |is_replica| self.accept_role(is_replica))?;
+        if let Some(is_replica) = greeted.hello.is_replica() {
+            self.accept_role(is_replica)?;
+        }
         let mut link = Link::new(transport, Arc::clone(&server), greeted.round_trip);
         server.connected();
         link.connection_id = greeted.hello.connection_id();

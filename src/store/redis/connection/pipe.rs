@@ -62,13 +62,13 @@ pub(crate) struct Pipe {
 
 #[derive(Default)]
 struct Shared {
-    queue: Mutex<Queue>,
+    queue: Mutex<SendQueue>,
     driver: AtomicWaker,
     answered: AnswerCount,
 }
 
 #[derive(Default)]
-struct Queue {
+struct SendQueue {
     /// The encoded commands that the driver has not written to the socket yet.
     commands: Vec<u8>,
     /// One entry for each request in `commands`, in the same order, through which its caller will
@@ -130,7 +130,7 @@ impl Pipe {
     }
 
     /// The error with which the connection has closed, or `None` while it is open.
-    pub(crate) fn closed(&self) -> Option<RedisError> {
+    pub(crate) fn close_reason(&self) -> Option<RedisError> {
         self.shared.queue.lock().closed.clone()
     }
 
@@ -169,7 +169,7 @@ impl Future for Replies {
     }
 }
 
-impl Queue {
+impl SendQueue {
     /// Queues a request, or fails it at once if the connection is closed or overloaded. Returns
     /// `true` if the queue was empty before, so that the caller has to write it or wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
@@ -338,7 +338,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     self.has_yielded = false;
                     return Poll::Pending;
                 }
-                if self.waiting.len() >= BUSY && !std::mem::replace(&mut self.has_yielded, true) {
+                if self.waiting.len() >= BUSY && !self.has_yielded {
+                    self.has_yielded = true;
                     drop(queue);
                     cx.waker().wake_by_ref();
                     return Poll::Pending;

@@ -1,11 +1,11 @@
-//! Compares a new connection with the one that it replaces, to find [evidence](Evidence) that the
-//! server was restarted or replaced in between.
+//! Compares a new connection with the one that it replaces, to find a [sign](ReplacementSign) that
+//! the server was restarted or replaced in between.
 //!
 //! A connection is compared only with its own predecessor. The ids of two arbitrary connections can
 //! be unrelated, because each proxy of a hosting provider numbers its connections on its own.
 
 use super::link::Link;
-use super::replacement::Evidence;
+use super::replacement::ReplacementSign;
 use super::silence::Silence;
 use crate::clock::{Clock, Moment};
 
@@ -50,11 +50,11 @@ impl Predecessor {
         // like a restart.
         let ids = self.closed_id.zip(successor.connection_id).filter(|(old, _)| *old > 0);
         let evidence = if self.was_cut {
-            Evidence::Closed
+            ReplacementSign::Closed
         } else if self.silence.is_some_and(|silence| silence.lasts()) {
-            Evidence::Silent
+            ReplacementSign::Silent
         } else if ids.is_some_and(|(old, new)| new <= old) {
-            Evidence::LowerId
+            ReplacementSign::LowerId
         } else {
             return;
         };

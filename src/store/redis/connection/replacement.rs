@@ -5,12 +5,12 @@
 //!
 //! **The delay belongs to the connection that grants a lock.** A connection that was open before
 //! the event still leads to the same server, so the work of its locks is never delayed. A newer
-//! connection may lead to a new server. If there was [`Evidence`] of a replacement before it was
-//! opened, the work of its locks is delayed **for 0.5 s, counted from the first lock command that
-//! any such connection has executed.** The delay cannot start earlier: until then the server may
-//! still be loading its data, and holders cannot notice their loss.
+//! connection may lead to a new server. If there was a [`ReplacementSign`] before it was opened,
+//! the work of its locks is delayed **for 0.5 s, counted from the first lock command that any such
+//! connection has executed.** The delay cannot start earlier: until then the server may still be
+//! loading its data, and holders cannot notice their loss.
 //!
-//! The close of an idle connection is no evidence, because many providers close idle ones. The
+//! The close of an idle connection is no such sign, because many providers close idle ones. The
 //! store cannot ask the server whether it has restarted: the documented permissions allow no
 //! `INFO`, and a marker key would survive in snapshots and replicas.
 
@@ -37,7 +37,7 @@ const MAX_ADDRESSES: usize = 16;
 /// An observation which suggests that the server was restarted or replaced, so that newer
 /// connections may lead to a server without our locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Evidence {
+pub(crate) enum ReplacementSign {
     /// The server has closed a connection that was in use, not idle.
     Closed,
     /// A connection has left a command unanswered until its replacement was open. This is the only
@@ -50,11 +50,11 @@ pub(crate) enum Evidence {
     /// connections from its start, so this reveals a restart even to a process that was idle.
     LowerId,
     OtherAddress,
-    /// The sentinels or the cluster name this server instead of another one.
+    /// The sentinels or the cluster now name this server as a master, instead of another one.
     Promoted,
 }
 
-impl Evidence {
+impl ReplacementSign {
     fn as_str(self) -> &'static str {
         match self {
             Self::Closed => "a connection was closed",
@@ -118,7 +118,7 @@ struct State {
 struct Suspicion {
     /// Connections that were opened at or after this time may lead to a new server.
     since: Moment,
-    evidence: Evidence,
+    evidence: ReplacementSign,
 }
 
 /// A delay of new work: if a connection that was opened at or after `since` grants a lock, the work
@@ -184,7 +184,7 @@ impl Server {
 
     /// Records a sign that the server was replaced. Connections that are opened from `since` on may
     /// lead to the new server. Of several signs, the one with the earliest `since` is kept.
-    pub(super) fn suspect(&self, since: Moment, evidence: Evidence) {
+    pub(super) fn suspect(&self, since: Moment, evidence: ReplacementSign) {
         let mut state = self.state.lock();
         if state.suspicion.is_none_or(|earlier| since < earlier.since) {
             state.suspicion = Some(Suspicion { since, evidence });
@@ -194,7 +194,7 @@ impl Server {
 
     /// Records a sign that the server was replaced. It affects only connections that are opened
     /// from now on, because open ones still lead to the old server.
-    pub(super) fn suspect_from_now(&self, evidence: Evidence) {
+    pub(super) fn suspect_from_now(&self, evidence: ReplacementSign) {
         self.suspect(Clock::system().now(), evidence);
     }
 
@@ -209,7 +209,7 @@ impl Server {
         known.truncate(MAX_ADDRESSES);
         drop(state);
         if has_moved {
-            self.suspect_from_now(Evidence::OtherAddress);
+            self.suspect_from_now(ReplacementSign::OtherAddress);
         }
     }
 
@@ -218,7 +218,7 @@ impl Server {
     pub(crate) fn promoted(&self) {
         // The delay applies to all connections to this server, however old, because one may have
         // been opened while the server was still a replica.
-        self.suspect(Moment(0), Evidence::Promoted);
+        self.suspect(Moment(0), ReplacementSign::Promoted);
         self.request_recheck();
     }
 

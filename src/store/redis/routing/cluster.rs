@@ -63,7 +63,7 @@ pub(crate) struct Cluster {
     pub(crate) reconnects: Reconnects,
     /// Set when a server in the URL answers that it has cluster support disabled. A store with a
     /// `redis://` URL then treats it as a single server again.
-    has_ended: AtomicBool,
+    is_standalone: AtomicBool,
     clock: Clock,
 }
 
@@ -93,8 +93,16 @@ impl Cluster {
             failed_at: None,
         };
         let state = Mutex::new(state);
-        let has_ended = AtomicBool::new(false);
-        Arc::new(Self { entries, by_name, last_answer, state, reconnects, has_ended, clock: Clock::system() })
+        let is_standalone = AtomicBool::new(false);
+        Arc::new(Self {
+            entries,
+            by_name,
+            last_answer,
+            state,
+            reconnects,
+            is_standalone,
+            clock: Clock::system(),
+        })
     }
 
     pub(crate) fn connector(&self) -> &Connector {
@@ -109,8 +117,8 @@ impl Cluster {
 
     /// Whether the server in the URL has answered that it is no cluster node. It never was one, or
     /// a standalone server has replaced it.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.has_ended.load(Ordering::Relaxed)
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.is_standalone.load(Ordering::Relaxed)
     }
 
     /// Sends the request to the master that owns the key's slot, with [`Node::run`]. Follows
@@ -375,7 +383,7 @@ impl Cluster {
                         Ok(answer) => return Some((answer, node)),
                         Err(error) => {
                             if node.connector().address().is_none() && error.to_string().contains(NO_CLUSTER) {
-                                self.has_ended.store(true, Ordering::Relaxed);
+                                self.is_standalone.store(true, Ordering::Relaxed);
                             }
                             if error.kind() != StoreErrorKind::Timeout && self.by_name.iter().any(|entry| Arc::ptr_eq(entry, &node)) {
                                 node.close();
@@ -393,7 +401,7 @@ impl Cluster {
         state.ask_at = now + PAUSE;
         state.failed_at = Some(now);
         let Ok(Some(((mut shards, works), node))) = answer else { return Err(failure) };
-        self.has_ended.store(false, Ordering::Relaxed);
+        self.is_standalone.store(false, Ordering::Relaxed);
         if works {
             state.worked_at = now;
             state.failed_at = None;

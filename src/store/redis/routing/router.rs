@@ -71,7 +71,7 @@ impl Router {
 
     pub(crate) fn cluster(&self) -> Option<&Arc<Cluster>> {
         match self {
-            Self::One(_, cluster, _) => cluster.get().filter(|cluster| !cluster.has_ended()),
+            Self::One(_, cluster, _) => cluster.get().filter(|cluster| !cluster.is_standalone()),
             Self::Master(_) => None,
             Self::Cluster(cluster) => Some(cluster),
         }
@@ -84,7 +84,7 @@ impl Router {
 
     /// Asks at intervals which servers are the masters, so that a watch does not stay on a former
     /// master after a fail-over. Runs until it is dropped.
-    pub(crate) async fn follow(self) {
+    pub(crate) async fn follow_masters(self) {
         for round in 1_u64.. {
             sleep(FOLLOW_EVERY).await;
             if let Self::Master(sentinels) = &self {
@@ -119,7 +119,9 @@ impl Router {
     pub(crate) async fn close_idle(self) {
         loop {
             sleep(IDLE).await;
-            self.cluster().into_iter().for_each(|cluster| cluster.close_idle());
+            if let Some(cluster) = self.cluster() {
+                cluster.close_idle();
+            }
         }
     }
 
@@ -152,7 +154,11 @@ impl Router {
         match self {
             Self::One(server, cluster, answer) => {
                 let mut was_sent = false;
-                if cluster.get().map_or_else(|| answer.lock().is_none(), |cluster| cluster.has_ended()) {
+                let is_standalone = match cluster.get() {
+                    Some(cluster) => cluster.is_standalone(),
+                    None => answer.lock().is_none(),
+                };
+                if is_standalone {
                     match server.run(limit, request).await {
                         Err(error)
                             if redirect(&error).is_some() && server.connector().settings().is_some() =>

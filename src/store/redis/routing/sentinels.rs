@@ -161,7 +161,7 @@ impl Sentinels {
         use StoreErrorKind::{Connect, Loading, NoReplicas, ReadOnly, Timeout};
         let end = self.clock.now() + limit;
         let left = || end.since(self.clock.now());
-        let is_current = self.is_current();
+        let is_current = self.keep_asking();
         let (server, confirms) = match self.chosen() {
             Some(server) if is_current => (server, false),
             // The known master may be outdated, but the round trips are too long to ask the
@@ -200,14 +200,14 @@ impl Sentinels {
         }
     }
 
-    /// Whether the sentinels were asked within [`OLDEST`]. Also starts the background task that
-    /// asks them, or extends its life, so that their answer stays fresh for later commands.
-    fn is_current(self: &Arc<Self>) -> bool {
+    /// Starts the background task that asks the sentinels for the master, or extends its life, so
+    /// that their answer stays fresh. Returns whether they were last asked within [`OLDEST`].
+    fn keep_asking(self: &Arc<Self>) -> bool {
         let now = self.clock.now();
         let mut following = self.following.lock();
         following.until = now + FOLLOW_FOR;
         if following.task.as_ref().is_none_or(AbortOnDropHandle::is_finished) {
-            following.task = Some(spawn(follow(Arc::downgrade(self))));
+            following.task = Some(spawn(ask_while_used(Arc::downgrade(self))));
         }
         drop(following);
         self.choice.lock().as_ref().is_some_and(|choice| now.since(choice.asked) < OLDEST)
@@ -216,8 +216,10 @@ impl Sentinels {
     /// Calls [`Node::keep_open`] for the current master. Like a command, this keeps the background
     /// task running that asks the sentinels.
     pub(super) fn keep_open(self: &Arc<Self>) {
-        self.is_current();
-        self.chosen().iter().for_each(Node::keep_open);
+        self.keep_asking();
+        if let Some(master) = self.chosen() {
+            master.keep_open();
+        }
     }
 
     /// Asks the sentinels in the background if they were not asked within `ASK_EVERY`. Returns how
@@ -238,7 +240,7 @@ impl Sentinels {
         (choice.asked + ASK_EVERY).since(now)
     }
 
-    /// The round trip to the most distant sentinel.
+    /// The longest round-trip time to any sentinel, as an estimate of how long asking them takes.
     fn distance(&self) -> Duration {
         self.sentinels.iter().map(|sentinel| sentinel.server.round_trip()).max().unwrap_or_default()
     }
@@ -266,7 +268,9 @@ impl Sentinels {
         // Also ask the master in use for its own role. After a `FAILOVER` command on the master, it
         // is a replica, but the sentinels still name it for about 20 s.
         let in_use = self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address));
-        drop(in_use.map(|master| detach(master.confirm_role())));
+        if let Some(master) = in_use {
+            detach(master.confirm_role());
+        }
         let answers = self.sentinels.iter().map(|sentinel| async move {
             (sentinel, self.ask_one(&sentinel.server, sentinel.server.patience(nearby).min(at_most)).await)
         });
@@ -378,7 +382,7 @@ impl Sentinels {
     }
 }
 
-async fn follow(sentinels: Weak<Sentinels>) {
+async fn ask_while_used(sentinels: Weak<Sentinels>) {
     let mut pause = ASK_EVERY;
     loop {
         sleep(pause).await;
