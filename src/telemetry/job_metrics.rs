@@ -82,9 +82,14 @@ impl JobMetrics {
     }
 
     /// Records that the schedule has failed to return a tick. Unless the job has a deadline
-    /// already, it is overdue from `now` until a run succeeds.
+    /// already, it is overdue from `now` until the schedule recovers.
     pub(crate) fn has_no_tick(&self, now: WallTime) {
-        self.awaits(now, Duration::ZERO, None);
+        self.change(|gauges| {
+            if gauges.deadline.is_none() {
+                gauges.deadline = Some(since_1970(now).as_secs_f64());
+                gauges.period = 0.0;
+            }
+        });
     }
 
     /// This process has seen that the tick at `due` has run, here or on another instance.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::check::Examination;
-use super::clean_up::{clean_up, resolved};
+use super::clean_up::{clean_up, note_if_unanswered};
 use super::commands::{self, Set};
 use super::connection::link::Reply;
 use super::connection::optional::Optional;
@@ -32,7 +32,9 @@ use crate::store::{
 #[derive(Clone)]
 pub struct RedisStore {
     pub(super) router: Router,
-    /// The `GET` after `SET`. If it is of no use here, each attempt uses the script.
+    /// Whether first attempts use plain `SET` and `GET`. If `GET` is refused, cannot confirm the
+    /// `SET` or returns a large value, the store stops sending it, and every attempt uses the
+    /// acquire script.
     get: Arc<Optional>,
     queue: Arc<Queue>,
     warned: Arc<Warned>,
@@ -84,7 +86,9 @@ impl RedisStore {
         }
     }
 
-    /// Lets the script decide what the `first` reply, to `SET` and `GET`, has left open.
+    /// Finishes an attempt whose `SET` and `GET` (the reply `first`) have not confirmed that we
+    /// hold the lock. The acquire script then takes the lock, finds our own token in it, or reports
+    /// the holder.
     async fn acquire_after(
         &self,
         first: Reply,
@@ -93,7 +97,7 @@ impl RedisStore {
         left: Duration,
     ) -> Result<Acquire, StoreError> {
         if matches!(set, Set::Exists { .. }) && attempt.waiter.is_some() {
-            self.queue.note_refusal(attempt.key, attempt.timeout.saturating_sub(left));
+            self.queue.note_held(attempt.key, attempt.timeout.saturating_sub(left));
         }
         let second = self.attempt_by_script(&attempt, left).await;
         let second = match set {
@@ -101,7 +105,8 @@ impl RedisStore {
                 if is_large {
                     self.avoid_get("the key of a lock contains a large value");
                 }
-                // The store works, even if the script was refused or not answered.
+                // Redis has just answered `SET`, so a failure of the script must not count as an
+                // outage of the store.
                 Reply::after(first.was_repeated, second.map_err(StoreError::key_only))?
             }
             _ => {
@@ -113,12 +118,12 @@ impl RedisStore {
                 Reply::after(true, second)?
             }
         };
-        resolved(&attempt, &second, second.acquired())
+        note_if_unanswered(&attempt, &second, second.acquired())
     }
 
     async fn acquire_by_script(&self, attempt: Attempt<'_>, limit: Duration) -> Result<Acquire, StoreError> {
         let reply = self.attempt_by_script(&attempt, limit).await?;
-        resolved(&attempt, &reply, reply.acquired())
+        note_if_unanswered(&attempt, &reply, reply.acquired())
     }
 
     async fn attempt_by_script(&self, attempt: &Attempt<'_>, limit: Duration) -> Result<Reply, StoreError> {
@@ -132,7 +137,8 @@ impl RedisStore {
         }
     }
 
-    /// Sends a script that does without the queue.
+    /// Sends a script that does not use the queue of waiting processes. Its result also helps to
+    /// decide whether an earlier failure of the queue script was a refusal.
     async fn run_plain(
         &self,
         key: &LockKey,
@@ -144,7 +150,9 @@ impl RedisStore {
         result
     }
 
-    /// `None` if the attempt has to do without the queue.
+    /// Tries to acquire one of `places` through the queue of waiting processes. Returns `None` if
+    /// the attempt has no queue entry or the queue is unavailable; the caller then sends a plain
+    /// command.
     async fn attempt_in_order(
         &self,
         attempt: &Attempt<'_>,
@@ -155,7 +163,8 @@ impl RedisStore {
         Box::pin(self.queue.acquire(&self.router, attempt, waiter, places, limit)).await
     }
 
-    /// Releases the lock, or hands it over to `next`.
+    /// Releases the lock, or hands it over to the token in `next`. Uses the queue script if
+    /// possible, so that waiting processes get their turn, and otherwise the plain script.
     #[expect(clippy::manual_async_fn, reason = "an `async fn` stores its arguments twice")]
     fn give_up(
         &self,
@@ -177,7 +186,8 @@ impl RedisStore {
                 Some((next, ttl)) => commands::hand_over(owned, next, ttl),
                 None => commands::release(owned),
             };
-            // Boxed, because most releases use the queue.
+            // The plain release is boxed, so that it does not enlarge the future of every release.
+            // Most releases use the queue and return above.
             let result = Box::pin(self.run_plain(owned.key, owned.timeout, &request)).await;
             self.given_up(owned, next, &Reply::after(was_sent, result)?)
         }
@@ -190,14 +200,18 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // An earlier try may have succeeded without an answer. A hand-over would show that itself.
+            // If the request was sent twice, the first try may have released the lock and lost its
+            // answer, so a token that is gone is not reported as a lost lock. This does not apply
+            // to a plain hand-over: its script recognises a repetition by the next token.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
             Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
                 Release::PassedOn
             }
             release => release,
         };
-        // Other processes wait. The next `SET NX` of this one would pass them during a pause.
+        // Other processes wait for this key. Mark it as contended, so that this process's next
+        // attempt joins the queue. A plain `SET NX` could jump the queue while the lock is briefly
+        // free.
         if release == Release::PassedOn {
             self.queue.note_contention(owned.key);
         }
@@ -207,7 +221,8 @@ impl RedisStore {
         Ok(release)
     }
 
-    /// Asks for one place after the other, because Redis refuses to look at keys on two nodes.
+    /// Tries the places of a key with a limit one at a time. This is the fallback while a cluster
+    /// moves their slot: Redis refuses a single script whose keys are on two nodes.
     async fn acquire_one_of(
         &self,
         attempt: &Attempt<'_>,
@@ -216,7 +231,8 @@ impl RedisStore {
     ) -> Result<AcquirePlace, StoreError> {
         let clock = Clock::system();
         if attempt.number > 1 {
-            // An earlier attempt may have acquired one of them.
+            // An earlier attempt whose answer was lost may already hold one of the places. Try that
+            // place first, or the token could end up holding two.
             for index in 0..places.len() {
                 let holder = self.holder(&places[index], end.since(clock.now())).await?;
                 if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {
@@ -252,10 +268,10 @@ impl LockStore for RedisStore {
             return Box::pin(self.acquire_by_script(attempt, attempt.timeout)).await;
         }
         let mut limit = attempt.timeout;
-        if attempt.waiter.is_some() && self.queue.is_expected(attempt.key, started) {
+        if attempt.waiter.is_some() && self.queue.is_contended(attempt.key, started) {
             let places = slice::from_ref(attempt.key);
             if let Some(reply) = Box::pin(self.attempt_in_order(&attempt, places, limit)).await {
-                return reply.and_then(|reply| resolved(&attempt, &reply, reply.acquired()));
+                return reply.and_then(|reply| note_if_unanswered(&attempt, &reply, reply.acquired()));
             }
             limit = (started + limit).since(clock.now());
         }
@@ -266,9 +282,10 @@ impl LockStore for RedisStore {
             }
         })?;
         self.get.worked();
-        match resolved(&attempt, &reply, reply.set(attempt.token))? {
+        match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
             Set::Decided(acquire) => Ok(acquire),
-            // Boxed, because most acquisitions end before.
+            // The second step is boxed, so that it does not enlarge the future of every
+            // acquisition. Most acquisitions are decided by the first reply.
             set => {
                 Box::pin(self.acquire_after(
                     reply,
@@ -296,7 +313,7 @@ impl LockStore for RedisStore {
             }
             reply => reply?,
         };
-        Ok(match resolved(&attempt, &reply, reply.place(places.len()))? {
+        Ok(match note_if_unanswered(&attempt, &reply, reply.place(places.len()))? {
             Ok(number) => AcquirePlace::Acquired(places.swap_remove(number - 1)),
             Err(holder) => AcquirePlace::Full(holder),
         })
@@ -362,7 +379,8 @@ impl LockStore for RedisStore {
     }
 
     async fn check_with(&self, check: Check<'_>) -> Result<(), StoreError> {
-        // A user with the documented permissions may not send `INFO`, and Redis logs each refusal.
+        // Only the default user asks for the eviction policy. A user with the documented
+        // permissions may not send `INFO`, and Redis would log a refusal at each start.
         let is_default_user = self.router.connector().settings().is_some_and(|settings| {
             settings.options.credentials.is_none()
                 && settings.info.redis_settings().username().is_none_or(|user| user == "default")
@@ -394,7 +412,8 @@ impl LockStore for RedisStore {
 mod tests {
     use super::*;
 
-    /// glibc's allocator serves up to 1032 bytes from its cache for each thread, and the metrics add 88.
+    /// These futures are boxed for each request, so they should fit into the fast per-thread cache
+    /// of glibc's allocator. That cache serves up to 1032 bytes, of which the metrics need 88.
     #[test]
     fn commands_of_a_free_lock_are_small_enough_for_the_cache_of_the_allocator() {
         let store = RedisStore::new("redis://127.0.0.1/").expect("valid");

@@ -262,7 +262,7 @@ async fn waiter_behind_a_long_holder_sends_at_most_five_commands_a_second() {
     let redis = RedisServer::start().await;
     for (name, url) in [("k", redis.url()), ("l", redis.url_without_tracking().await)] {
         let _guard = patient_locker(&redis.url()).acquire(&key(name)).await.unwrap();
-        sleep(secs(2)).await;
+        sleep(secs(3)).await;
         let _waiter = start_waiter(&patient_locker(&url), &[key(name)], async {}).await;
         sleep(ms(500)).await;
         let (monitor, start) = (redis.monitor().await, Instant::now());

@@ -234,8 +234,9 @@ async fn key_with_other_data_is_never_deleted() {
 #[tokio::test]
 async fn handlers_never_overlap_during_client_kills_and_script_flushes() {
     let redis = RedisServer::start().await;
+    // Each kill delays new work by 0.5 s, so the 30 requests for an order need 15 s.
     let (a, b) =
-        tokio::join!(Orders::on(&redis).max_wait("10s").start(), Orders::on(&redis).max_wait("10s").start());
+        tokio::join!(Orders::on(&redis).max_wait("20s").start(), Orders::on(&redis).max_wait("20s").start());
     let request = |n: usize| {
         let http = [&a, &b][n % 2].http.clone();
         let path = ship_path(&format!("o{}", n / 2 % 3), 20);
