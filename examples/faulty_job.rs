@@ -85,7 +85,11 @@ async fn report(State(locker): State<Locker>) -> Result<String, String> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
+async fn main() -> std::process::ExitCode {
+    arguments::exit_code(run().await)
+}
+
+async fn run() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let Options { listen, redis_url, instance, ttl, every, start_within, work, fault } = arguments::parse();
     let mut terminate = signal(SignalKind::terminate())?;

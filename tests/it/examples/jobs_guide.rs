@@ -10,9 +10,8 @@ use tokio::time::sleep;
 use tower_redis_lock::{ConfigError, HeldLock, Locker, MemoryStore, OnLost, RedisStore, Rejection, lock_key};
 
 use super::guide::check_is_pasted;
-use crate::support::eventually::{eventually, secs};
+use crate::support::eventually::secs;
 use crate::support::redis_server::RedisServer;
-use crate::support::running::Running;
 
 #[test]
 fn recipes_are_those_of_the_guide() {

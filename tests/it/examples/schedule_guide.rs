@@ -69,7 +69,7 @@ fn three_in_berlin() -> Result<Schedule, jiff::Error> {
         let today = berlin.to_datetime(after.try_into().ok()?).date();
         let days = today.series(jiff::Span::new().days(1));
         let ticks = days.map_while(|day| berlin.to_timestamp(day.at(3, 0, 0, 0)).ok());
-        ticks.map(SystemTime::from).find(|tick| *tick > after)
+        ticks.map_while(|tick| SystemTime::try_from(tick).ok()).find(|tick| *tick > after)
     }))
 }
 
