@@ -31,7 +31,8 @@ const CROWDED: usize = 1_000;
 /// `max_wait`.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Creates the future of a job. It is called again if the runtime ends before that future does.
+/// Creates the future of a background job. If the runtime ends before that future does, this is
+/// called again, so that another runtime finishes the job.
 type Job = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 type UrgentJob = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
@@ -41,11 +42,12 @@ pub(crate) struct Backlog {
     waiting: Arc<Mutex<VecDeque<Job>>>,
     urgent: Mutex<Vec<UrgentJob>>,
     is_crowded: AtomicBool,
-    /// See [`TaskSet::is_congested`].
+    /// Whether thousands of jobs wait for a server that does not answer, see
+    /// [`TaskSet::is_congested`].
     is_congested: AtomicBool,
-    /// Has one more reference for each running clean-up of a token that is known to be stored.
+    /// Counts the running clean-ups of tokens that are known to be in the store: each has a clone.
     stored_tokens: Arc<()>,
-    /// Notified when the backlog is not crowded any more.
+    /// Wakes the acquisitions that have paused because too many background jobs were waiting.
     relieved: Notify,
 }
 
@@ -76,7 +78,7 @@ impl Backlog {
         true
     }
 
-    /// Adds a job that runs beside all others.
+    /// Adds a job that starts at once, and does not count against the limit of running jobs.
     pub(super) fn push_urgent(&self, job: UrgentJob) {
         self.urgent.lock().push(job);
     }
@@ -116,7 +118,8 @@ impl Backlog {
         self.is_congested.load(Ordering::Relaxed)
     }
 
-    /// Counts a clean-up of a token that is known to be stored, as long as the result exists.
+    /// Counts one clean-up of a token that is known to be in the store, until the result is
+    /// dropped.
     pub(crate) fn count_stored_token(&self) -> Arc<()> {
         Arc::clone(&self.stored_tokens)
     }

@@ -62,7 +62,8 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     /// Does what is due without waiting, and returns the rest, which then runs as a task.
     fn run_due(self: Arc<Self>, now: Moment, store: &Arc<dyn MeteredStore>)
     -> Option<BoxFuture<'static, ()>>;
-    /// The server may not have the same locks any more. Returns whether this work now renews its lock.
+    /// Asks the work to renew its lock at once, because the server may have lost it. Returns
+    /// whether it does.
     fn renew_now(self: Arc<Self>, _now: Moment, _which: Recheck) -> bool {
         false
     }
@@ -91,7 +92,7 @@ struct Shared {
     schedule: Mutex<Schedule<Arc<dyn Scheduled>>>,
     backlog: Backlog,
     observers: Mutex<Vec<Arc<dyn Observer>>>,
-    /// Has one more reference for each [`LongHold`].
+    /// Counts the locks that are held for long: each [`LongHold`] has a clone.
     long_holds: Arc<()>,
     store_metrics: StoreMetrics,
     wake: Notify,

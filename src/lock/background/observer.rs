@@ -10,36 +10,41 @@ use crate::store::{Owned, OwnerToken, Ownership};
 /// Paced looks are sent in rounds, with this pause between them. So a server that reports changes
 /// without end gets ten further commands a second for each observer.
 pub(super) const PACED_EVERY: Duration = Duration::from_millis(100);
-/// The highest number of looks in one round. That bounds the commands of a locker with many observers.
+/// How many keys the watch reads in one round. The limit bounds the commands of a locker that
+/// watches many keys.
 const ROUND: usize = 16;
 
-/// Wants to know who owns a key. A *look* is one question of the watch about that.
+/// A waiter or a holder that wants to know who owns a key. A *look* is one question about that,
+/// which the watch sends to the store.
 pub(crate) trait Observer: Send + Sync + 'static {
     /// The lock that the store is asked about.
     fn owned(&self) -> Owned<'_>;
-    /// Replaces the token of [`owned`](Self::owned), for an observer whose token changes.
+    /// The token to compare the key with, for an observer whose token changes. With `None`, that of
+    /// [`owned`](Self::owned) is used.
     fn token(&self) -> Option<OwnerToken> {
         None
     }
     /// Whether the observer still wants to know.
     fn is_interested(&self) -> bool;
-    /// The store has reported a change of the key. Returns how soon the watch has to look.
+    /// Tells the observer that the store has reported a change of its key. Returns how soon the key
+    /// has to be read.
     fn reported(&self, now: Moment) -> Pace;
-    /// Receives the answer to a look.
+    /// Tells the observer who owns the key, after the watch has read it.
     fn found(&self, ownership: Ownership);
     /// The watch has closed, so changes of the key are no longer reported.
     fn unwatched(&self) {}
 }
 
-/// How soon a look follows a report.
+/// How soon the watch reads a key after the store has reported a change of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     AtOnce,
-    /// The last reports have shown no new holder, so the look waits in [`PacedLooks`].
+    /// The key is read later, in [`PacedLooks`], because the last reports have shown no new holder.
     Paced,
 }
 
-/// The observers whose looks are paced, each once, oldest first.
+/// The observers whose keys are read at a limited rate, so that a flood of reports causes no flood
+/// of commands. Each is listed once, the oldest first.
 #[derive(Default)]
 pub(super) struct PacedLooks {
     waiting: VecDeque<Weak<dyn Observer>>,
@@ -54,12 +59,12 @@ impl PacedLooks {
         }
     }
 
-    /// When the next look is due, if one waits.
+    /// When the next key may be read. `None` if no observer waits for that.
     pub(super) fn due_at(&self) -> Option<Moment> {
         (!self.waiting.is_empty()).then_some(self.next_at)
     }
 
-    /// Takes the observers of the next round.
+    /// Removes and returns the observers whose keys are read now.
     pub(super) fn take_round(&mut self, now: Moment) -> Vec<Arc<dyn Observer>> {
         self.next_at = now + PACED_EVERY;
         let mut round = Vec::new();

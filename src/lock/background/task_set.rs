@@ -19,7 +19,8 @@ pub(super) const CONGESTED: usize = MAX_SLOW / 2;
 /// the work on all nodes.
 pub(super) struct TaskSet<T> {
     slow_after: Duration,
-    /// A slow task returns the rest of its work, which continues in `slow`.
+    /// A task that turns out to be slow returns its unfinished future, which then continues in
+    /// `slow`.
     quick: JoinSet<Result<T, BoxFuture<'static, T>>>,
     slow: JoinSet<T>,
 }

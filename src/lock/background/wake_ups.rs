@@ -20,23 +20,24 @@ const FREE_REPORTS: u32 = 4;
 /// waiter asks at least twice a second.
 const FREE_WHILE_BUSY: u32 = 1024;
 
-/// Tells one waiting request about changes of the places that it wants. They are watched as long as
-/// this exists.
+/// Wakes one waiting request when a key that it wants changes in the store. The keys are watched as
+/// long as this exists.
 pub(crate) struct WakeUps {
     signals: Arc<Signals>,
     places: Vec<Arc<Place>>,
 }
 
-/// Shared by the claim, which waits, and the background task, which watches.
+/// Shared by the request, which waits for a lock, and the background task, which watches its keys.
 struct Signals {
-    /// The token of the request that uses these wake-ups now. If a place contains it, the queue has
-    /// offered that place to the request.
+    /// The token of the request that waits now. If a watched key contains it, the last holder has
+    /// passed that lock on to the request.
     token: Mutex<OwnerToken>,
     free: Notify,
     reported: Notify,
-    /// The reports since the request's last attempt.
+    /// How many changes of the keys the store has reported since the request's last attempt.
     reports: AtomicU32,
-    /// How many more reports are followed by a look at once, unless the request finds another holder.
+    /// How many more reported changes make the watch read the key at once. After that, it reads at
+    /// a limited rate. A new holder refills this.
     free_reports: AtomicU32,
     is_offered: AtomicBool,
 }
@@ -86,13 +87,14 @@ impl WakeUps {
         Self { places: places.into_iter().map(place).collect(), signals }
     }
 
-    /// Passes the wake-ups on to the next request, whose token this is. The places stay watched.
+    /// Lets the next request, which has this token, use these wake-ups. Its keys stay watched,
+    /// which saves subscribing to them again.
     pub(crate) fn of(self, token: &OwnerToken) -> Self {
         *self.signals.token.lock() = token.clone();
         self
     }
 
-    /// Watches the places that are not watched.
+    /// Starts to watch each wanted key that is not watched yet, or not any more.
     pub(crate) fn watch(&self, background: &Background) {
         for place in self.places.iter().filter(|place| *place.state.lock() == Known::Unwatched) {
             *place.state.lock() = Known::Nothing;
@@ -100,7 +102,7 @@ impl WakeUps {
         }
     }
 
-    /// Notified when a place was found free or offered.
+    /// Notified when a wanted key was found free, or passed on to this request.
     pub(crate) fn free(&self) -> &Notify {
         &self.signals.free
     }
@@ -143,7 +145,8 @@ impl WakeUps {
         self.places.iter().any(|place| *place.state.lock() == Known::Free)
     }
 
-    /// Whether every place is known to be taken, and its next change will be reported.
+    /// Whether each wanted key is known to be held, and is watched, so that the request need not
+    /// poll.
     pub(crate) fn all_taken(&self) -> bool {
         self.places.iter().all(|place| *place.state.lock() == Known::Taken)
     }
@@ -166,7 +169,8 @@ impl Observer for Place {
         let Signals { reports, reported, free_reports, .. } = &*self.signals;
         reports.fetch_add(1, Ordering::AcqRel);
         reported.notify_one();
-        // Reports that come slower than paced looks, as those of renewals do, cannot be caused by the looks.
+        // On some servers, reading a key causes a further report. Reports that come slower than the
+        // limited reads, as those of renewals do, cannot be such an echo.
         let last = std::mem::replace(&mut *self.reported_at.lock(), now);
         if now.since(last) >= PACED_EVERY * 2 {
             return Pace::AtOnce;

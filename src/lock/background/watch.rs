@@ -68,10 +68,12 @@ pub(super) struct Watch {
     /// The addresses of observers whose key could not be read. It is read again after [`CHECK_EVERY`].
     paused: HashSet<usize>,
     looks: TaskSet<Looked>,
-    /// Looks that wait until fewer are under way: those after a report, and those of new observers.
+    /// Keys that are read as soon as fewer reads are under way: after a reported change, and for
+    /// new observers.
     urgent: VecDeque<(Arc<dyn Observer>, Cause)>,
     paced: PacedLooks,
-    /// All other looks that wait. There can be many, so they come after the urgent ones.
+    /// Keys that are read only to make sure that no change was missed. There can be many, so they
+    /// come after the urgent ones.
     checks: VecDeque<Arc<dyn Observer>>,
     /// The store has reported again that any key may have changed, while the checks for the last
     /// such report were still waiting. They are all repeated afterwards.
@@ -103,7 +105,8 @@ enum State {
     Open {
         watch: Arc<dyn KeyWatch>,
         check_at: Moment,
-        /// Nothing was watched at the last check.
+        /// No key was watched at the last periodic check. If that stays so, the connection is
+        /// closed.
         is_idle: bool,
     },
     /// The store does not report changes.
@@ -352,7 +355,8 @@ impl Watch {
         self.metrics.set_watch_up(Some(false));
     }
 
-    /// Starts the looks that wait. If the watch is not open, all keys are read when it opens.
+    /// Starts to read the keys that wait for it. If the watch is not open, all keys are read when
+    /// it opens.
     fn start_looks(&mut self) {
         let State::Open { watch, .. } = &self.state else {
             self.urgent.clear();

@@ -45,7 +45,8 @@ fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
 /// all claims costs a free lock nothing.
 struct Supervisor {
     engine: Weak<Engine>,
-    /// The metrics of any locker of the engine. Each clean-up renames them.
+    /// The metrics of any locker of the engine. Each clean-up replaces the lock's name in them with
+    /// that of its own lock.
     metrics: LockMetrics,
     slot: ScheduleSlot,
     due_at: Mutex<Option<Moment>>,
@@ -138,10 +139,12 @@ impl Unreturned {
         indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()
     }
 
-    /// Runs a part of the call, and notes each poll. The part is dropped if the locks were taken back.
+    /// Runs one wait of the acquiring call, and notes the time of each poll. If the locks were
+    /// taken back because the polls had stopped, the wait is dropped.
     pub(crate) async fn while_polled<F: Future>(&self, part: F) -> Result<F::Output, Interruption> {
         let mut part = pin!(part);
-        // The part may sleep for longer, which would look like a future that is not polled.
+        // The wait may sleep for long, which would look like a future that is no longer polled.
+        // This timer causes a poll now and then.
         let mut heartbeat = interval(STEP_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         poll_fn(|cx| {
@@ -177,7 +180,8 @@ impl Unreturned {
             self.while_polled(sleep(delay)).await?;
         }
         let locks = self.take(0..count);
-        // The locks cannot be taken back from here on. This finds out whether they were before.
+        // From here on, the background task cannot take the locks back. This last check fails if it
+        // has already done so.
         self.note_poll()?;
         let lost = locks.iter().find_map(|lock| lock.held().lost_reason()).filter(|_| !delay.is_zero());
         lost.map_or(Ok(locks), |reason| Err(Interruption::Lost(reason)))

@@ -10,12 +10,14 @@ use super::{Hold, LossSignal};
 use crate::error::LostReason;
 
 impl Hold {
-    /// Whether the token may be stored because of work that has not ended, whatever the lease says.
+    /// Whether a shutdown has to wait for this lock: its work has not ended, and its token may be
+    /// stored, even if the lock counts as lost.
     pub(crate) fn delays_drain(&self) -> bool {
         self.has_shares() && self.claim.delays_drain()
     }
 
-    /// Asks the work to stop. If only parked streams are left, this removes the token.
+    /// Asks the work under this lock to stop. Response streams that nobody polls cannot react, so
+    /// if only such streams keep the lock, this removes the token itself.
     pub(crate) fn stop(&self) {
         if self.check_state() == LeaseState::Held {
             self.lose(LostReason::Drained);

@@ -152,7 +152,7 @@ impl Run {
 struct Job {
     name: &'static str,
     locker: Locker,
-    /// The lock that all runs share.
+    /// The key that each run of this job locks, so that runs never overlap.
     running: LockKey,
     metrics: JobMetrics,
     ticker: Ticker,
@@ -160,9 +160,10 @@ struct Job {
 
 /// What an instance knows after it has tried to run a tick.
 enum Tried {
-    /// The tick has run, here or on another instance, and its mark says so.
+    /// The tick has run, here or on another instance, and a key in the store (its *mark*) says so.
     Done,
-    /// The tick has run here, but its mark was lost.
+    /// The tick has run here, but the store has lost the key that says so. It has to be written
+    /// again.
     DoneWithoutMark,
     /// Another instance has the job's lock, for a run or for the pause after one.
     Busy,
@@ -219,7 +220,8 @@ impl Job {
         let tried = match locker.acquire_if_free(mark, Duration::ZERO).await {
             Ok(mark) => self.run_once(tick, running.held(), mark, work).await,
             Err(AcquireError::Contended(holder)) if holder.is_finished() => Tried::Done,
-            // The store has failed, or the mark of a killed run expires a little later than its other lock.
+            // Try again soon: the store has failed, or an instance was killed in a run, and its
+            // lock for this tick expires a little later than its lock for the job.
             Err(_) => Tried::Later(pause.min(ASK_EVERY)),
         };
         // If the store does not answer, this is repeated in the background.
@@ -227,7 +229,8 @@ impl Job {
         tried
     }
 
-    /// Runs the work under both locks, and keeps the one that its result calls for.
+    /// Runs the work under the job's lock and the tick's lock. After a success the tick's lock
+    /// stays, to mark it as done. After a failure the job's lock stays, for a pause.
     async fn run_once<F: Future<Output = Result<(), String>>>(
         &mut self,
         tick: &Tick,
@@ -277,7 +280,8 @@ impl Job {
                 return false;
             }
             Tried::DoneWithoutMark => {
-                // Processes that start later, or have not looked yet, would run the tick again.
+                // The store has lost the key that marks this tick as done. Write it again, or other
+                // instances would repeat the run.
                 if let Ok(mark) = locker.acquire_unless_held(mark).await {
                     keep_mark(mark, time_left).await;
                 }
@@ -299,7 +303,8 @@ impl Job {
             return false;
         }
         let is_open = !tick.time_left(self.ticker.now()).is_zero();
-        // With a holder, another instance has started in time, and is still running.
+        // The time to start this tick has passed. It counts as missed only if no other instance is
+        // still running it.
         if !is_open && holder.is_none() {
             self.metrics.missed(1, "no run has succeeded within start_within");
         }
@@ -307,7 +312,7 @@ impl Job {
     }
 }
 
-/// Keeps the mark of a tick that has run, until the window has closed on all instances.
+/// Keeps the key that marks a tick as done, until no instance can start that tick any more.
 async fn keep_mark(mark: LockGuard, time_left: Duration) -> Tried {
     keep_for(mark.held(), time_left + CLOCK_DIFFERENCE);
     match mark.release().await {

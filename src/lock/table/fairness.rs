@@ -14,16 +14,16 @@ use crate::store::queue::PassOn;
 /// A round trip counts as at most this long. Otherwise, a slow link would make the pause for rivals
 /// longer than the turns of this process.
 const SLOWEST: Duration = Duration::from_millis(250);
-/// The part of the pause that a rival needs for its timers and threads, in addition to two round
-/// trips.
+/// This process leaves a lock free for a moment, so that another one can take it. That one needs
+/// this long for its timers and threads, in addition to two round trips.
 const REACTION: Duration = Duration::from_millis(5);
 /// For this time after it has got the lock, a process hands it over also if others have waited for
 /// longer. Passing it to another process takes two round trips, which would dominate short work.
 const BATCH: Duration = Duration::from_millis(10);
 /// A waiting time that no entry in a queue can exceed, because it is longer than any `max_wait`.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
-/// For how many keys without a claim the turns are remembered. That bridges the few milliseconds
-/// between two requests of one client.
+/// For how many unused keys the table remembers how long this process has had them. Otherwise the
+/// few milliseconds between two requests of one client would reset that.
 const SLOTS: usize = 256;
 
 /// For how many turns, and for how long, this process may keep a lock from others.
@@ -34,7 +34,8 @@ pub(crate) struct TurnLimit {
 }
 
 impl TurnLimit {
-    /// See [`PassOn::pause_after`].
+    /// For how long the queue may pass the lock from waiter to waiter before a release leaves it
+    /// free, see [`PassOn::pause_after`].
     pub(super) fn pause_after(self, is_due: bool) -> Duration {
         if is_due { Duration::ZERO } else { self.time }
     }
@@ -48,13 +49,15 @@ pub(crate) struct ReleaseAnswer {
     pub(crate) was_passed_on: bool,
 }
 
-/// The consecutive turns of this process with one key.
+/// How often and for how long this process has held one key without a break, in which another
+/// process could have taken it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fairness {
     /// When this process began its current series of turns: it got the lock after a free moment, or
     /// from the queue of the store.
     began: Option<Moment>,
-    /// When the first of these turns ended. The value has no meaning while `turns` is 0.
+    /// When this process first released the lock in its current series of holds. The value has no
+    /// meaning while `turns` is 0.
     since: Moment,
     turns: u32,
     /// The quickest command of these turns, in microseconds. A slow one shows a stall of the server or
@@ -67,7 +70,8 @@ pub(super) struct Fairness {
 }
 
 impl Fairness {
-    /// The end of the pause for rivals. Until then, no claim of this process asks the store.
+    /// Until when this process leaves the lock free, so that other processes can take it. No claim
+    /// asks the store before that.
     pub(super) fn pause_until(&self) -> Moment {
         self.pause_until
     }
@@ -140,8 +144,8 @@ impl Fairness {
     }
 }
 
-/// The turns of keys whose last claim has just ended, in a fixed number of slots that the hash of a
-/// key selects.
+/// Remembers for keys that have just become unused how long this process has held them. It has a
+/// fixed number of slots, which the hash of a key selects.
 pub(super) struct Recent(Box<[Slot; SLOTS]>);
 
 #[derive(Clone, Copy, Default)]

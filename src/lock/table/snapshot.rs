@@ -35,7 +35,8 @@ impl<H> Table<H> {
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.record.token == *token)?.holder.clone()
     }
 
-    /// All holds whose claim has not left, also the lost ones.
+    /// All locks of this process that are still in the table, also those that were lost while their
+    /// work runs.
     pub(crate) fn holders(&self) -> Vec<Weak<H>> {
         let state = self.state.lock();
         state

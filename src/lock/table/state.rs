@@ -42,13 +42,15 @@ pub(super) enum Phase {
     /// The claim makes attempts, or is about to take the lock that it has received.
     Asking,
     Holding,
-    /// The first release is due or under way. With `pauses`, other processes get their turn next.
+    /// The work has ended, and the release is due or under way. With `pauses`, this process then
+    /// leaves the lock to others for a moment.
     Releasing {
         pauses: bool,
     },
-    /// See [`Presence::Leaving`](super::Presence::Leaving).
+    /// A clean-up is removing the token, and the next request waits for that.
     Leaving,
-    /// See [`Presence::Lingering`](super::Presence::Lingering). A lost lock lingers while its work runs.
+    /// The token may be stored for long, so the next request does not wait for it. A lost lock is
+    /// in this phase while its work runs.
     Lingering,
 }
 
@@ -64,7 +66,8 @@ pub(super) enum Places {
 /// What the table knows about a claim that does not have the lock yet.
 pub(super) struct WaitState {
     pub(super) options: AcquireOptions,
-    /// When the claim got its current token. Claims that were detached before are its predecessors.
+    /// When the claim got its current token. It waits for the tokens of all requests that had ended
+    /// before then to be removed.
     pub(super) token_since: Sequence,
     /// The claim counts as one of `max_waiters`.
     pub(super) is_admitted: bool,
@@ -76,13 +79,16 @@ pub(super) struct WaitState {
     pub(super) refusals: u32,
     /// This process may have freed a place since the last attempt was sent.
     pub(super) is_refusal_outdated: bool,
-    /// When the hand-over was sent that has given the claim the lock. Its next step takes this.
+    /// Set if the claim has received the lock from another one: when that command was sent. The
+    /// claim's next step takes the lock.
     pub(super) handed_over_at: Option<Moment>,
     /// Wakes the task of the request. Set while that task waits.
     pub(super) waker: Option<Arc<Notify>>,
-    /// The request waits for a predecessor (rule 3), so each claim that leaves has to wake it.
+    /// The request waits until the token of an earlier one is removed (rule 3), so each claim that
+    /// leaves has to wake it.
     pub(super) awaits_predecessor: bool,
-    /// The claim has let overdue claims run since its last attempt, so it may pass them (rule 4).
+    /// The claim has paused once for earlier claims that are no longer polled, so it may now go
+    /// ahead of them (rule 4).
     pub(super) has_yielded: bool,
     /// The watches of the claim that has asked before this one, so that they need not be opened again.
     pub(super) wake_ups: Option<WakeUps>,
@@ -216,8 +222,8 @@ impl<H> ClaimState<H> {
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // The time is not extended. Otherwise each claim in a row of unpolled ones would get its
-            // own second, one after the other.
+            // The claim gets no new time to be polled. Otherwise, in a row of claims that nobody
+            // polls, each would block the rest for a second of its own.
             wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
             wait.wake(update);
         }
@@ -232,7 +238,8 @@ impl<H> ClaimState<H> {
 }
 
 impl WaitState {
-    /// If its future is polled, the claim takes its next step by this time.
+    /// Notes that the claim's future has to be polled again by this time. If it is not, it becomes
+    /// overdue a little later.
     pub(super) fn steps_by(&mut self, moment: Moment) {
         self.overdue_at = moment + GRACE;
     }

@@ -133,7 +133,8 @@ impl<H> Table<H> {
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut taken_back = Vec::new();
-        // A claim that takes a step from now on is not overdue before this time.
+        // The next search is due by this time at the latest. A request that is polled after this
+        // search cannot count as no longer polled any earlier.
         let mut next = now + GRACE;
         for (key, queue) in queues {
             // Backwards, because a claim can be removed, and entries for clean-ups are added at the end.

@@ -3,12 +3,12 @@
 //! After a restart or fail-over, the server may lack locks whose work still runs. Each process then
 //! renews its held locks at once, and delays new work until the other processes have done the same.
 //!
-//! **The delay belongs to the connection that grants a lock.** A connection that was open before
-//! the event still leads to the same server, so the work of its locks is never delayed. A newer
-//! connection may lead to a new server. If there was a [`ReplacementSign`] before it was opened,
-//! the work of its locks is delayed **for 0.5 s, counted from the first lock command that any such
-//! connection has executed.** The delay cannot start earlier: until then the server may still be
-//! loading its data, and holders cannot notice their loss.
+//! **Only a lock from a new connection starts a delay.** A connection that was open before the
+//! event still leads to the same server. A newer one may lead to a new server, and so may any
+//! connection to a replica that was promoted. If there was a [`ReplacementSign`] before it was
+//! opened, all new work of this store is delayed **for 0.5 s, counted from the first lock command
+//! that any such connection has executed.** The delay cannot start earlier: until then the server
+//! may still be loading its data, and holders cannot notice their loss.
 //!
 //! The close of an idle connection is no such sign, because many providers close idle ones. The
 //! store cannot ask the server whether it has restarted: the documented permissions allow no
