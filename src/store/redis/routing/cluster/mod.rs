@@ -6,25 +6,23 @@
 //! new owner. A refusal, for example because a master is out of memory, counts as an outage of the
 //! store only if no other master grants locks.
 
+mod slot_map;
+
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
-use parking_lot::{Mutex, MutexGuard};
-use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use parking_lot::Mutex;
+use tokio::time::timeout;
 
-use super::slots::{Slots, owners};
+use super::slots::Slots;
 use crate::clock::{Clock, Moment};
 use crate::key::{LockKey, slot};
 use crate::store::redis::commands;
 use crate::store::redis::connection::connector::Connector;
 use crate::store::redis::connection::link::Reply;
-use crate::store::redis::connection::task::detach;
 use crate::store::redis::node::{Node, Reconnects};
 use crate::store::redis::protocol::classify::{is_split, redirect};
 use crate::store::redis::protocol::request::Request;
@@ -36,17 +34,12 @@ use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The time limit for asking a nearby node for the slot map. Distant nodes get more time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
-/// If a node has not returned the slot map after this time, the next node is asked too, so that a
-/// dead node does not use up the time limit.
-const NEXT_NODE: Duration = Duration::from_millis(50);
 /// For this time after a query for the slot map has found no working cluster, failed commands count
 /// as an outage of the whole cluster.
 const VERDICT: Duration = Duration::from_secs(2);
 /// How many redirects one command follows at once. More mean that the nodes disagree about the
 /// slot's owner, so the command pauses before each further try.
 const REDIRECTS: u32 = 2;
-/// The text in the error with which a standalone server answers `CLUSTER SLOTS`.
-const NO_CLUSTER: &str = "cluster support disabled";
 
 /// The latest slot map that any part of the store has received. It is shared so that renewals find
 /// their node without a query of their own, even if the nodes accept no more connections.
@@ -260,173 +253,10 @@ impl Cluster {
         self.state.lock().slots.nodes.iter().for_each(|node| node.close_if_idle());
     }
 
-    /// Fetches the slot map from the cluster. Nodes to which a connection is already open are asked
-    /// first.
-    pub(crate) async fn learn(&self, limit: Duration) -> Result<(), StoreError> {
-        let mut nodes = self.state.lock().slots.nodes.clone();
-        fastrand::shuffle(&mut nodes);
-        nodes.sort_by_key(|node| !node.is_open());
-        self.ask(nodes, limit).await
-    }
-
     /// Returns one key for each master, so that the caller can send a command to every master.
     /// `make` generates the candidates.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<LockKey> {
         self.state().slots.key_of_each_master(make).into_iter().map(|(_, key)| key).collect()
-    }
-
-    /// Locks the state, and first updates it if another part of the store has received a newer slot
-    /// map.
-    fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock();
-        let last = self.last_answer.lock().clone();
-        if let Some(last) =
-            last.filter(|last| state.answer.as_ref().is_none_or(|known| !Arc::ptr_eq(known, last)))
-        {
-            state.slots.learn(&last, self.connector());
-            state.answer = Some(last);
-        }
-        state
-    }
-
-    fn moved(self: &Arc<Self>, slot: usize, owner: Arc<Node>) {
-        self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
-        // If the last slot map did not list the new owner as a master, assume a fail-over and delay
-        // new work. The redirected command is sent at once, so there is no time to ask first. A
-        // master that was merely added to the cluster therefore delays work too, once.
-        let last = self.last_answer.lock().clone();
-        if last
-            .zip(owner.connector().address())
-            .is_some_and(|(last, address)| !masters(&last).contains(address))
-        {
-            owner.connector().server().promoted();
-        }
-        // Fetch the whole slot map in the background, because other slots have probably moved too.
-        if self.claim_question() {
-            let cluster = Arc::clone(self);
-            detach(async move { cluster.ask(vec![owner], ASK).await });
-        }
-    }
-
-    /// Completes when the slot has another owner than `server`, and asks the other nodes at
-    /// intervals until then. A command that waits for a dead master can thus switch to its
-    /// successor.
-    async fn replaced(self: &Arc<Self>, slot: usize, server: &Arc<Node>, pause: Duration) {
-        loop {
-            self.pause(server, pause + server.round_trip()).await;
-            if self.state().slots.owners[slot].as_ref().is_some_and(|owner| !Arc::ptr_eq(owner, server)) {
-                return;
-            }
-        }
-    }
-
-    async fn pause(self: &Arc<Self>, suspect: &Arc<Node>, pause: Duration) {
-        sleep(pause).await;
-        if let Some(asking) = self.ask_others(suspect) {
-            let _known = asking.await;
-        }
-    }
-
-    /// Starts a background query for the slot map that leaves out `suspect`. Returns `None` if
-    /// another task is asking already, or has just done so.
-    fn ask_others(self: &Arc<Self>, suspect: &Arc<Node>) -> Option<JoinHandle<()>> {
-        self.claim_question().then(|| {
-            let cluster = Arc::clone(self);
-            let mut nodes = self.state.lock().slots.nodes.clone();
-            nodes.retain(|node| !Arc::ptr_eq(node, suspect));
-            fastrand::shuffle(&mut nodes);
-            detach(async move { drop(cluster.ask(nodes, ASK).await) })
-        })
-    }
-
-    /// Returns whether the caller may ask for the slot map now, and if so keeps other callers from
-    /// asking for a while. Otherwise each failing command would send its own query.
-    fn claim_question(&self) -> bool {
-        let now = self.clock.now();
-        let mut state = self.state.lock();
-        let may_ask = now >= state.ask_at;
-        if may_ask {
-            state.ask_at = now + ASK;
-        }
-        may_ask
-    }
-
-    /// Asks one node after the other for the slot map until one answers, and stores that map.
-    async fn ask(&self, nodes: Vec<Arc<Node>>, limit: Duration) -> Result<(), StoreError> {
-        // Alternate between the known nodes and the names in the URL. If all nodes were replaced,
-        // the known addresses may not answer, and only the names lead to the new nodes.
-        let mut entries = self.by_name.clone();
-        let limit = nodes.iter().chain(&entries).map(|node| node.patience(limit)).max().unwrap_or(limit);
-        fastrand::shuffle(&mut entries);
-        let mut nodes = nodes.into_iter();
-        let mut others = entries.into_iter();
-        let mut answers = FuturesUnordered::new();
-        let mut failure =
-            StoreError::new(StoreErrorKind::Timeout, format!("no node answers within {limit:?}"));
-        let first = async {
-            loop {
-                let next = nodes.next();
-                std::mem::swap(&mut nodes, &mut others);
-                let next = next.or_else(|| nodes.next());
-                let pause = next.as_ref().map_or(NEXT_NODE, |node| node.patience(NEXT_NODE));
-                match next {
-                    Some(node) => answers.push(async move { (owners(&node, limit).await, node) }),
-                    None if answers.is_empty() => return None,
-                    None => {}
-                }
-                tokio::select! {
-                    Some((answer, node)) = answers.next() => match answer {
-                        Ok((shards, _)) if self.state.lock().slots.is_replaced(node.connector(), &shards) => {
-                            let message = "the node was replaced by another one";
-                            failure = StoreError::new(StoreErrorKind::ClusterDown, message);
-                        }
-                        Ok(answer) => return Some((answer, node)),
-                        Err(error) => {
-                            if node.connector().address().is_none() && error.to_string().contains(NO_CLUSTER) {
-                                self.is_standalone.store(true, Ordering::Relaxed);
-                            }
-                            if error.kind() != StoreErrorKind::Timeout && self.by_name.iter().any(|entry| Arc::ptr_eq(entry, &node)) {
-                                node.close();
-                            }
-                            failure = error;
-                        }
-                    },
-                    () = sleep(pause) => {}
-                }
-            }
-        };
-        let answer = timeout(limit + NEXT_NODE, first).await;
-        let now = self.clock.now();
-        let mut state = self.state.lock();
-        state.ask_at = now + PAUSE;
-        state.failed_at = Some(now);
-        let Ok(Some(((mut shards, works), node))) = answer else { return Err(failure) };
-        self.is_standalone.store(false, Ordering::Relaxed);
-        if works {
-            state.worked_at = now;
-            state.failed_at = None;
-        }
-        self.by_name.iter().for_each(|entry| entry.close());
-        // A node may leave the host of an address empty. Fill in the host of the node that has sent
-        // the map.
-        for (address, _) in shards.iter_mut().flat_map(|(_, nodes)| nodes) {
-            *address = node.connector().to(address).address().cloned().unwrap_or_default();
-        }
-        state.slots.learn(&shards, self.connector());
-        let mut last = self.last_answer.lock();
-        if last.as_deref() != Some(&shards) {
-            let before = last.as_deref().map(|last| masters(last)).unwrap_or_default();
-            let now = masters(&shards);
-            // Treat new masters as a fail-over only if a former master is gone. A master that is
-            // merely added receives its keys from the others, so no lock is lost and no work has to
-            // be delayed.
-            if !before.is_subset(&now) {
-                now.difference(&before).for_each(|address| self.connector().to(address).server().promoted());
-            }
-            *last = Some(Arc::new(shards));
-        }
-        state.answer.clone_from(&last);
-        Ok(())
     }
 }
 

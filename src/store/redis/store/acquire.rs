@@ -1,0 +1,121 @@
+//! The attempts that a plain `SET` cannot decide: by script, through the queue, or place by place.
+
+use std::slice;
+use std::time::Duration;
+
+use super::RedisStore;
+use crate::clock::{Clock, Moment};
+use crate::key::LockKey;
+use crate::log;
+use crate::store::redis::clean_up::note_if_unanswered;
+use crate::store::redis::commands::{self, Set};
+use crate::store::redis::connection::link::Reply;
+use crate::store::{Acquire, AcquirePlace, Attempt, Holder, LockStore, StoreError};
+
+impl RedisStore {
+    pub(super) fn avoid_get(&self, reason: &'static str) {
+        if self.get.turn_off() {
+            log::write(move || tracing::info!(reason, "lock store acquires locks by script from now on"));
+        }
+    }
+
+    /// Finishes an attempt whose `SET` and `GET` (the reply `first`) have not confirmed that we
+    /// hold the lock. The acquire script then takes the lock, finds our own token in it, or reports
+    /// the holder.
+    pub(super) async fn acquire_after(
+        &self,
+        first: Reply,
+        set: Set,
+        attempt: Attempt<'_>,
+        left: Duration,
+    ) -> Result<Acquire, StoreError> {
+        if matches!(set, Set::Exists { .. }) && attempt.waiter.is_some() {
+            self.queue.note_held(attempt.key, attempt.timeout.saturating_sub(left));
+        }
+        let second = self.attempt_by_script(&attempt, left).await;
+        let second = match set {
+            Set::Exists { is_large } => {
+                if is_large {
+                    self.avoid_get("the key of a lock contains a large value");
+                }
+                // Redis has just answered `SET`, so a failure of the script must not count as an
+                // outage of the store.
+                Reply::after(first.was_repeated, second.map_err(StoreError::key_only))?
+            }
+            _ => {
+                if second.as_ref().is_ok_and(|second| second.link.id() == first.link.id()) {
+                    self.avoid_get("GET does not return what SET has written");
+                } else {
+                    attempt.unanswered.add(first.link.sent());
+                }
+                Reply::after(true, second)?
+            }
+        };
+        note_if_unanswered(&attempt, &second, second.acquired())
+    }
+
+    pub(super) async fn acquire_by_script(
+        &self,
+        attempt: Attempt<'_>,
+        limit: Duration,
+    ) -> Result<Acquire, StoreError> {
+        let reply = self.attempt_by_script(&attempt, limit).await?;
+        note_if_unanswered(&attempt, &reply, reply.acquired())
+    }
+
+    async fn attempt_by_script(&self, attempt: &Attempt<'_>, limit: Duration) -> Result<Reply, StoreError> {
+        let end = Clock::system().now() + limit;
+        match self.attempt_in_order(attempt, slice::from_ref(attempt.key), limit).await {
+            Some(reply) => reply,
+            None => {
+                self.run_plain(attempt.key, end.since(Clock::system().now()), &commands::acquire(attempt))
+                    .await
+            }
+        }
+    }
+
+    /// Tries to acquire one of `places` through the queue of waiting processes. Returns `None` if
+    /// the attempt has no queue entry or the queue is unavailable; the caller then sends a plain
+    /// command.
+    pub(super) async fn attempt_in_order(
+        &self,
+        attempt: &Attempt<'_>,
+        places: &[LockKey],
+        limit: Duration,
+    ) -> Option<Result<Reply, StoreError>> {
+        let waiter = attempt.waiter.filter(|_| self.queue.is_used())?;
+        Box::pin(self.queue.acquire(&self.router, attempt, waiter, places, limit)).await
+    }
+
+    /// Tries the places of a key with a limit one at a time. This is the fallback while a cluster
+    /// moves their slot: Redis refuses a single script whose keys are on two nodes.
+    pub(super) async fn acquire_one_of(
+        &self,
+        attempt: &Attempt<'_>,
+        mut places: Vec<LockKey>,
+        end: Moment,
+    ) -> Result<AcquirePlace, StoreError> {
+        let clock = Clock::system();
+        if attempt.number > 1 {
+            // An earlier attempt whose answer was lost may already hold one of the places. Try that
+            // place first, or the token could end up holding two.
+            for index in 0..places.len() {
+                let holder = self.holder(&places[index], end.since(clock.now())).await?;
+                if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {
+                    places.swap(0, index);
+                    break;
+                }
+            }
+        }
+        let mut holders = Vec::new();
+        for place in places {
+            let attempt = Attempt { key: &place, waiter: None, ..*attempt };
+            match self.acquire_by_script(attempt, end.since(clock.now())).await? {
+                Acquire::Acquired => return Ok(AcquirePlace::Acquired(place)),
+                Acquire::Held(holder) => holders.push(holder),
+            }
+        }
+        let first = holders.into_iter().min_by_key(|holder| holder.remaining().unwrap_or(Duration::MAX));
+        Ok(AcquirePlace::Full(first.unwrap_or_else(|| Holder::from_value(&[], None))))
+    }
+}

@@ -1,0 +1,69 @@
+//! Releases and hand-overs, through the queue of waiting processes if the server allows it.
+
+use std::time::Duration;
+
+use super::RedisStore;
+use crate::store::redis::commands;
+use crate::store::redis::connection::link::Reply;
+use crate::store::redis::queue::release_args;
+use crate::store::{Owned, OwnerToken, Release, StoreError};
+
+impl RedisStore {
+    /// Releases the lock, or hands it over to the token in `next`. Uses the queue script if
+    /// possible, so that waiting processes get their turn, and otherwise the plain script.
+    #[expect(clippy::manual_async_fn, reason = "an `async fn` stores its arguments twice")]
+    pub(super) fn give_up(
+        &self,
+        owned: Owned<'_>,
+        next: Option<(&OwnerToken, Duration)>,
+    ) -> impl Future<Output = Result<Release, StoreError>> {
+        async move {
+            let mut was_sent = false;
+            if let Some(pass_on) = owned.pass_on.filter(|_| self.queue.is_used()) {
+                let args = release_args(owned, pass_on, next);
+                let result =
+                    self.router.run(owned.key, owned.timeout, &self.queue.release(owned.key, &args)).await;
+                match self.queue.unless_refused(owned.key, result) {
+                    Ok(reply) => return self.given_up(owned, next, &reply?),
+                    Err(refused) => was_sent = refused.was_sent,
+                }
+            }
+            let request = match next {
+                Some((next, ttl)) => commands::hand_over(owned, next, ttl),
+                None => commands::release(owned),
+            };
+            // The plain release is boxed, so that it does not enlarge the future of every release.
+            // Most releases use the queue and return above.
+            let result = Box::pin(self.run_plain(owned.key, owned.timeout, &request)).await;
+            self.given_up(owned, next, &Reply::after(was_sent, result)?)
+        }
+    }
+
+    fn given_up(
+        &self,
+        owned: Owned<'_>,
+        next: Option<(&OwnerToken, Duration)>,
+        reply: &Reply,
+    ) -> Result<Release, StoreError> {
+        let release = match reply.released()? {
+            // If the request was sent twice, the first try may have released the lock and lost its
+            // answer, so a token that is gone is not reported as a lost lock. This does not apply
+            // to a plain hand-over: its script recognises a repetition by the next token.
+            Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
+            Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
+                Release::PassedOn
+            }
+            release => release,
+        };
+        // Other processes wait for this key. Mark it as contended, so that this process's next
+        // attempt joins the queue. A plain `SET NX` could jump the queue while the lock is briefly
+        // free.
+        if release == Release::PassedOn {
+            self.queue.note_contention(owned.key);
+        }
+        if release.has_ended_lock() {
+            self.router.ended(owned, next.filter(|(next, _)| next.is_finished()));
+        }
+        Ok(release)
+    }
+}
