@@ -24,8 +24,9 @@ pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
 /// How many jobs may wait, which needs about 50 MB. Further ones are dropped, and the locks that
 /// they would have released expire with their ttl.
 const MAX_WAITING: usize = 100_000;
-/// While this many jobs wait, new acquisitions pause. If clients cancel their requests at once, they do so during the pause,
-/// and then there is nothing to release.
+/// While this many background jobs wait, new acquisitions pause. A client that cancels its request
+/// at once then does so during the pause, before a lock exists, and so adds no further release to
+/// the backlog.
 const CROWDED: usize = 1_000;
 /// For how long an acquisition pauses at most while the backlog is crowded: half of the default
 /// `max_wait`.
@@ -45,7 +46,8 @@ pub(crate) struct Backlog {
     /// Whether thousands of jobs wait for a server that does not answer, see
     /// [`TaskSet::is_congested`].
     is_congested: AtomicBool,
-    /// Counts the running clean-ups of tokens that are known to be in the store: each has a clone.
+    /// Counts the running clean-ups whose token is known to be in the store. Each of them holds a
+    /// clone of this `Arc`.
     stored_tokens: Arc<()>,
     /// Wakes the acquisitions that have paused because too many background jobs were waiting.
     relieved: Notify,

@@ -57,7 +57,7 @@ pub enum KeeperMode {
 /// Work that is due at certain times, such as the renewals of a lock.
 pub(crate) trait Scheduled: Send + Sync + 'static {
     fn slot(&self) -> &ScheduleSlot;
-    /// When it is due next; `None` when it has ended.
+    /// When this work has to run next. `None` if it has ended.
     fn due_at(&self) -> Option<Moment>;
     /// Does what is due without waiting, and returns the rest, which then runs as a task.
     fn run_due(self: Arc<Self>, now: Moment, store: &Arc<dyn MeteredStore>)
@@ -70,15 +70,17 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
 }
 
 /// While a value of this type exists, the background task keeps a connection to the server, and so
-/// notices a restart. Each watched lock has one. A shorter hold needs none: it ends, or is first
-/// watched, before the start delay is over.
+/// notices a restart at once. A lock gets one when it has been held long enough to be watched. A
+/// younger lock needs none: it ends or gets one before other processes start new work after a
+/// restart.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
 /// Identifies the entry of some work in the schedule.
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleSlot(Mutex<Option<EntryId>>);
 
-/// The application's handle. Background work ends when it is dropped and no work is left.
+/// The lockers' handle to the background task. After this is dropped, the task finishes the
+/// renewals and clean-ups that remain, and then ends.
 pub(crate) struct Background(Arc<Shared>);
 
 struct Shared {
@@ -220,8 +222,9 @@ fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
         match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = built.send(Ok(()));
-                // The future is on the heap. A forked process still wakes it, but reuses the memory
-                // of this thread's stack for new threads.
+                // The future is boxed because of `fork`. A child process can still wake it, but
+                // reuses this thread's stack for new threads, so a future on the stack would be
+                // overwritten.
                 runtime.block_on(Box::pin(shared.run()));
             }
             Err(error) => drop(built.send(Err(error))),

@@ -39,7 +39,8 @@ pub(crate) trait Observer: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     AtOnce,
-    /// The key is read later, in [`PacedLooks`], because the last reports have shown no new holder.
+    /// The watch reads the key later, at a limited rate ([`PacedLooks`]), because the last changes
+    /// that the store has reported have brought no new holder.
     Paced,
 }
 

@@ -35,7 +35,8 @@ impl<T: Send + 'static> TaskSet<T> {
         self.quick.spawn(async move { timeout(slow_after, &mut task).await.map_err(|_| task) });
     }
 
-    /// Starts a task as a slow one, so that it does not count against the caller's limit.
+    /// Starts a task that is expected to wait for long. It does not count against the limit for
+    /// tasks that run at a time.
     pub(super) fn start_slow(&mut self, task: BoxFuture<'static, T>) {
         self.slow.spawn(task);
     }

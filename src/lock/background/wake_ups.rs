@@ -13,11 +13,13 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// A release and the next grant cause two reports, and a renewal one. If more than this many come for
-/// each place while the holder stays the same, the server reports changes that are none.
+/// For each watched key, this many reported changes make the watch read it at once. A release and
+/// the next grant cause two reports, and a renewal one. If more come while the holder stays the
+/// same, the server reports changes that have not happened, and the reads are slowed down.
 const FREE_REPORTS: u32 = 4;
-/// The number of such reports while the holders change. A busy key has a turn in each millisecond, and a
-/// waiter asks at least twice a second.
+/// How many reported changes make the watch read a key at once, while its holders keep changing.
+/// That is enough for a new holder in each millisecond, because the waiter's next attempt comes
+/// within half a second, and resets the count.
 const FREE_WHILE_BUSY: u32 = 1024;
 
 /// Wakes one waiting request when a key that it wants changes in the store. The keys are watched as
@@ -87,8 +89,8 @@ impl WakeUps {
         Self { places: places.into_iter().map(place).collect(), signals }
     }
 
-    /// Lets the next request, which has this token, use these wake-ups. Its keys stay watched,
-    /// which saves subscribing to them again.
+    /// Reuses the watches of a request that has ended for the next request, which has this token.
+    /// That saves subscribing to the keys again.
     pub(crate) fn of(self, token: &OwnerToken) -> Self {
         *self.signals.token.lock() = token.clone();
         self
@@ -129,9 +131,9 @@ impl WakeUps {
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
-    /// Notes whether the store's last two answers to the request have named different holders.
-    /// While they do, reports are real, and each is followed by a look at once. Otherwise the looks
-    /// are soon paced.
+    /// Notes whether the holder has changed between the request's last two attempts. If so, the
+    /// changes that the store reports are real, and the watch reads the key after each. Otherwise
+    /// it soon reads at a limited rate.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         if has_changed {
@@ -169,8 +171,9 @@ impl Observer for Place {
         let Signals { reports, reported, free_reports, .. } = &*self.signals;
         reports.fetch_add(1, Ordering::AcqRel);
         reported.notify_one();
-        // On some servers, reading a key causes a further report. Reports that come slower than the
-        // limited reads, as those of renewals do, cannot be such an echo.
+        // Some servers report a change whenever a key is read, so each read would cause the next. A
+        // report that comes long after the last one, such as that of a renewal, is no such echo,
+        // and the key is read at once.
         let last = std::mem::replace(&mut *self.reported_at.lock(), now);
         if now.since(last) >= PACED_EVERY * 2 {
             return Pace::AtOnce;

@@ -41,8 +41,8 @@ const IDLE: Duration = Duration::from_secs(60);
 /// Observers that have ended are removed whenever the number of observers has doubled, but only
 /// from this number on.
 const MIN_SWEEP: usize = 256;
-/// How many looks run at a time. Each needs about as much memory as a held lock, so looking at all
-/// keys at once would double the memory.
+/// How many keys the watch reads at a time. Each read needs about as much memory as a held lock, so
+/// reading all keys at once would double the memory.
 const MAX_LOOKS: usize = 32;
 /// A look that takes longer than this counts as slow, and makes room for others, see [`TaskSet`].
 /// So a dead node of a cluster delays the looks at other nodes by at most this time.
@@ -85,7 +85,8 @@ pub(super) struct Watch {
 enum Cause {
     /// The store has reported a change of this key.
     Report,
-    /// The observer is new, or the watch makes sure that it has missed nothing.
+    /// No change was reported. The key is read because its observer is new, or to make sure that no
+    /// report was missed.
     Check,
 }
 
@@ -93,7 +94,8 @@ enum Cause {
 struct Looked {
     observer: Arc<dyn Observer>,
     result: Result<Ownership, StoreError>,
-    /// The number of the watch that was asked.
+    /// Which opening of the watch connection has sent the question. An answer from an earlier one
+    /// is outdated.
     number: u64,
 }
 

@@ -133,7 +133,8 @@ impl Unreturned {
         self.0.state.lock().locks[index].is_some()
     }
 
-    /// Takes out the locks with these indexes, as far as the call has them.
+    /// Removes the locks of the keys with these indexes, and returns them. Keys that the call has
+    /// not acquired are skipped.
     pub(crate) fn take(&self, indexes: impl IntoIterator<Item = usize>) -> Vec<KeptLock> {
         let mut state = self.0.state.lock();
         indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()

@@ -22,8 +22,9 @@ impl Hold {
         if self.check_state() == LeaseState::Held {
             self.lose(LostReason::Drained);
         }
-        // The shares are read after the loss was set. So a stream that is between two polls now
-        // finds the loss before it does more work, and its token can be removed.
+        // The lock was marked as lost before this check. So if only response streams keep it, and
+        // none is being polled right now, each will see the loss before it does more work. Then the
+        // token can be removed.
         let state = self.state.lock();
         let is_parked = state.shares > 0 && state.shares == state.parked;
         drop(state);
@@ -33,10 +34,10 @@ impl Hold {
     }
 }
 
-/// The loss signal of a response stream, to be dropped before its locks.
-///
-/// A server does not poll a stream whose client has stopped reading, so the stream cannot return its
-/// share. But each poll looks for a loss first, so between two polls it is as good as stopped.
+/// Tells a response stream that its lock is lost. It has to be dropped before the stream's locks. A
+/// server does not poll a stream whose client has stopped reading, so that stream cannot release
+/// its lock. But each poll checks for a loss first, so between two polls the lock can safely be
+/// removed.
 pub(crate) struct Parked {
     loss: LossSignal,
     is_parked: bool,

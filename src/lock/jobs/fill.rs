@@ -55,7 +55,8 @@ pub(super) async fn reported<T, E>(
     result.inspect_err(|_| log(held, Event::FillFailed))
 }
 
-/// Runs the fill as a task with a share of the lock, for up to `limit`.
+/// Spawns the function that fills the cache as a task, for up to `limit`. The task keeps the lock
+/// held, even if its caller is dropped.
 pub(super) async fn to_end<T, E, F>(
     held: HeldLock,
     limit: Duration,
@@ -66,8 +67,8 @@ where
     T: Send + 'static,
     E: Send + 'static,
 {
-    // The caller still has the guard, so a further share is always granted. It keeps the lock held
-    // if the caller is dropped.
+    // The task gets its own reference to the lock, which keeps it held if the caller is dropped.
+    // This cannot fail, because the caller still has the guard.
     let share = held.hold().share().ok_or(LostReason::Expired)?;
     let fill = fill(held);
     let task = async move {

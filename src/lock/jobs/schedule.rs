@@ -10,10 +10,12 @@ use crate::store::ConfigError;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_secs(24 * 3600);
-/// A yearly job fits, and Redis remembers a run for at most 400 days.
+/// The longest period of a schedule. It allows a yearly job, and stays below the 400 days for which
+/// Redis can be told to remember a run.
 const LONGEST_PERIOD: Duration = DAY.saturating_mul(366);
 const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
-/// A timer is always a little late, so with less time even a punctual run would count as missed.
+/// The shortest time that `start_within` allows. A timer is always a little late, so with less time
+/// even a punctual run would count as missed.
 const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
 /// How many ticks one search reads. After a long pause, a short period can have billions.
 const MAX_STEPS: usize = 10_000;
@@ -38,7 +40,8 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 #[derive(Clone)]
 pub struct Schedule {
     next_after: Arc<NextAfter>,
-    /// The function is that of [`Schedule::every`], which is exact for any time.
+    /// Whether the schedule was made by [`Schedule::every`]. Its function is our own, and needs
+    /// none of the precautions for a user's cron function.
     is_periodic: bool,
     offset: Duration,
     start_within: Duration,
@@ -47,7 +50,7 @@ pub struct Schedule {
 /// Why a schedule has no further tick.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoTick {
-    /// The function has returned `None`.
+    /// The schedule has ended: the user's function has returned `None` instead of a next time.
     Ended,
     /// The function does not give a usable time now. The text says why.
     Broken(&'static str),
@@ -128,8 +131,9 @@ impl Schedule {
     pub(super) fn after(&self, time: WallTime) -> Result<WallTime, NoTick> {
         let out_of_range = NoTick::Broken("its offset or its ticks are out of range");
         let time = time.checked_sub(self.offset).ok_or(out_of_range)?;
-        // Some cron functions copy the fraction of a second into their result, which would give each
-        // instance other ticks. So a function is asked only for whole seconds, and for its own ticks.
+        // Some cron functions copy the fraction of a second from their argument into their result,
+        // so each instance would get slightly different ticks. Therefore the function only gets
+        // whole seconds, or times that it has returned itself.
         let whole_second = from_1970(Duration::from_secs(since_1970(time).as_secs()));
         let mut tick = whole_second.filter(|_| !self.is_periodic).unwrap_or(time);
         for _ in 0..MAX_STEPS {
@@ -186,7 +190,8 @@ impl Schedule {
         ticks.take(MAX_STEPS).take_while(|tick| *tick < end).count()
     }
 
-    /// Whether an instance that asks at another time between `now` and `tick` gets the same tick.
+    /// Whether the schedule returns the same `tick` when it is asked a little later. A function
+    /// such as "now plus an hour" does not, and would give each instance its own ticks.
     pub(super) fn is_stable(&self, now: WallTime, tick: WallTime) -> bool {
         let half = tick.duration_since(now).unwrap_or_default() / 2;
         half.is_zero() || self.after(now + half).is_ok_and(|other| other == tick)

@@ -262,7 +262,8 @@ impl Job {
         counted.ended(outcome);
         let event = if outcome == RunOutcome::Stopped { Event::RunStopped } else { Event::RunFailed };
         self.metrics.log(event, &reason);
-        // The pause ends with the window, so that it does not delay the next tick.
+        // The pause after a failed run ends at the latest when this tick may no longer start, so
+        // that it does not delay the next tick.
         let pause = (tick.window / TRIES).min(time_left);
         if outcome != RunOutcome::Stopped {
             keep_for(running, pause);
@@ -271,7 +272,8 @@ impl Job {
         Tried::Later(if outcome == RunOutcome::Stopped { pause.min(ASK_EVERY) } else { pause })
     }
 
-    /// Waits until another try can succeed. Returns `false` if the tick needs none, or may not have one.
+    /// Waits until it is worth trying this tick again. Returns `false` if the tick has been run, or
+    /// if the time to start it has passed.
     async fn until_next_try(&mut self, locker: &Locker, tick: &Tick, mark: &LockKey, tried: Tried) -> bool {
         let time_left = tick.time_left(self.ticker.now());
         match tried {
@@ -317,7 +319,8 @@ async fn keep_mark(mark: LockGuard, time_left: Duration) -> Tried {
     keep_for(mark.held(), time_left + CLOCK_DIFFERENCE);
     match mark.release().await {
         Err(LockError::Lost(_)) => Tried::DoneWithoutMark,
-        // If the store does not answer, the background task stores the mark.
+        // The tick counts as done. If the store has not answered, the background task writes the
+        // key that says so.
         _ => Tried::Done,
     }
 }
@@ -331,7 +334,8 @@ fn keep_for(held: &HeldLock, time: Duration) {
 /// The text of an error and of its causes.
 fn describe(error: &BoxError) -> String {
     let mut text = error.to_string();
-    // The limit is for an error that is its own source.
+    // At most 16 causes are read, because an error that returns itself as its source would make
+    // this loop endless.
     for cause in successors(error.source(), |cause| cause.source()).take(16).map(ToString::to_string) {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");

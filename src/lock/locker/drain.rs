@@ -15,8 +15,9 @@ const LOG_AFTER: Duration = Duration::from_secs(1);
 /// A drain logs at most this many of the releases that it waits for. During an outage, thousands
 /// can wait for the same reason.
 const MAX_LOGGED: usize = 5;
-/// After its limit, a drain searches this often for work to stop. One search is not enough: an
-/// attempt can be granted later, and a stream can be in the middle of a poll.
+/// After its time limit, a drain stops all work that still holds a lock, and repeats that this
+/// often. Once is not enough: a lock can be granted later, and a response stream cannot be stopped
+/// while it is being polled.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// After its limit, a drain gives stopped work this time to reach its next await and be dropped,
 /// and then the time of two commands for the release.
@@ -112,7 +113,8 @@ impl Locker {
         for hold in &running {
             hold.context().metrics.log().of_key(Event::UsedAfterDrain, hold.key());
         }
-        // After a successful wait, the tracker may count acquisitions that are only being refused.
+        // If the wait has succeeded, nothing is unfinished. The tracker is not read then, because
+        // it briefly counts new requests that are about to be refused.
         ShutdownReport {
             unfinished: if has_ended { 0 } else { tasks.len() },
             stopped: asked.len() - running.len(),
@@ -134,7 +136,8 @@ impl Locker {
         let engine = &self.context.engine;
         engine.shutdown.tasks.close();
         engine.shutdown.closed.cancel();
-        // After a successful wait, the tracker may count acquisitions that are only being refused.
+        // If the wait has succeeded, nothing is unfinished. The tracker is not read then, because
+        // it briefly counts new requests that are about to be refused.
         let unfinished = if self.refuse_and_wait(limit).await { 0 } else { engine.shutdown.tasks.len() };
         ShutdownReport { unfinished, stopped: 0 }
     }

@@ -11,19 +11,22 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::store::queue::PassOn;
 
-/// A round trip counts as at most this long. Otherwise, a slow link would make the pause for rivals
-/// longer than the turns of this process.
+/// The time for which this process leaves a lock to others grows with the round trip to the store,
+/// but only up to this value. Otherwise, on a slow link, the lock would be free for longer than it
+/// is used.
 const SLOWEST: Duration = Duration::from_millis(250);
 /// This process leaves a lock free for a moment, so that another one can take it. That one needs
 /// this long for its timers and threads, in addition to two round trips.
 const REACTION: Duration = Duration::from_millis(5);
-/// For this time after it has got the lock, a process hands it over also if others have waited for
-/// longer. Passing it to another process takes two round trips, which would dominate short work.
+/// For this time after it has got the lock, a process serves its own waiting requests, even if
+/// other processes have waited for longer. Passing the lock to another process takes two round
+/// trips, which would dominate short work.
 const BATCH: Duration = Duration::from_millis(10);
 /// A waiting time that no entry in a queue can exceed, because it is longer than any `max_wait`.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
-/// For how many unused keys the table remembers how long this process has had them. Otherwise the
-/// few milliseconds between two requests of one client would reset that.
+/// For how many keys that nobody holds right now the table remembers how long this process has been
+/// using them. Without that, a client that sends one request after the other would never have to
+/// pause for other processes.
 const SLOTS: usize = 256;
 
 /// For how many turns, and for how long, this process may keep a lock from others.
@@ -45,7 +48,8 @@ impl TurnLimit {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReleaseAnswer {
     pub(crate) round_trip: Duration,
-    /// The queue of the store has passed the lock on, or enforces the pause itself.
+    /// The store has given the lock to another process, or keeps it free for a moment itself. So
+    /// this process need not pause for others.
     pub(crate) was_passed_on: bool,
 }
 
@@ -53,18 +57,19 @@ pub(crate) struct ReleaseAnswer {
 /// process could have taken it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fairness {
-    /// When this process began its current series of turns: it got the lock after a free moment, or
-    /// from the queue of the store.
+    /// Since when this process has had the lock without a break: the time at which it found the
+    /// lock free, or got it from another process.
     began: Option<Moment>,
     /// When this process first released the lock in its current series of holds. The value has no
     /// meaning while `turns` is 0.
     since: Moment,
     turns: u32,
-    /// The quickest command of these turns, in microseconds. A slow one shows a stall of the server or
-    /// of this process, and not how far away a rival is.
+    /// The shortest round trip to the store while this process has had the lock, in microseconds.
+    /// It estimates how quickly another process can react. Slower commands only show stalls.
     round_trip: u32,
-    /// If this process leaves the lock free until this time, a rival has had its chance, and the
-    /// count of turns begins again.
+    /// If this process does not take the lock again before this time, other processes have had a
+    /// fair chance to take it. The time for which it has kept the lock to itself then starts from
+    /// zero.
     chance_until: Moment,
     pause_until: Moment,
 }
@@ -87,10 +92,9 @@ impl Fairness {
         self.measured(answered.since(sent));
     }
 
-    /// A release is about to be sent. Returns whether a pause follows.
-    ///
-    /// The pause starts now, because an attempt behind the release on the same connection would
-    /// take a place before the release is answered.
+    /// Called before a release. Returns whether this process then has to leave the lock to others
+    /// for a moment. That pause starts now and not at the answer, because an attempt that follows
+    /// the release on the same connection would take the lock at once.
     pub(super) fn releasing(&mut self, now: Moment, limit: TurnLimit, uses_all_places: bool) -> bool {
         if self.turns == 0 {
             self.since = now;
@@ -116,9 +120,9 @@ impl Fairness {
         }
     }
 
-    /// What a release tells the queue of the store, so that the queue applies the same pauses to
-    /// all its processes. `next` is the arrival of the request to which the lock would be handed
-    /// over.
+    /// The parameters of a release that tell the store whether to give the lock to another process,
+    /// and when to leave it free for a moment. `next` is when the first waiting request of this
+    /// process has arrived.
     pub(super) fn pass_on(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> PassOn {
         let next_waited = match next {
             Some(_) if self.began.is_some_and(|began| now.since(began) < BATCH) => FOREVER,
@@ -166,8 +170,9 @@ impl Recent {
         if slot.hash == hash { slot.fairness } else { Fairness::default() }
     }
 
-    /// Of two keys in one slot, the one with the older turns stays. So keys that are locked only
-    /// once do not displace a key that is locked again and again.
+    /// Remembers how long this process has been using a key. If another key has the same slot, the
+    /// one that has been in use for longer stays. So keys that are locked only once do not displace
+    /// a busy one.
     pub(super) fn keep(&mut self, hash: u64, fairness: Fairness, now: Moment) {
         let slot = &mut self.0[hash as usize % SLOTS];
         if slot.hash == hash

@@ -19,7 +19,7 @@ pub(crate) struct WaitingSnapshot {
     /// The request's position among the waiters of this process, from 1. It is 0 if the request
     /// itself asks the store.
     pub(crate) position: usize,
-    /// How often the store has refused it.
+    /// How many attempts of this request the store has refused.
     pub(crate) refusals: u32,
 }
 

@@ -49,17 +49,18 @@ pub(super) enum Phase {
     },
     /// A clean-up is removing the token, and the next request waits for that.
     Leaving,
-    /// The token may be stored for long, so the next request does not wait for it. A lost lock is
-    /// in this phase while its work runs.
+    /// The token may stay in the store for a long time, so the next request for the key does not
+    /// wait for its removal. A lost lock is in this phase while its work still runs.
     Lingering,
 }
 
 /// The places that a claim accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
-    /// Exactly this place. A key without a limit is place 1.
+    /// The request wants this one numbered place of a limit. An ordinary lock without a limit
+    /// counts as place 1.
     Only(u8),
-    /// Any place within a limit.
+    /// The request wants any one of the places of an `at_most` limit of this size.
     AtMost(NonZeroU8),
 }
 
@@ -87,8 +88,8 @@ pub(super) struct WaitState {
     /// The request waits until the token of an earlier one is removed (rule 3), so each claim that
     /// leaves has to wake it.
     pub(super) awaits_predecessor: bool,
-    /// The claim has paused once for earlier claims that are no longer polled, so it may now go
-    /// ahead of them (rule 4).
+    /// This request has paused once to let earlier requests run whose futures are late. They have
+    /// not come back, so it may now ask the store before them (rule 4).
     pub(super) has_yielded: bool,
     /// The watches of the claim that has asked before this one, so that they need not be opened again.
     pub(super) wake_ups: Option<WakeUps>,
@@ -99,7 +100,8 @@ impl Places {
         key.limit().map_or_else(|| Self::Only(key.place_number()), Self::AtMost)
     }
 
-    /// The key that stands for these places of `key`.
+    /// Builds the key to send to the store: that of one numbered place of `key`, or `key` with its
+    /// limit.
     pub(super) fn key(self, key: &LockKey) -> LockKey {
         match self {
             Self::Only(place) => key.whole().place(place),
@@ -153,7 +155,8 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// A further entry for the token of this claim, which stays until a clean-up has removed the token.
+    /// Creates a second table entry that stands for this claim's old token until a clean-up has
+    /// removed it. The claim itself can then continue with a new token.
     pub(super) fn leaving(&self, number: Sequence) -> Self {
         Self {
             number,
@@ -209,8 +212,9 @@ impl<H> ClaimState<H> {
             }
     }
 
-    /// Whether the claim asks for one of `places`, and may well get it: the store has not refused the
-    /// claim since this process has freed a place that it wants.
+    /// Whether this claim is asking the store for one of `places`, and has a good chance. That is
+    /// so if this process has freed such a place, and the store has not refused the claim after
+    /// that.
     pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {
         self.phase == Phase::Asking
             && self.competes_for(places)
@@ -218,12 +222,13 @@ impl<H> ClaimState<H> {
             && self.wait.as_ref().is_some_and(|wait| wait.current_refusal().is_none())
     }
 
-    /// Lets the claim ask, or take the lock that it has received.
+    /// Ends the claim's wait behind others, and wakes its task. That task then asks the store, or
+    /// takes the lock if it was handed over.
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // The claim gets no new time to be polled. Otherwise, in a row of claims that nobody
-            // polls, each would block the rest for a second of its own.
+            // The deadline for the claim's next poll is not extended. Otherwise, if many waiting
+            // futures are no longer polled, each in turn would block the others for another second.
             wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
             wait.wake(update);
         }

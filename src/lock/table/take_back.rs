@@ -40,7 +40,8 @@ pub(crate) struct Abandoned {
 #[must_use]
 pub(crate) struct Left {
     pub(crate) abandoned: Option<Abandoned>,
-    /// The drain's count of a token that needs no clean-up. Dropping it can wake the drain.
+    /// Set if the token needs no clean-up. Dropping this tells a drain that the token is gone, and
+    /// can wake it, so that has to happen outside the mutex.
     task: Option<TaskTrackerToken>,
 }
 
@@ -58,8 +59,10 @@ impl<H> Table<H> {
     pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
         let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
-                // A release now could overtake the hand-over, so `handed_over` ends the claim.
-                // Until then, a drain waits for the giver, and must not count the lock twice.
+                // The request was dropped while a lock is being handed over to it. A release now
+                // could arrive before that command, so the clean-up starts only in `handed_over`.
+                // Until then, a drain waits for the giving request, and must not count the same
+                // lock twice.
                 queue.detach(index, update);
                 return Left { abandoned: None, task: queue.claims[index].record.take_task() };
             }
@@ -70,11 +73,13 @@ impl<H> Table<H> {
         left.unwrap_or_default()
     }
 
-    /// Tells a receiver the result of its hand-over. If its request was dropped meanwhile, it leaves.
+    /// Tells a request the result of the command that was to hand a lock over to it. If the request
+    /// was dropped meanwhile, this ends its claim.
     pub(crate) fn handed_over(&self, receiver: &Recipient, result: HandOver, now: Moment) -> Left {
         let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
-            // The result can be so late that the receiver has continued without it. It may then even
-            // await another hand-over, to a new token, for which this result must not count.
+            // The result of a hand-over can be so late that the receiving request has continued
+            // without it, with a new token. So the result applies only if the token is still the
+            // same.
             let claim = &queue.claims[index];
             if claim.phase == Phase::Receiving && claim.record.token == receiver.token {
                 queue.receive(index, result, update);
@@ -103,8 +108,8 @@ impl<H> Table<H> {
             if let Some(wait) = &mut claim.wait {
                 debug_assert_eq!(wait.options.arrived, options.arrived, "a request keeps its rank");
                 wait.options = *options;
-                // The old token becomes a predecessor. Otherwise the store could refuse the request
-                // because of that token.
+                // The request now waits until its old token has been removed. Otherwise the store
+                // could refuse it because that token still holds the lock.
                 wait.token_since = update.counts.next_sequence();
                 wait.handed_over_at = None;
                 wait.set_refusal(None, update);
@@ -133,11 +138,12 @@ impl<H> Table<H> {
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut taken_back = Vec::new();
-        // The next search is due by this time at the latest. A request that is polled after this
-        // search cannot count as no longer polled any earlier.
+        // The next search for futures that are no longer polled is due after `GRACE` at the latest,
+        // because that is the earliest time at which a new request could become late.
         let mut next = now + GRACE;
         for (key, queue) in queues {
-            // Backwards, because a claim can be removed, and entries for clean-ups are added at the end.
+            // The loop runs backwards, so that it is not disturbed when it removes a claim or
+            // appends an entry.
             for index in (0..queue.claims.len()).rev() {
                 let claim = &queue.claims[index];
                 let Some(wait) = &claim.wait else { continue };
@@ -197,7 +203,8 @@ impl<H> KeyQueue<H> {
             return Left::default();
         };
         if claim.phase == Phase::Receiving {
-            // The giver is no longer polled, and the receiver has not noticed that itself.
+            // A hand-over to this claim has no result in time, because the future that sends it is
+            // no longer polled. Treat it as unanswered.
             let id = claim.id(key);
             self.receive(index, HandOver::Unanswered, update);
             let request_was_dropped = self.claims[index].detached_at.is_some();
@@ -234,8 +241,9 @@ impl<H> KeyQueue<H> {
         }
     }
 
-    /// The request of a claim that was taken back has returned, and its last attempt may only now have
-    /// stored the token. So the next request waits until the clean-up has sent one more release.
+    /// A request has ended while the clean-up of its token was already running. Its last attempt
+    /// may only now have stored the token again. So the next request for the key waits until the
+    /// clean-up has sent one more release.
     fn await_clean_up_again(&mut self, index: usize) {
         let record = Arc::clone(&self.claims[index].record);
         for entry in &mut self.claims {
@@ -251,7 +259,8 @@ impl<H> ClaimState<H> {
         Abandoned { id, record: Arc::clone(&self.record), wants_any_place: self.wants.has_limit() }
     }
 
-    /// The id of this claim of `key`, which does not hold a place.
+    /// The id that finds this claim in the table. It names the key that the claim wants, so it does
+    /// not fit a claim that has been granted a place of a limit.
     fn id(&self, key: &TableKey) -> ClaimId {
         ClaimId { key: TableKey { hash: key.hash, key: self.wants.key(&key.key) }, number: self.number }
     }
