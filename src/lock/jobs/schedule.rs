@@ -160,8 +160,9 @@ impl Schedule {
         Err(NoTick::Broken("its function stands still: it must return a time after the given one"))
     }
 
-    /// The tick after `handled` that the job has to turn to: the newest one that may still start `now`,
-    /// or else the first one in the future.
+    /// The tick that the job runs next, after the one at `handled`. If several are due, this is the
+    /// newest, provided that it is not later than `start_within` allows. Otherwise it is the first
+    /// one in the future.
     pub(super) fn current(&self, handled: WallTime, now: WallTime) -> Result<Tick, NoTick> {
         let earliest = handled.max(self.earliest(now));
         // The search goes back in growing steps, because the whole window can have millions of ticks.

@@ -19,8 +19,9 @@ const MAX_LOGGED: usize = 5;
 /// often. Once is not enough: a lock can be granted later, and a response stream cannot be stopped
 /// while it is being polled.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// After its limit, a drain gives stopped work this time to reach its next await and be dropped,
-/// and then the time of two commands for the release.
+/// When the time limit of a drain has passed, it stops the remaining work. This is how long that
+/// work gets to reach its next await, where it is dropped. The drain then waits two more command
+/// time-outs for the release.
 const TO_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {

@@ -20,10 +20,8 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio::{sync::oneshot, task::JoinSet};
+use tokio::time::sleep;
 use tower_redis_lock::{
     HeldLock, Leadership, LockError, LockLayer, LockSettings, Locker, RedisStore, RouteKey, lock_key,
 };
@@ -39,26 +37,10 @@ use crate::support::running::{Running, ends};
 const URL: &str = "INSTANCE_OF_REDIS";
 const ORDERS: u8 = 10;
 
-/// How long running work may continue after the signal.
-const LIMIT: Duration = Duration::from_secs(20);
-
 async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
-    let (stop, stopped) = oneshot::channel::<()>();
-    let serving = axum::serve(listener, app).with_graceful_shutdown(async { _ = stopped.await });
-    let mut server = JoinSet::new();
-    server.spawn(serving.into_future());
-    tokio::select! {
-        _ = terminate.recv() => {}
-        _ = ctrl_c() => {}
-    }
-    drop(stop); // no new connections
-    let end = Instant::now() + LIMIT;
-    // Waiting requests can still get their lock. `drain` would refuse them with 503.
-    let _ = timeout(LIMIT / 10, server.join_next()).await;
-    locker.drain(end - Instant::now()).await;
-    // The last responses. Without a time limit, one open stream would keep the process running.
-    let _ = timeout_at(end + LIMIT / 10, server.join_next()).await;
+    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    locker.serve_until(terminate.recv(), Duration::from_secs(20), server).await?;
     Ok(())
 }
 
@@ -149,11 +131,7 @@ impl Instance {
 
     /// Checks that it ends in time and with all its jobs done, and returns what it has held.
     async fn terminate(&mut self) -> Vec<Holding> {
-        self.end_by(Signal::TERM).await
-    }
-
-    async fn end_by(&mut self, signal: Signal) -> Vec<Holding> {
-        self.process.signal(signal);
+        self.process.signal(Signal::TERM);
         // Kubernetes allows 30 s, of which the guide's `preStop` takes 5.
         let status = self.process.wait_exit(secs(25)).await;
         let lines = self.process.stdout.to_end().await;
@@ -188,16 +166,16 @@ async fn process_with_a_stream_a_leader_and_a_job_ends_within_25_s_and_leaves_no
 }
 
 #[tokio::test]
-async fn request_that_runs_at_ctrl_c_gets_its_response() {
+async fn request_that_runs_at_sigterm_gets_its_response() {
     if is_instance().await {
         return;
     }
     let redis = RedisServer::start().await;
-    let mut instance = Instance::start(&redis, "request_that_runs_at_ctrl_c_gets_its_response").await;
+    let mut instance = Instance::start(&redis, "request_that_runs_at_sigterm_gets_its_response").await;
     let http = HttpClient::new(instance.addr, Version::H1);
     let packing = Running::start(async move { http.post("/big/pack").await });
     redis.until_key("p:order:big").await;
-    instance.end_by(Signal::INT).await;
+    instance.terminate().await;
     assert_eq!(packing.end().await.status, StatusCode::OK);
     assert_eq!(redis.get("p:order:big").await, None);
 }

@@ -173,5 +173,7 @@ async fn wait_and_take_back_are_logged_at_debug_without_the_key() {
     for event in ["lock waits: another request", "lock handed over", "lock taken back", "lock cleaned up"] {
         assert_eq!(logged.lines_with(event).len(), 1, "{event}: {}", logged.text());
     }
+    let _guard = waiter.await.unwrap();
+    assert_eq!(logged.lines_with("lock acquired after 3s").len(), 1, "{}", logged.text());
     assert!(!logged.text().contains("secret"), "{}", logged.text());
 }

@@ -85,6 +85,7 @@ const CATALOGUE: &[Entry] = &[
     ),
     (STORE_UP, MetricKind::Gauge, &[STORE]),
     (STORE_RECONNECTS, MetricKind::Counter, &[STORE]),
+    (STORE_DELAYED, MetricKind::Counter, &[STORE]),
     (WATCH_UP, MetricKind::Gauge, &[STORE]),
     (LEASE_TTL, MetricKind::Gauge, &[LOCK]),
     (ACQUIRE_TIMEOUT, MetricKind::Gauge, &[LOCK]),
@@ -160,9 +161,10 @@ fn is_constant(series: &str) -> bool {
 fn catalogue_contains_all_metric_names_of_the_crate() {
     let source = include_str!("../../../src/telemetry/names.rs");
     let names = source.split('"').filter(|text| text.starts_with("tower_lock_"));
+    let only_on_demand = [LEADER, JOB_RUNS, JOB_MISSED_TICKS, JOB_LAST_SUCCESS, JOB_DEADLINE, JOB_PERIOD];
     assert_eq!(
         names.collect::<BTreeSet<_>>(),
-        CATALOGUE.iter().map(|entry| entry.0).chain([LEADER]).collect()
+        CATALOGUE.iter().map(|entry| entry.0).chain(only_on_demand).collect()
     );
     for (name, kind, _) in CATALOGUE {
         let has_buckets = BUCKETS.iter().any(|(bucketed, _)| bucketed == name);

@@ -84,7 +84,7 @@ impl Cluster {
         }
     }
 
-    /// Starts a background query for the slot map that leaves out `suspect`. Returns `None` if
+    /// Asks the nodes other than `suspect` for the slot map, in the background. Returns `None` if
     /// another task is asking already, or has just done so.
     pub(super) fn ask_others(self: &Arc<Self>, suspect: &Arc<Node>) -> Option<JoinHandle<()>> {
         self.claim_question().then(|| {
