@@ -15,7 +15,9 @@ const { services, volumes } = yaml('compose.yml');
 const names = Object.keys(services);
 const mounts = {}; // service -> { path in the container: path here }
 for (const [name, service] of Object.entries(services)) {
-  expect(service.image, `${name} has no image name`);
+  // Two builds of one tag can fail with "already exists".
+  const builders = names.filter((other) => services[other].build && services[other].image === service.image);
+  expect(!service.image || builders.length <= 1, `${builders.join(' and ')} build the same tag`);
   expect(/:[\w.-]*\d/.test(service.image) || service.build, `${name}: ${service.image} is not pinned`);
   for (const needed of Array.isArray(service.depends_on) ? service.depends_on : Object.keys(service.depends_on ?? {})) {
     expect(names.includes(needed), `${name} depends on ${needed}, which is no service`);
