@@ -55,7 +55,7 @@ const variables = [...options.matchAll(/env = "(\w+)"/g)].map((m) => m[1]);
 for (const variable of Object.keys(orders.environment)) {
   expect(variable === 'RUST_LOG' || variables.includes(variable), `orders does not read ${variable}`);
 }
-// After SIGTERM, orders needs its drain limit and 5 s: see examples/orders/serve.rs.
+// After SIGTERM, orders needs a little more than its drain limit: see `Locker::serve_until`.
 const drainLimit = Number(options.match(/"LOCK_DRAIN_LIMIT", default_value = "(\d+)s"/)[1]);
 expect(parseInt(orders.stop_grace_period) > drainLimit + 5, 'Docker kills orders before its drain has ended');
 const port = orders.environment.LISTEN.split(':')[1];
