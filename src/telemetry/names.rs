@@ -46,7 +46,7 @@ macro_rules! catalogue {
 
 catalogue! {
     ACQUISITIONS = "tower_lock_acquisitions_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Finished acquisitions. skipped: another caller ran the job or filled the cache.";
+        "Finished acquisitions, one for each key of a call. skipped: another caller ran the job or filled the cache.";
     ACQUIRE_DURATION = "tower_lock_acquire_duration_seconds", Histogram(lock, outcome: AcquisitionOutcome),
         "Time from the call to the outcome, including the wait in the queue.";
     CONTENTION = "tower_lock_contention_total", Counter(lock),
@@ -90,7 +90,7 @@ catalogue! {
     JOB_RUNS = "tower_lock_job_runs_total", Counter(lock, outcome: RunOutcome),
         "Runs of run_on_schedule and run_once in this process. stopped: by a loss or a shutdown. Only for jobs.";
     JOB_MISSED_TICKS = "tower_lock_job_missed_ticks_total", Counter(lock),
-        "Ticks whose time to start has passed without a success. Each instance counts them. Only for schedules.";
+        "Ticks whose time to start has passed without a success. Every instance can count the same tick, so do not sum them. Only for schedules.";
     JOB_LAST_SUCCESS = "tower_lock_job_last_success_timestamp_seconds", Gauge(lock),
         "The newest tick that this process has seen succeed, on any instance; 0 before the first. Only for schedules.";
     JOB_DEADLINE = "tower_lock_job_deadline_timestamp_seconds", Gauge(lock),
