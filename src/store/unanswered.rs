@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+type Connection = Arc<dyn Any + Send + Sync>;
+
 /// The connections that may still deliver attempts of one acquisition that were not answered.
 ///
 /// The acquisition owns this list and passes it to each attempt. If a command can still be executed after its
@@ -13,7 +15,8 @@ use parking_lot::Mutex;
 /// list allocates nothing.
 #[derive(Default)]
 pub struct Unanswered {
-    connections: Mutex<Vec<Arc<dyn Any + Send + Sync>>>,
+    #[expect(clippy::box_collection, reason = "each held lock has a list, which is nearly always empty")]
+    connections: Mutex<Option<Box<Vec<Connection>>>>,
     /// Set when Redis has answered an attempt of this acquisition, see
     /// [`has_reached_redis`](Self::has_reached_redis).
     has_reached_redis: AtomicBool,
@@ -22,33 +25,35 @@ pub struct Unanswered {
 impl Unanswered {
     /// An empty list.
     pub const fn new() -> Self {
-        Self { connections: Mutex::new(Vec::new()), has_reached_redis: AtomicBool::new(false) }
+        Self { connections: Mutex::new(None), has_reached_redis: AtomicBool::new(false) }
     }
 
     /// Adds a connection that may still deliver an attempt.
     pub fn add(&self, connection: Arc<dyn Any + Send + Sync>) {
-        self.connections.lock().push(connection);
+        self.connections.lock().get_or_insert_default().push(connection);
     }
 
     /// Whether each attempt has a definite answer.
     pub fn is_empty(&self) -> bool {
-        self.connections.lock().is_empty()
+        self.len() == 0
     }
 
     /// The connections, oldest first.
     pub fn connections(&self) -> Vec<Arc<dyn Any + Send + Sync>> {
-        self.connections.lock().clone()
+        self.connections.lock().as_deref().cloned().unwrap_or_default()
     }
 
     /// Removes connections that can no longer deliver an attempt.
     pub fn retain(&self, may_deliver: impl Fn(&(dyn Any + Send + Sync)) -> bool) {
-        self.connections.lock().retain(|connection| may_deliver(&**connection));
+        if let Some(connections) = &mut *self.connections.lock() {
+            connections.retain(|connection| may_deliver(&**connection));
+        }
     }
 
     /// Moves the contents out and leaves this empty.
     #[must_use]
     pub fn take(&self) -> Self {
-        let connections = Mutex::new(std::mem::take(&mut *self.connections.lock()));
+        let connections = Mutex::new(self.connections.lock().take());
         Self { connections, has_reached_redis: self.has_reached_redis().into() }
     }
 
@@ -58,6 +63,10 @@ impl Unanswered {
         self.has_reached_redis.load(Ordering::Relaxed)
     }
 
+    fn len(&self) -> usize {
+        self.connections.lock().as_ref().map_or(0, |connections| connections.len())
+    }
+
     pub(crate) fn note_answer(&self) {
         self.has_reached_redis.store(true, Ordering::Relaxed);
     }
@@ -65,6 +74,6 @@ impl Unanswered {
 
 impl fmt::Debug for Unanswered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Unanswered").field(&self.connections.lock().len()).finish()
+        f.debug_tuple("Unanswered").field(&self.len()).finish()
     }
 }

@@ -2,6 +2,7 @@
 //! background task does the sleeping.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::clock::Moment;
@@ -14,13 +15,14 @@ const MAX_SLEEP: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EntryId {
     due: Moment,
-    number: u64,
+    /// Never zero, so that the `Option<EntryId>` of each held lock needs no further space.
+    number: NonZeroU64,
 }
 
 #[derive(Debug)]
 pub(super) struct Schedule<T> {
     entries: BTreeMap<EntryId, T>,
-    next_number: u64,
+    next_number: NonZeroU64,
     /// When the entry that was inserted last is due.
     last_due: Moment,
     /// Until when the background task sleeps. An entry that is due earlier has to wake it.
@@ -29,13 +31,18 @@ pub(super) struct Schedule<T> {
 
 impl<T> Schedule<T> {
     pub(super) const fn new() -> Self {
-        Self { entries: BTreeMap::new(), next_number: 0, last_due: Moment(0), sleeps_until: None }
+        Self {
+            entries: BTreeMap::new(),
+            next_number: NonZeroU64::MIN,
+            last_due: Moment(0),
+            sleeps_until: None,
+        }
     }
 
     /// Adds an entry. The flag says whether the background task has to be woken.
     pub(super) fn insert(&mut self, due: Moment, entry: T) -> (EntryId, bool) {
         let id = EntryId { due, number: self.next_number };
-        self.next_number += 1;
+        self.next_number = self.next_number.saturating_add(1);
         self.entries.insert(id, entry);
         self.last_due = due;
         (id, self.sleeps_until.is_none_or(|until| due < until))
