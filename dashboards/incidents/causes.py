@@ -24,7 +24,7 @@ class Cause:
     shows: tuple | None  # ("panel", title, labels), ("empty", title, None) or ("log", event, text)
     must: set[str] = field(default_factory=set)  # further alerts that have to fire
     also: set = field(default_factory=set)  # alerts that may follow
-    quick: bool = False  # few enough for two cores: scrapes that time out would make alerts late
+    quick: bool = False
     ttl: str = "6s"
     service: type[Service] = Service
     fills_panels: bool = False  # every open panel of the overview has data at the end
@@ -320,13 +320,13 @@ def job_fails(service: Jobs) -> None:
         service.replace_instance(i, "--fault", "fails")
 
 
-@cause("TowerLockJobFailing", 16, runs("panicked"), must={"TowerLockJobOverdue"}, service=SingleJob)
+@cause("TowerLockJobFailing", 16, runs("panicked"), must={"TowerLockJobOverdue"}, service=SingleJob, quick=True)
 def job_panics(service: SingleJob) -> None:
     """Since a deployment, each run of a job panics."""
     service.replace_instance(0, "--fault", "panics")
 
 
-@cause("TowerLockJobFailing", 13, ("log", "job returned an error", "report"), service=SingleJob)
+@cause("TowerLockJobFailing", 13, ("log", "job returned an error", "report"), service=SingleJob, quick=True)
 def job_fails_once(service: SingleJob) -> None:
     """The first and only call of run_once fails."""
     urllib.request.urlopen(f"http://127.0.0.1:{service.ports[0]}/report", data=b"", timeout=60).close()
@@ -339,7 +339,7 @@ def job_hangs(service: Jobs) -> None:
         service.replace_instance(i, "--fault", "hangs")
 
 
-@cause("TowerLockJobOverdue", 25, NO_SUCCESS, also={"TowerLockInstanceSilent"}, service=RareJobs)
+@cause("TowerLockJobOverdue", 25, NO_SUCCESS, also={"TowerLockInstanceSilent"}, service=RareJobs, quick=True)
 def job_skipped(service: RareJobs) -> None:
     """All instances are down at a tick, and new ones start when it is too late to run it."""
     time.sleep((-2 - time.time()) % service.period)
@@ -350,7 +350,7 @@ def job_skipped(service: RareJobs) -> None:
         service.replace_instance(i)
 
 
-@cause(also=STORE_FAILS, service=SingleJob)
+@cause(also=STORE_FAILS, service=SingleJob, quick=True)
 def job_interrupted(service: SingleJob) -> None:
     """Redis restarts three times under a job, which recovers before it is overdue."""
     for _ in range(3):
@@ -367,7 +367,7 @@ def job_deployed(service: Jobs) -> None:
     service.remove_instance(1)
 
 
-@cause(service=RareJobs)
+@cause(service=RareJobs, quick=True)
 def rare_job_deployed(service: RareJobs) -> None:
     """A healthy job has a rolling restart between two ticks."""
     time.sleep((5 - time.time()) % service.period)
@@ -376,7 +376,7 @@ def rare_job_deployed(service: RareJobs) -> None:
         time.sleep(2)
 
 
-@cause(service=LongJobs)
+@cause(service=LongJobs, quick=True)
 def long_job(service: LongJobs) -> None:
     """A healthy job runs for most of its period."""
 

@@ -2,7 +2,7 @@
 """Injects known causes of incidents into real services, and checks that the alerts name them.
 
 usage: run.py            all causes of causes.py, at the same time: about four minutes
-       run.py --quick    those that are marked as quick: under three minutes
+       run.py --quick    those that are marked as quick, in two rounds of three minutes
        run.py NAME...    only these
 
 Each cause has a service (service.py) and a Redis of its own. One Prometheus scrapes them all every
@@ -170,10 +170,19 @@ def problems_of(cause, service, prometheus, injected, end):
         yield f"no log line with {title!r} and {detail!r}"
 
 
+def run_quick_causes() -> int:
+    """Runs them in two rounds. Together they overload two cores, so that scrapes time out and alerts come late."""
+    quick = [name for name, cause in CAUSES.items() if cause.quick]
+    first = [name for name in quick if name in whole_run.NEEDED or CAUSES[name].service.program == "faulty_job"]
+    second = [name for name in quick if name not in first]
+    statuses = [subprocess.call([sys.executable, __file__, *names]) for names in (first, second)]
+    return int(any(statuses))
+
+
 def main():
     names = [name for name in sys.argv[1:] if not name.startswith("--")] or list(CAUSES)
     if "--quick" in sys.argv:
-        names = [name for name in names if CAUSES[name].quick]
+        sys.exit(run_quick_causes())
     required = {name: {CAUSES[name].alert} - {None} | CAUSES[name].must for name in CAUSES}
     shipped = re.findall(r"alert: (\w+)", (HERE.parent / "tower-lock.alerts.yml").read_text())
     if untested := set(shipped).difference(*required.values()):
