@@ -245,11 +245,13 @@ async fn request_without_any_reply_gets_503_and_leaves_no_key() {
         let orders = Orders::at(&proxy.url()).max_wait("0s").start().await;
         // The command is repeated on a second connection.
         proxy.swallow_replies_to("SET", 2);
-        orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
-        if !proxy.has_swallowed_all() {
-            // The default time limit leaves 200 ms for this, which a busy machine can take away.
-            return Err("the command was not repeated on a second connection".to_owned());
+        let answer = orders.ship("42", 0).await;
+        // The default time limit leaves 200 ms for the second connection. If a busy machine takes
+        // them away, the request rightly gets another attempt, whose reply is not swallowed.
+        if answer.status == http::StatusCode::OK || !proxy.has_swallowed_all() {
+            return Err(format!("the command was not repeated in time on a second connection: {answer:?}"));
         }
+        answer.refused(Refusal::StoreUnavailable);
         // Long before its ttl of 30 s.
         redis.until_no_key(&key_of("42"), secs(15)).await;
 
