@@ -26,15 +26,15 @@ pub(super) fn note_if_unanswered<T>(
     reply: &Reply,
     result: Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    // A reply that does not fit belongs to another command, so the attempt itself has no answer and
-    // may still take the lock.
+    // A reply that cannot be parsed may belong to another command. Redis may then not have answered
+    // the attempt yet, and the attempt may still take the lock.
     result.inspect_err(|_| attempt.unanswered.add(reply.link.sent()))
 }
 
-/// Sends `release` on every connection that may still deliver an attempt of the token, so that
-/// Redis executes it after that attempt. If an attempt can no longer arrive but its connection has
-/// not executed the release, this also awaits `usual`, an ordinary release on the current
-/// connection.
+/// Sends `release` on each connection that has an unanswered attempt with this token, so that Redis
+/// executes the release after the attempt. `usual` is an ordinary release on the store's current
+/// connection. It is awaited only if one of those connections could not execute `release`, but can
+/// no longer deliver its attempt either.
 pub(super) async fn clean_up(
     release: &Request<'_>,
     limit: Duration,
@@ -64,9 +64,10 @@ pub(super) async fn clean_up(
         .unwrap_or(Release::Missing))
 }
 
-/// Sends `release` on the connection of one unanswered attempt. Returns `None` if the attempt can
-/// no longer arrive but may have taken the lock, so that the caller must release it on another
-/// connection. Fails if the attempt may still arrive.
+/// Sends `release` on the connection of one unanswered attempt, and returns the result. Returns
+/// `None` if that connection did not execute the release, but can no longer deliver the attempt
+/// either. The attempt may have taken the lock, so the caller must then send an ordinary release.
+/// Fails if the attempt may still reach Redis.
 async fn release_after_attempt(
     sent: &Sent,
     release: &Request<'_>,
@@ -85,24 +86,27 @@ async fn release_after_attempt(
         let reply = match timeout(SILENT_AFTER + link.round_trip() * 2, &mut reply).await {
             Ok(reply) => reply,
             Err(_) => {
-                // Have the silent connection replaced. If all requests are cancelled before their
-                // time limit, none of them would notice that it no longer answers.
+                // Mark the connection as unresponsive, so that the next command opens a new one.
+                // Requests do this when they time out, but if all of them are cancelled before
+                // their time limit, the store would keep using a connection that no longer answers.
                 link.suspect();
                 reply.await
             }
         };
         match reply.and_then(|reply| reply.released()) {
             Ok(release) => Ok(Some(release)),
-            // The server has refused the release, so it has already read the attempt that was sent
-            // before it. The attempt cannot arrive late any more.
+            // Redis has answered the release with an error. It executes the commands of a
+            // connection in order, so it has already processed the earlier attempt, which therefore
+            // cannot arrive late.
             Err(error) if error.kind().is_refusal() => Ok(None),
             Err(error) => Err(order_is_lost(&error.to_string())),
         }
     };
     tokio::select! {
         biased;
-        // Stop waiting only if the connection was lost. If it was closed in order, it has answered
-        // this release too, and that answer says whether the token was removed.
+        // Give up early only if the store has abandoned the connection with unanswered commands. A
+        // connection that becomes `Settled` still answers, so keep waiting for the reply to the
+        // release, which says whether the token was removed.
         Err(error) = ended => Err(error),
         answered = answered => answered,
     }

@@ -37,9 +37,10 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
         let rivals: Vec<_> = (0..RIVALS).map(|_| router.isolated(Connector::apart)).collect();
         let attempts = rivals.iter().chain([router]).map(|router| acquire(router, key, limit));
         let attempts = join_all(attempts).await;
-        // Count the releases that succeed, not the grants. All attempts have ended before the first
-        // release, and a release succeeds only if its token is still stored. So two grants do not
-        // count as two holders if the first lock expired, or was lost in a restart.
+        // Count successful releases instead of grants. Two grants can be legitimate, if the first
+        // lock expired or was lost in a restart before the second was granted. A release succeeds
+        // only if its token is still stored, and all attempts have ended by now. So two successful
+        // releases prove that two tokens were stored at the same time.
         let releases = attempts.iter().flatten().flatten().map(|holder| holder.release(key, limit));
         let holders = join_all(releases).await.into_iter().filter(|&was_held| was_held).count();
         if holders > 1 {
@@ -68,8 +69,9 @@ async fn acquire<'a>(
     limit: Duration,
 ) -> Result<Option<Granted<'a>>, StoreError> {
     let (token, unanswered) = (OwnerToken::random(), Unanswered::new());
-    // The ttl is twice the time limit. If the lock expired before the slowest competing attempt has
-    // ended, the check could miss a second holder.
+    // The ttl is twice the time limit, so that the lock outlasts the slowest competing attempt. The
+    // check counts only locks that still exist when all attempts have ended, so with a shorter ttl
+    // it could miss a second holder.
     let attempt = Attempt::new(key, &token, limit * 2, limit, &unanswered);
     let acquired = router.run(key, limit, &commands::acquire(&attempt)).await?.acquired()?;
     Ok((acquired == Acquire::Acquired).then_some(Granted { router, token }))

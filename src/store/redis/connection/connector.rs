@@ -25,9 +25,10 @@ use crate::store::ChangeSink;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::Address;
 
-/// How many unresponsive connections to one server a runtime may keep open while or after they are
-/// replaced. The limit keeps a stalled server from collecting connections. Each of the four parts
-/// of a store also has one connection or two handshakes, so a runtime has at most 12.
+/// How many unresponsive connections to one server a tokio runtime may keep open while or after
+/// they are replaced. Without a limit, each time-out could add a connection to a stalled server.
+/// Besides these, each of the store's four parts has one connection, or two while it is connecting.
+/// One runtime therefore has at most 4 + 4 * 2 = 12 connections to a server.
 const MAX_SPARE: usize = 4;
 /// The time limit for asking a server whether it is still a master. It is generous, because the
 /// question runs in the background and no request waits for it.
@@ -41,8 +42,9 @@ pub(crate) struct Connector {
     /// The server's address, if a cluster or a sentinel has named it. With `None`, the connector
     /// uses the address in the URL.
     pub(super) announced: Option<Address>,
-    /// Set only for a watch: receives Redis's reports that a key has changed which one of these
-    /// connections has read.
+    /// Set only for a watch. When a key changes that was read on one of this connector's
+    /// connections, Redis reports the change (`CLIENT TRACKING`), and the report is passed to this
+    /// sink.
     pub(super) changes: Option<ChangeSink>,
     pub(super) shared: Arc<Shared>,
 }
@@ -67,8 +69,9 @@ pub(crate) struct Shared {
     pub(super) is_replica: Arc<AtomicBool>,
 }
 
-/// The record of one unresponsive connection that is kept open beside its replacement. It counts
-/// towards [`MAX_SPARE`] as long as `is_used` can be upgraded.
+/// The record of one unresponsive connection that is kept open beside its replacement. The code
+/// that keeps the connection open holds the `Arc` that `is_used` points to. When it drops that
+/// `Arc`, the record no longer counts towards [`MAX_SPARE`].
 struct Spare {
     server: String,
     runtime: Option<Id>,
@@ -127,9 +130,9 @@ impl Connector {
         self.announced.as_ref()
     }
 
-    /// The name of the server for errors and logs. `stage` is how far the connection has come:
-    /// until DNS has resolved it, an odd host name is hidden, because it could be a misplaced
-    /// password.
+    /// The name of the server for errors and logs. `stage` is the step that connecting has reached.
+    /// Until DNS has resolved the URL's host, the host is shown only if it looks like an ordinary
+    /// address, because a malformed URL can have a part of the password in that position.
     pub(crate) fn name(&self, stage: Stage) -> String {
         match (&self.announced, self.settings()) {
             (Some((host, port)), _) => format!("{host}:{port}"),
@@ -188,7 +191,8 @@ impl Connector {
         &self.shared.replacements
     }
 
-    /// The store's record of whether this server may have been restarted or replaced.
+    /// Returns the state in which the store collects signs that this server was restarted or
+    /// replaced. The store uses these signs to decide whether to delay new work.
     pub(crate) fn server(&self) -> Arc<Server> {
         self.shared.replacements.server(self.name(Stage::Greeting))
     }

@@ -38,8 +38,9 @@ impl Greeting {
 pub(super) struct Greeted {
     pub(super) round_trip: Duration,
     pub(super) hello: Hello,
-    /// Set if the server has said that it is a master: the `HELLO` command with which to ask for
-    /// its role again later. It repeats the greeting, so that the protocol version stays the same.
+    /// The `HELLO` command with which the store later asks whether the server is still a master.
+    /// Set only if the server has said that it is one. The command has the same arguments as in the
+    /// greeting, so that it does not change the connection's protocol version.
     pub(super) role_question: Option<&'static [&'static str]>,
     /// The error with which the server has refused `HELLO` or `CLIENT TRACKING`. Locks work on the
     /// connection all the same.
@@ -59,9 +60,10 @@ pub(super) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
         send(transport, &words).await.and_then(accepted).map_err(|error| {
-            // An error from `AUTH` is cut where it repeats a part of the password, except for these
-            // well-known messages. They never repeat the password, and cutting a known text would
-            // reveal that the password contains the word at the cut.
+            // A server may quote the password in its error, so `without` cuts the message where it
+            // first matches a part of the password. The well-known messages below never quote the
+            // password, and are left whole. If one were cut at a chance match, a reader who knows
+            // its full text would learn a part of the password from the position of the cut.
             let usual = [
                 "or user is disabled",
                 "without any password configured",

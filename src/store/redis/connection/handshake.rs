@@ -25,13 +25,13 @@ use crate::log;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
-/// If a handshake has not ended after `FIRST_PAUSE`, a second one starts beside it, and that second
-/// one is restarted after each further pause. A single handshake can hang although the server
-/// works, and TCP retries at growing intervals. After a restart of Redis, a holder would then
-/// reconnect too late to notice its lost lock before other processes start new work.
+/// If a handshake has not ended after this pause, `open` starts a second one beside it, and
+/// restarts the second one after each further pause. A single handshake can hang although the
+/// server works again, because TCP retries at growing intervals. After a restart of Redis, a holder
+/// would then reconnect too late to notice its lost lock before other processes start new work.
 ///
-/// Until one handshake has succeeded and its duration is known, the pause doubles up to
-/// `LAST_PAUSE`.
+/// Until the first handshake has succeeded, the pause doubles each time, up to `LAST_PAUSE`.
+/// Afterwards it is at least twice as long as the fastest handshake.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -90,15 +90,17 @@ impl Connector {
         let timed_out =
             |_| Err(StoreError::new(StoreErrorKind::Timeout, format!("no connection within {limit:?}")));
         let link = timeout(limit, race).await.unwrap_or_else(timed_out);
-        // A failed connection suggests that the server is restarting, so new work will be delayed.
-        // A time-out, a connection limit or a refused login does not: the same server is still
-        // running.
+        // A refused or closed connection suggests that the server is restarting and may lose its
+        // locks. Record that, so that the store delays new work after it has reconnected. A
+        // time-out, a connection limit and a refused login do not count, because they also occur
+        // while the same server keeps running.
         if let Err(error) = &link
             && error.kind() == StoreErrorKind::Connect
             && error.evidence() == Evidence::StoreFailed
             && !is_full(error)
             // With TLS, a server at its connection limit closes the connection without an error
-            // message. If another connection has just been answered, the server is only full.
+            // message, so `is_full` cannot detect the limit. If the server has just answered on
+            // another of our connections, assume that it is full and not restarting.
             && !self.links().iter().any(|link| link.is_good() && link.is_in_use())
         {
             self.server().suspect_from_now(ReplacementSign::RefusedConnection);
@@ -113,17 +115,19 @@ impl Connector {
     /// Adds the server's name and advice on the likely cause to an error that occurred while a
     /// connection was being opened.
     pub(crate) fn explain(&self, error: StoreError, stage: Stage) -> StoreError {
-        // If an earlier connection has worked, the URL's scheme is right. Treat the error as one of
-        // the last stage, so that the advice does not suggest switching TLS on or off.
+        // A failure in the TLS handshake or in the first commands can get the advice to switch
+        // between `redis://` and `rediss://`. If an earlier connection has worked, the scheme is
+        // right, so use `Stage::Greeting`, which has no such advice.
         let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
         let stage = if has_worked { Stage::Greeting } else { stage };
         let advice = stage.advice(&error, self.announced.is_some());
         error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
     }
 
-    /// Returns the greeting to try first, and the greeting for later handshakes if the first ones
-    /// get no answer. The later one leaves out `HELLO`, which a proxy may never answer. A watch
-    /// cannot do without `HELLO`, so it uses the same greeting for both.
+    /// Returns two greetings: one for the first two handshakes of `open`, and one for the
+    /// handshakes that it starts if neither gets an answer. The second greeting leaves out `HELLO`,
+    /// because a proxy may never answer that command. A watch needs `HELLO 3`, so it always uses
+    /// the same greeting.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
             _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),
@@ -157,8 +161,9 @@ impl Connector {
             return first;
         }
         let minimal = self.handshake(Greeting::Minimal, progress).await?;
-        // The minimal greeting works. Try the full one once more before giving up on `HELLO`,
-        // because the first failure may have come from a restart of the server.
+        // The server accepts a connection without `HELLO`. Try the original greeting once more
+        // before concluding that `HELLO` breaks connections, because the first failure may have
+        // come from a restart of the server.
         let again = self.handshake(greeting, progress).await;
         if again.as_ref().is_err_and(is_refusal)
             && greeting != Greeting::Tracking
@@ -246,9 +251,9 @@ impl Connector {
                                 && error.to_string().contains("UnknownIssuer") =>
                         {
                             let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
-                                // If that fails too, report the original certificate error.
-                                // `InvalidClientConfig` only means that the `redis` crate is
-                                // compiled without TLS.
+                                // The `redis` crate could not connect either. Report our own
+                                // certificate error, which names the cause. `InvalidClientConfig`
+                                // would only say that the `redis` crate is compiled without TLS.
                                 redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
                                 _ => other,
                             });
@@ -259,8 +264,9 @@ impl Connector {
                 (transport, Stage::Greeting)
             }
             _ => {
-                // The `redis` crate opens this connection and sends `HELLO 3` itself. It does not
-                // report its progress, so assume the last stage.
+                // The `redis` crate opens this connection, logs in, and sends `HELLO 3` if RESP3 is
+                // needed. It does not report which of these steps it has reached, so record the
+                // last stage: an error then gets no advice about a step that may have worked.
                 progress.reach(Stage::Greeting);
                 (Transport::Multiplexed(by_redis_rs(tracking).await?), Stage::Greeting)
             }

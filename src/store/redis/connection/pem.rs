@@ -51,8 +51,9 @@ pub(super) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 fn cause(pem: &str, wanted: &str, error: &Error) -> String {
-    /// The length of one line of PEM. Only text of at least this length is reported as bare base64,
-    /// so that a file name that was passed by mistake is not.
+    /// The length of one line of PEM. Shorter text is not reported as base64 without a `BEGIN`
+    /// line: it may be a file name that was passed instead of the file's contents, and the advice
+    /// to decode it would mislead.
     const LINE: usize = 64;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=\n".contains(c);
     let label = pem.lines().find_map(|line| line.strip_prefix(BEGIN)?.strip_suffix("-----"));

@@ -46,8 +46,9 @@ const MAX_PENDING: usize = 1 << 18;
 /// then yields once before it writes, so that it can send several commands in one system call.
 const BUSY: usize = 4;
 
-/// The duration of the driver's own timer, see `keep_ticking`. The timer has to expire before those
-/// of the commands, whose first one is set to half of the usual time limit, 250 ms.
+/// The duration of the timer that `keep_ticking` keeps running. It has to expire before the timers
+/// of the commands. A command's first timer is set to half of its time limit, which is 250 ms with
+/// the default limit of 500 ms.
 const TICK: Duration = Duration::from_millis(200);
 
 const RUNTIME_ENDED: &str = "the runtime of the connection has ended";
@@ -134,8 +135,9 @@ impl Pipe {
         self.shared.queue.lock().closed.clone()
     }
 
-    /// Returns a marker that tells later whether this connection has answered anything since now.
-    /// `None` if no request waits for a reply, because then no answer is expected.
+    /// Takes a snapshot of how many requests this connection has answered. The caller checks it
+    /// later to find out whether the connection has stopped answering. Returns `None` if no request
+    /// waits for a reply, because an idle connection gives no answers either.
     pub(super) fn silence(&self) -> Option<Silence> {
         let sent = self.shared.queue.lock().sent;
         let answered = self.shared.answered.get();
@@ -147,8 +149,8 @@ impl Pipe {
     /// commands. Replies to `ASKING` are left out.
     pub(crate) fn send(&self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize) -> Replies {
         let (answer, answered) = oneshot::channel();
-        // Only the request that finds the queue empty has to write or to wake the driver. Later
-        // requests are written in the same batch.
+        // Only the request that finds the queue empty has to start a write, either itself or by
+        // waking the driver. That write also sends the requests that are queued in the meantime.
         let is_first = self.shared.queue.lock().push(is_asking, write, answer);
         let is_written = || self.writer.upgrade()?.try_lock()?.write_if_idle();
         if is_first && is_written().is_none() {
@@ -208,9 +210,9 @@ struct Driver<S> {
     /// its reason and then closes, so this text is added to the error for the closed connection.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
-    /// The waker of the connection's task. It is set while callers may write to the socket
-    /// themselves. They poll the socket with it, so that the connection's task finishes a partial
-    /// write.
+    /// The waker of the driver task. While it is set, a caller of `send` may write to the socket
+    /// from its own task. The caller polls the socket with this waker, so that the driver task is
+    /// woken to write the rest if the socket accepts only a part of the bytes.
     waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
@@ -365,9 +367,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Keeps a timer running that expires before the time limit of any usual command. This is only
-    /// an optimisation: tokio wakes a thread whenever a new timer is the earliest one. Without this
-    /// timer, each request on a quiet connection would cost one more system call and `epoll_wait`.
+    /// Keeps a timer running that expires before the timer of any usual command. This is only an
+    /// optimisation: whenever a new timer is the earliest one, tokio wakes the thread that waits
+    /// for timers. On a quiet connection, each request's timer would otherwise be the earliest, and
+    /// would cost one system call for the wake-up and one more `epoll_wait`.
     fn keep_ticking(&mut self, cx: &mut Context<'_>) {
         if self.tick.as_ref().is_none_or(|tick| tick.is_elapsed()) {
             let mut tick = Box::pin(sleep(TICK));
