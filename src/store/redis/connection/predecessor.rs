@@ -16,8 +16,9 @@ pub(crate) struct Predecessor {
     /// When the store first decided to replace the connection. If the server has changed, any
     /// connection that was opened since then may lead to the new server.
     noted_at: Option<Moment>,
-    /// Set if the old connection was waiting for a reply when its replacement began. It tells
-    /// whether that connection has answered anything since.
+    /// Shows whether the old connection has answered anything since its replacement began. Set if
+    /// that connection was waiting for a reply then, and for any open connection of the `redis`
+    /// crate, which does not reveal whether it is waiting.
     silence: Option<Silence>,
     /// The id that the server had given the old connection, set only if the server has closed it.
     /// If the new connection has no higher id, the server has restarted.
@@ -30,10 +31,13 @@ impl Predecessor {
     pub(crate) fn note(&mut self, link: &Link) {
         let noted_at = *self.noted_at.get_or_insert_with(|| Clock::system().now());
         if link.is_closed() {
-            // A closed connection is not recorded as silent. A command may merely have found an
-            // idle connection closed, which would delay new work without a reason.
+            // Do not set `silence` for a closed connection. The server may have closed it for being
+            // idle, just before a command was sent. That unanswered command would then count as a
+            // sign of a restart, and delay new work without a reason.
             self.closed_id = link.connection_id;
-            // This is reported at once, because holders reconnect more often to a suspected server.
+            // The close of a connection that was in use suggests a restart. Record that now instead
+            // of in `compare`: while the server is suspected, `Node::keep_open` retries a failed
+            // connect without its usual pause, so holders notice lost locks sooner.
             if link.is_in_use() {
                 link.server.suspect(noted_at, ReplacementSign::Closed);
             }

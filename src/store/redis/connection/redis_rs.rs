@@ -113,8 +113,9 @@ impl Multiplexed {
     }
 }
 
-/// A DNS resolver that ignores the requested name, and returns the addresses of the host that it
-/// contains.
+/// A DNS resolver that always resolves the host name in its field, whichever name it is asked for.
+/// With it, the `redis` crate connects to the real host but verifies the certificate for
+/// `server_name`.
 struct Fixed(String);
 
 impl AsyncDNSResolver for Fixed {

@@ -1,18 +1,21 @@
 //! Decides when new work is delayed, because the server may have been restarted or replaced.
 //!
-//! After a restart or fail-over, the server may lack locks whose work still runs. Each process then
-//! renews its held locks at once, and delays new work until the other processes have done the same.
+//! After a restart or fail-over, the server may lack locks whose work still runs, and could grant
+//! them a second time. Each process therefore renews its held locks at once, to find the lost ones.
+//! It also delays the work of newly granted locks, so that other processes have time to do the
+//! same.
 //!
-//! **Only a lock from a new connection starts a delay.** A connection that was open before the
-//! event still leads to the same server. A newer one may lead to a new server, and so may any
-//! connection to a replica that was promoted. If there was a [`ReplacementSign`] before it was
-//! opened, all new work of this store is delayed **for 0.5 s, counted from the first lock command
-//! that any such connection has executed.** The delay cannot start earlier: until then the server
-//! may still be loading its data, and holders cannot notice their loss.
+//! **Only a connection that may lead to a new server causes a delay.** That is a connection which
+//! was opened after a [`ReplacementSign`], or any connection to a replica that was promoted. Other
+//! connections still lead to the old server. The delay lasts **for 0.5 s, counted from the first
+//! lock command that the server has executed on such a connection.** It cannot start earlier: until
+//! then the server may still be loading its data, and holders cannot notice their loss. Once such a
+//! connection has executed an attempt to acquire during the delay, all new work of this store waits
+//! for the end of the delay.
 //!
-//! The close of an idle connection is no such sign, because many providers close idle ones. The
-//! store cannot ask the server whether it has restarted: the documented permissions allow no
-//! `INFO`, and a marker key would survive in snapshots and replicas.
+//! The close of an idle connection is no sign of a replacement, because many providers close idle
+//! ones. The store cannot ask the server whether it has restarted: the documented permissions allow
+//! no `INFO`, and a marker key would survive in snapshots and replicas.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -82,12 +85,13 @@ pub(crate) struct Replacements {
 /// to delay new work and to renew held locks after a restart or fail-over.
 #[derive(Debug, Default)]
 struct Signals {
-    /// The [`Moment`] before which the work of a newly granted lock must not start. Only an attempt
-    /// on a connection to a possibly new server sets it, but every grant reads it. A lock that is
-    /// handed over within the process therefore waits for the same delay.
+    /// The [`Moment`] before which the work of a newly granted lock must not start. It is set only
+    /// when a server that may be new executes an attempt to acquire. The engine reads it for every
+    /// lock that it gets, so a lock that is handed over within the process waits until then too.
     work_starts_at: AtomicU64,
-    /// A counter that is increased whenever the engine has to renew all held locks at once. A
-    /// notification without an increase asks it to retry just one failed renewal.
+    /// Asks the engine to renew held locks. If the counter has increased, the engine renews all of
+    /// them at once. If the channel notifies it but the counter is unchanged, the engine retries
+    /// just one renewal that has failed.
     rechecks: watch::Sender<u64>,
 }
 
@@ -95,22 +99,23 @@ struct Signals {
 pub(crate) struct Server {
     name: String,
     signals: Arc<Signals>,
-    /// Whether `state` has a suspicion or a delay. Each reply reads this flag, so that it need not
-    /// lock the mutex in the usual case.
+    /// Whether `state.suspicion` or `state.delay` is set. `executed` reads this flag after each
+    /// lock command, so that it need not lock `state` in the usual case, in which neither is set.
     is_in_doubt: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Set from the first sign that the server was replaced until a newer connection executes a
-    /// lock command. That command turns the suspicion into a `delay` of new work.
+    /// Set when there is a sign that the server was replaced. Cleared when the server executes a
+    /// lock command on a connection that may lead to the new server; `delay` starts at that moment.
     suspicion: Option<Suspicion>,
     delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
     has_connected: bool,
-    /// Set when a suspected server refuses a command because it is not ready, for example while it
-    /// loads its data. `retry_if_not_ready` clears it, and has one renewal retried.
+    /// Set when the server refuses a command because it is not ready, for example while it loads
+    /// its data, and `suspicion` is set. `retry_if_not_ready` clears the flag, and asks the engine
+    /// to retry one failed renewal, which shows whether the server is ready now.
     was_not_ready: bool,
 }
 
@@ -121,8 +126,9 @@ struct Suspicion {
     evidence: ReplacementSign,
 }
 
-/// A delay of new work: if a connection that was opened at or after `since` grants a lock, the work
-/// of that lock must not start before `until`.
+/// The period, ending at `until`, in which holders of lost locks may still be running. If a
+/// connection that was opened at or after `since` executes an attempt to acquire in this period,
+/// all new work of the store waits until the period ends.
 #[derive(Clone, Copy, Debug)]
 struct Delay {
     since: Moment,
@@ -216,15 +222,15 @@ impl Server {
     /// Records that the sentinels or the cluster have made this server a master instead of another
     /// one. It may lack locks, so new work is delayed and all held locks are renewed at once.
     pub(crate) fn promoted(&self) {
-        // The delay applies to all connections to this server, however old, because one may have
-        // been opened while the server was still a replica.
+        // With `Moment(0)`, every connection to this server can start the delay, however old it is.
+        // A connection from the time when the server was a replica now leads to the new master.
         self.suspect(Moment(0), ReplacementSign::Promoted);
         self.request_recheck();
     }
 
     /// Called after each lock command that the server has executed, on a connection that was opened
-    /// at `opened_at`. If the server may have been replaced, this starts or applies the delay of
-    /// new work.
+    /// at `opened_at`. Does nothing in the usual case. If the server may have been replaced,
+    /// `apply_rule` decides whether new work has to wait.
     #[inline]
     pub(super) fn executed(&self, opened_at: Moment, command: Executed) {
         if self.is_in_doubt.load(Ordering::Acquire) {
@@ -232,9 +238,10 @@ impl Server {
         }
     }
 
-    /// The first lock command on a connection that is newer than the suspicion starts the delay,
-    /// and has all held locks renewed. While the delay lasts, an attempt on such a connection
-    /// postpones the start of new work to the end of the delay.
+    /// Starts the delay and asks the engine to renew all held locks, if this is the first lock
+    /// command on a connection that was opened since the sign of a replacement. The delay alone
+    /// holds back no work: new work waits for its end only after such a connection has executed an
+    /// attempt to acquire while the delay lasts.
     #[cold]
     fn apply_rule(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
@@ -278,16 +285,19 @@ impl Server {
         self.signals.rechecks.send_modify(|count| *count += 1);
     }
 
-    /// Records that the server has refused a command because it is not ready: it loads its data, or
-    /// has not taken over its role yet. This matters only while the server is suspected to be new.
+    /// Records that the server has refused a command because it is not ready: it loads its data,
+    /// its cluster is down, or it lacks replicas or cannot save to disk. `retry_if_not_ready` then
+    /// has a renewal retried. The refusal is ignored unless there is a sign that the server was
+    /// replaced.
     pub(super) fn note_not_ready(&self) {
         let mut state = self.state.lock();
         state.was_not_ready |= state.suspicion.is_some();
     }
 
-    /// If a suspected server was not ready, makes the engine retry one failed renewal now. When
-    /// that renewal succeeds, it starts the delay of new work and has all other locks renewed. Left
-    /// to their own schedule, holders could notice a loss only after other processes have started
+    /// Asks the engine to retry one failed renewal now, if a server that may be new has refused a
+    /// command as not ready since the last call. Once the server executes that renewal, the delay
+    /// of new work starts and the engine renews all other locks. If holders waited for their next
+    /// scheduled renewal instead, they could notice a loss only after other processes have started
     /// new work.
     pub(crate) fn retry_if_not_ready(&self) {
         if std::mem::take(&mut self.state.lock().was_not_ready) {

@@ -66,9 +66,10 @@ impl Settings {
         Self { info: info.set_tcp_settings(tcp), options }
     }
 
-    /// The server in the URL, as errors and logs name it. In a malformed URL, a password can end up
-    /// as the host or path. So the name is shown only if it is known to exist (`exists`), or looks
-    /// like a domain, an IP address or a socket file.
+    /// The address from the URL, for errors and logs. In a malformed URL, a password can end up as
+    /// the host or path. The address is therefore returned only if it looks like a domain,
+    /// `localhost`, an IP address or a socket file, or if `exists` says that a connection has got
+    /// past the DNS lookup. Otherwise the result is "the server in the URL".
     pub(super) fn shown(&self, exists: bool) -> String {
         let is_plain = |name: &str| {
             name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b'/'))

@@ -1,7 +1,8 @@
 //! Tests and closes connections that have stopped answering.
 //!
 //! A connection that is replaced while it has unanswered commands stays open until it has answered
-//! them. A clean-up can then send its release behind the attempt on the same connection. If the
+//! them. One of them may be an attempt to acquire a lock. The clean-up of that attempt sends its
+//! release on the same connection, so that Redis executes the release after the attempt. If the
 //! connection were closed, the kernel could still deliver the attempt but drop the release, and the
 //! key would stay locked.
 
@@ -27,12 +28,13 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
 }
 
 /// Takes `link` out of use, and closes it when it has answered all its commands, or after
-/// [`LINGER`]. `spare` is held until then, so that the connection counts towards the limit of
-/// replaced connections that are still open.
+/// [`LINGER`]. `spare` is a permit from `Connector::spare`, which limits how many replaced
+/// connections stay open. The permit is returned when the wait ends.
 pub(crate) fn close_when_answered(link: Arc<Link>, spare: Arc<()>) {
     link.retire();
-    // Keep the connection open only if a command still uses it or a clean-up may need it. Otherwise
-    // it is closed at once.
+    // Wait for the remaining replies only if a command still uses the connection, or if an attempt
+    // on it got no answer, so that a clean-up may have to send a release on it. Otherwise dropping
+    // `link` closes the connection at once.
     if Arc::strong_count(&link) > 1 || link.order.receiver_count() > 0 {
         detach(async move {
             // Send one more command. Replies arrive in order, so its reply proves that all earlier

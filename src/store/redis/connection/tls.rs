@@ -148,8 +148,9 @@ fn system_roots() -> Arc<RootCertStore> {
 struct Verifier {
     /// The trusted authorities. With `None` (`#insecure` in the URL), any certificate is accepted.
     roots: Option<Arc<RootCertStore>>,
-    /// The certificates that the application has passed to `ca_certificates`. A self-signed server
-    /// presents one of them as its own certificate.
+    /// The certificates that the application has passed to `ca_certificates`. If the server
+    /// presents one of these as its own, as with a self-signed certificate, the verifier accepts it
+    /// even if it is marked as an authority or contains no host name.
     given: Vec<CertificateDer<'static>>,
     other_names: Vec<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,

@@ -12,8 +12,9 @@ use redis::{PushKind, Value};
 use crate::key::LockKey;
 use crate::store::{Change, ChangeSink};
 
-/// Forwards the reports of one connection to the watch. When it is dropped with its connection, it
-/// reports that every key may have changed, because later changes would go unnoticed.
+/// Forwards Redis's reports of changed keys from one connection to the watch. This value is dropped
+/// when the connection ends. If tracking was on, it then reports that every key may have changed,
+/// because Redis can no longer report changes of the keys that the connection has read.
 pub(super) struct Tracking {
     changes: ChangeSink,
     is_on: AtomicBool,

@@ -21,9 +21,10 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
     {
         return result.never_sent();
     }
-    // Two errors must not count as an outage of the store: running out of file descriptors, which
-    // the service's own clients can cause with many connections, and a missing permission for just
-    // this key.
+    // Two errors are marked so that they do not count as an outage of the store. The first is that
+    // this process has run out of file descriptors: clients of the service can cause that by
+    // opening many connections, while Redis works. The second is a missing permission for just this
+    // key.
     let is_out_of_files = error.is_io_error() && mentions(error, &["too many open files"]);
     let is_forbidden_key =
         result.kind() == StoreErrorKind::NoPermission && !mentions(error, FORBIDDEN_COMMAND);
@@ -68,9 +69,9 @@ pub(crate) fn breaks_connection(kind: StoreErrorKind) -> bool {
             | StoreErrorKind::Tls
             | StoreErrorKind::Protocol
             | StoreErrorKind::Auth
-            // A master that was demoted keeps its connections, but a new connection may lead to the
-            // new master. The demoted server answers `LOADING` while it copies the new master's
-            // data, and `READONLY` afterwards.
+            // A master that has become a replica answers `LOADING` while it copies the new master's
+            // data, and `READONLY` afterwards. That server keeps its connections open, so the store
+            // has to reconnect: the same address may lead to the new master by now.
             | StoreErrorKind::ReadOnly
             | StoreErrorKind::Loading
     )
