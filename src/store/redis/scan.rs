@@ -79,9 +79,10 @@ impl RedisStore {
         Ok(self.router.cluster().map_or(keys, |cluster| cluster.key_of_each_master(any_key)))
     }
 
-    /// Finds out whether the single server in the URL is a cluster node, by reading a key in each
-    /// range of slots. The store switches to cluster mode at its first redirect, and random keys
-    /// may get none from a node that owns nearly all slots.
+    /// Finds out whether the single server in the URL is a cluster node, and if so tries to switch
+    /// the router to cluster mode. The router switches only when it gets a redirect, so this reads
+    /// a key in each range of slots that `CLUSTER SLOTS` lists. Random keys might cause no redirect
+    /// if the node owns nearly all slots, and the scan would then miss the other masters.
     async fn finds_cluster(&self, key: &LockKey) -> bool {
         let question = Request::new(Command::Questions(&[&["CLUSTER", "SLOTS"]]));
         let answer = self.router.run(key, LIMIT, &question).await.map(|reply| reply.value);
@@ -101,8 +102,9 @@ impl RedisStore {
         let advice = match error.kind() {
             _ if error.to_string().contains("no permission") => "use an administrator's account",
             StoreErrorKind::Connect if self.router.is_one_address() => {
-                // Replace the message. The original quotes the last error reply on the connection,
-                // which belongs to an earlier command and is not the cause.
+                // Report the closed connection with a new message. The message of `error` quotes
+                // the last error that the server sent on this connection. That reply belongs to an
+                // earlier command, and would suggest a wrong cause.
                 let closed = StoreError::new(error.kind(), "SCAN failed: the connection was closed");
                 return closed.with_advice(Some(NO_SCAN)).with_source(error);
             }

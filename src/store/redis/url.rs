@@ -148,8 +148,10 @@ impl Parts<'_> {
         } else {
             name = std::mem::take(&mut self.fragment);
         }
-        // A name with `@` and then something like a host is really the rest of a password with an
-        // unencoded character. Refuse it, so that it is not sent or logged as the master name.
+        // If the name contains `@` and then something that looks like a list of hosts, the password
+        // probably has an unencoded `/` or `#`, and `name` begins with the rest of that password.
+        // Refuse the URL, so that this text is neither sent to the sentinels nor logged as the
+        // master name.
         let has_host = name.split_once('@').is_some_and(|(_, rest)| rest.contains(['/', '#', ':', ',']));
         if name.is_empty() || has_host {
             return Err(refuse("master name", "is missing, as in redis+sentinel://host1,host2/mymaster"));

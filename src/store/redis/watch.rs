@@ -35,8 +35,9 @@ impl RedisWatch {
     pub(super) fn open(router: &Router, changes: &ChangeSink, is_refusal_logged: bool) -> Option<Self> {
         router.connector().settings()?;
         let router = router.isolated(|connector| connector.watching(changes));
-        // This task follows fail-overs and closes idle connections. Closing one loses no report:
-        // the keys that are still watched are then read again, which opens a new connection.
+        // This task moves the watch to the new master after a fail-over, and closes idle
+        // connections to cluster nodes. No change is missed when a connection closes: the engine
+        // then reads the keys that it still watches again, which opens a new connection.
         let following = spawn(join(router.clone().follow_masters(), router.clone().close_idle()));
         Some(Self { router, is_refusal_logged, _following: following })
     }
@@ -49,8 +50,10 @@ impl KeyWatch for RedisWatch {
             let mut was_connecting = true;
             let reply = loop {
                 match self.router.run(owned.key, owned.timeout, &commands::look(owned)).await {
-                    // Retry while the connection is being opened, and once more after it is open,
-                    // because the handshake may have used up most of that try's time.
+                    // Retry after the first time-out, and after each further one that occurs while
+                    // the connection is still being opened, for up to `CONNECT`. A later time-out
+                    // on an open connection is returned. The first is always retried, because a
+                    // handshake may have used up most of that read's time.
                     Err(error)
                         if error.kind() == StoreErrorKind::Timeout
                             && error.evidence() != Evidence::KeyOnly
@@ -64,10 +67,11 @@ impl KeyWatch for RedisWatch {
                     reply => break reply?,
                 }
             };
-            // A connection that was borrowed from another part of the store reports no changes, so
-            // the read fails below. The watch still borrows, because its commands keep a full
-            // server from closing that connection as idle, which would leave the renewals without
-            // any.
+            // If the watch cannot open a connection, for example at the server's connection limit,
+            // the read uses one that it borrows from another part of the store. Redis reports no
+            // changes there, so the read must fail with this error. Borrowing is still useful: the
+            // reads keep the server from closing that connection as idle, after which the renewals
+            // could not open another.
             let borrowed = || {
                 let error =
                     StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection");

@@ -22,8 +22,9 @@ use crate::store::redis::node::Node;
 use crate::store::{Owned, OwnerToken};
 
 /// For how long a released lock is remembered. This is the default ttl, so older locks have expired
-/// on the new master too. The time counts back from the latest release, not from now, because the
-/// switch to the new master can come much later.
+/// on the new master too. Old entries are removed only when another release is added, not by a
+/// timer: the store may switch to the new master long after its last release, and needs the entries
+/// then.
 const KEPT: Duration = Duration::from_secs(30);
 /// The most released locks that are remembered, which takes about 2 MB. Beyond that, the oldest are
 /// forgotten.
@@ -45,8 +46,10 @@ pub(crate) struct Ended(Mutex<VecDeque<Lock>>);
 struct Lock {
     key: LockKey,
     token: OwnerToken,
-    /// Set if `hold_at_least` keeps the key locked after the work: the token that has replaced the
-    /// holder's, and until when. The new master then gets that hand-over instead of a release.
+    /// Set if the lock was not freed, because `hold_at_least` keeps the key locked after the work.
+    /// Contains the token that has replaced the holder's in the key, and the time at which the lock
+    /// ends. Until that time, `repeat_on` hands the lock to this token on the new master, instead
+    /// of releasing it.
     kept: Option<(OwnerToken, Moment)>,
     at: Moment,
 }

@@ -24,9 +24,10 @@ const RECONNECT_EVERY: Duration = Duration::from_millis(100);
 /// How often a watch asks which servers are the masters. Without that, it would stay connected to a
 /// former master and miss changes. While locks are held, the store asks more often, see [`ASK`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// With a single address, a watch asks the server for its role only in every fifth round of
-/// `FOLLOW_EVERY`. That is enough, because only a demoted master that still accepts writes would go
-/// unnoticed otherwise.
+/// If the URL leads to one server or a proxy, a watch asks whether that server is still a master
+/// once in this many intervals of `FOLLOW_EVERY`. Asking rarely is enough: the question is needed
+/// only for a master that has become a replica but still accepts writes, so that no error reveals
+/// the change.
 const ROLE_EVERY: u64 = 5;
 /// The interval at which a watch closes its connections to cluster nodes that it has not used since
 /// the previous check. An unused connection thus stays open for one to two minutes.
@@ -46,8 +47,9 @@ impl Router {
         Self::One(Node::new(connector, &Arc::default()), Arc::default(), LastAnswer::default())
     }
 
-    /// A router for the same servers that opens its own connections. `connector` derives the new
-    /// connector from the present one, for example to turn on the reports for a watch.
+    /// Creates a router for the same servers that opens its own connections. The closure
+    /// `connector` gets each connector of this router and returns the one for the new router. A
+    /// watch uses it to get connections on which Redis reports changes of keys.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Self {
         match self {
             Self::One(server, _, answer) => Self::One(
@@ -103,8 +105,9 @@ impl Router {
         if let Self::One(server, cluster, answer) = self
             && answer.lock().is_some()
         {
-            // Another part of the store has received a slot map, so the server is a cluster node.
-            // Switch this router to cluster mode too.
+            // Another router of this store (requests, renewals and the watch each have their own)
+            // has received a slot map, so the server in the URL is a cluster node. Switch this
+            // router to cluster mode too, so that it keeps the connections to the masters open.
             cluster.get_or_init(|| cluster_of(server, answer));
         }
         match (self, self.cluster()) {
@@ -191,9 +194,10 @@ impl Monitored for Router {
                     sleep(RECONNECT_EVERY).await;
                 }
             };
-            // Reconnecting is not enough: a master that hangs, or was replaced by a forced
-            // fail-over, keeps its connections open. So also fetch the slot map, or test the
-            // connection, at intervals.
+            // Reopening closed connections does not reveal every fail-over: a master that hangs, or
+            // that a forced fail-over has replaced, keeps its connections open. This second loop
+            // therefore fetches a cluster's slot map at intervals, or checks that a single server
+            // still answers.
             let ask = async {
                 loop {
                     match (&router, router.cluster()) {

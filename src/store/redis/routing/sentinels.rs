@@ -31,8 +31,9 @@ use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{self, Address};
 use crate::store::{Owned, OwnerToken, StoreError, StoreErrorKind};
 
-/// The interval at which a background task asks the sentinels for the master. After a switch, new
-/// work waits twice as long, so that all holders have learnt of the new master by then.
+/// The interval at which a background task asks the sentinels for the master. After a change of the
+/// master, the work of newly acquired locks waits for twice this time (`START_DELAY`). By then,
+/// other processes have found the new master too, and stopped any work whose lock is missing there.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// If the sentinels were last asked longer ago than this, a command asks them again instead of
 /// trusting the known master. That happens if the background task has ended, or its runtime is
@@ -151,8 +152,8 @@ impl Sentinels {
     }
 
     /// Sends the request to the current master, with [`Node::run`]. If that server refuses writes
-    /// or cannot be reached, it may have been replaced: the sentinels are asked at once, and the
-    /// request is repeated if they name a new master.
+    /// or the connection fails, it may have been replaced: the sentinels are asked at once, and the
+    /// request is repeated if they name a new master. A time-out is returned without a retry.
     pub(super) async fn run(
         self: &Arc<Self>,
         limit: Duration,
@@ -164,9 +165,10 @@ impl Sentinels {
         let is_current = self.keep_asking();
         let (server, confirms) = match self.chosen() {
             Some(server) if is_current => (server, false),
-            // The known master may be outdated, but the round trips are too long to ask the
-            // sentinels first. Ask them while the command runs, and repeat the command if they name
-            // another master.
+            // The known master may be outdated, but the servers are so distant that asking the
+            // sentinels first would use too much of `limit`. Send the command to the known master
+            // and ask the sentinels at the same time. If they name another master, the command is
+            // repeated there below.
             Some(server) if self.distance() + server.round_trip() > limit / 4 => (server, true),
             Some(server) => (self.ask(limit / 2).await.unwrap_or(server), false),
             // No master is known yet. Give the sentinels more time than usual, because the
@@ -213,8 +215,9 @@ impl Sentinels {
         self.choice.lock().as_ref().is_some_and(|choice| now.since(choice.asked) < OLDEST)
     }
 
-    /// Calls [`Node::keep_open`] for the current master. Like a command, this keeps the background
-    /// task running that asks the sentinels.
+    /// Reopens the connection to the current master if it is closed, with [`Node::keep_open`]. Also
+    /// starts the background task that asks the sentinels for the master, or extends its life, as
+    /// each command does.
     pub(super) fn keep_open(self: &Arc<Self>) {
         self.keep_asking();
         if let Some(master) = self.chosen() {
@@ -228,9 +231,10 @@ impl Sentinels {
         let now = self.clock.now();
         let Some(choice) = &mut *self.choice.lock() else { return ASK_EVERY };
         if now.since(choice.asked) >= ASK_EVERY {
-            // Update the shared time now, so that the other parts of the store do not ask as well.
-            // But if the last answer is already too old, as after a pause of the process, leave the
-            // time: commands must not trust that answer before the new one has arrived.
+            // Set `asked` before the answer arrives, so that the other routers that share `choice`
+            // do not ask the sentinels as well. The exception is an `asked` older than `OLDEST`, as
+            // after a pause of the process: updating it now would make commands trust a master that
+            // may have been replaced meanwhile.
             if now.since(choice.asked) < OLDEST {
                 choice.asked = now;
             }

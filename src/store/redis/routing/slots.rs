@@ -69,9 +69,10 @@ impl Slots {
         })
     }
 
-    /// Whether the node that has sent `shards` has another id than the one known for its address.
-    /// Such a node may belong to another cluster, so its slot map must not be used. Host names from
-    /// the URL are not checked, because they lead to the new nodes if all nodes were replaced.
+    /// Whether `node`, which has sent the slot map `shards`, lists itself there with another node
+    /// id than the one last seen at its address. A node of another cluster may then have taken over
+    /// the address, so the caller must not use this map. Always `false` for a connector from the
+    /// URL: if all nodes were replaced, the names in the URL are the only way to find the new ones.
     pub(crate) fn is_replaced(&self, node: &Connector, shards: &[Shard]) -> bool {
         let mut nodes = shards.iter().flat_map(|(_, nodes)| nodes);
         let own = nodes.find(|(address, _)| node.to(address).address() == node.address());

@@ -19,9 +19,10 @@ impl RedisStore {
         }
     }
 
-    /// Finishes an attempt whose `SET` and `GET` (the reply `first`) have not confirmed that we
-    /// hold the lock. The acquire script then takes the lock, finds our own token in it, or reports
-    /// the holder.
+    /// Finishes an attempt by sending the acquire script, after its `SET NX` and `GET` have not
+    /// confirmed that it holds the lock. `first` is the reply to those two commands. The script
+    /// takes the lock if it is free, succeeds if the key already has the attempt's token, and
+    /// otherwise reports the holder.
     pub(super) async fn acquire_after(
         &self,
         first: Reply,
@@ -38,8 +39,9 @@ impl RedisStore {
                 if is_large {
                     self.avoid_get("the key of a lock contains a large value");
                 }
-                // Redis has just answered `SET`, so a failure of the script must not count as an
-                // outage of the store.
+                // Redis has just answered the `SET`, so it is reachable. If the script has failed,
+                // mark its error as affecting only this key, so that the engine does not count it
+                // as an outage of the store.
                 Reply::after(first.was_repeated, second.map_err(StoreError::key_only))?
             }
             _ => {
@@ -74,9 +76,10 @@ impl RedisStore {
         }
     }
 
-    /// Tries to acquire one of `places` through the queue of waiting processes. Returns `None` if
-    /// the attempt has no queue entry or the queue is unavailable; the caller then sends a plain
-    /// command.
+    /// Tries to acquire one of `places` with the queue script, which serves waiting processes in
+    /// order of arrival. `places` are the keys of an `at_most` limit, or the single key of an
+    /// ordinary lock. Returns `None` if `attempt.waiter` is not set, or the script is suspended or
+    /// was refused. The caller then sends a command that does not use the queue.
     pub(super) async fn attempt_in_order(
         &self,
         attempt: &Attempt<'_>,
@@ -87,8 +90,9 @@ impl RedisStore {
         Box::pin(self.queue.acquire(&self.router, attempt, waiter, places, limit)).await
     }
 
-    /// Tries the places of a key with a limit one at a time. This is the fallback while a cluster
-    /// moves their slot: Redis refuses a single script whose keys are on two nodes.
+    /// Tries to acquire one of `places`, the keys of an `at_most` limit, with a separate script for
+    /// each key. This is the fallback while a cluster moves their slot: the keys can then be on two
+    /// nodes, and Redis refuses the usual script that takes all of them.
     pub(super) async fn acquire_one_of(
         &self,
         attempt: &Attempt<'_>,

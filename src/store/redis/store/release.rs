@@ -46,9 +46,10 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // If the request was sent twice, the first try may have released the lock and lost its
-            // answer, so a token that is gone is not reported as a lost lock. This does not apply
-            // to a plain hand-over: its script recognises a repetition by the next token.
+            // If the request was sent twice, the first try may have succeeded and its answer been
+            // lost. The second try then finds our token gone, which must not be reported as a lost
+            // lock. A hand-over without the queue needs no such rule: it can only have given the
+            // lock to the next token, and its script reports success if it finds that token.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
             Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
                 Release::PassedOn

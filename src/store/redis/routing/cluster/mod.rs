@@ -34,15 +34,17 @@ use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The time limit for asking a nearby node for the slot map. Distant nodes get more time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
-/// For this time after a query for the slot map has found no working cluster, failed commands count
-/// as an outage of the whole cluster.
+/// For how long a query for the slot map that has failed, or found the cluster down, counts as
+/// evidence of an outage. If a command starts within this time and fails, `judged` reports an
+/// outage of the whole cluster, unless a node has reported a healthy cluster meanwhile.
 const VERDICT: Duration = Duration::from_secs(2);
 /// How many redirects one command follows at once. More mean that the nodes disagree about the
 /// slot's owner, so the command pauses before each further try.
 const REDIRECTS: u32 = 2;
 
-/// The latest slot map that any part of the store has received. It is shared so that renewals find
-/// their node without a query of their own, even if the nodes accept no more connections.
+/// The latest slot map, shared by all routers of a store: requests, renewals and the watch each
+/// have their own router. A renewal thus finds the master of its key without asking for the map
+/// itself, which could fail if the nodes accept no more connections.
 pub(crate) type LastAnswer = Arc<Mutex<Option<Arc<Vec<Shard>>>>>;
 
 pub(crate) struct Cluster {
@@ -197,9 +199,10 @@ impl Cluster {
         }
     }
 
-    /// Decides whether the error of one node shows an outage of the whole cluster. It does so only
-    /// if a recent query has found no working cluster. Otherwise the failure of one node could let
-    /// requests run without their lock, as an application may allow during an outage.
+    /// Marks whether `error`, which one node has caused, shows an outage of the whole cluster. It
+    /// counts as an outage only if a recent query for the slot map has failed or found the cluster
+    /// down. An application may let requests run without their lock during an outage, and the
+    /// failure of a single node must not trigger that.
     fn judged(&self, error: StoreError, started: Moment) -> StoreError {
         let question = self.connector().usual_handshake() * 2;
         let state = self.state.lock();
@@ -236,8 +239,9 @@ impl Cluster {
         false
     }
 
-    /// Calls [`Node::keep_open`] for each master to which the store has been connected. The other
-    /// masters are skipped, because they cannot have a lock of this process.
+    /// Reopens closed connections, with [`Node::keep_open`], to each master that the store has been
+    /// connected to before. This process cannot hold a lock on a master that it has never
+    /// contacted, so it opens no connection to those.
     pub(super) fn keep_open(&self) {
         let state = self.state();
         let masters = state.answer.as_deref().map(|shards| masters(shards)).unwrap_or_default();

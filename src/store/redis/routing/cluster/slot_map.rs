@@ -48,9 +48,11 @@ impl Cluster {
 
     pub(super) fn moved(self: &Arc<Self>, slot: usize, owner: Arc<Node>) {
         self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
-        // If the last slot map did not list the new owner as a master, assume a fail-over and delay
-        // new work. The redirected command is sent at once, so there is no time to ask first. A
-        // master that was merely added to the cluster therefore delays work too, once.
+        // If the last slot map did not list the new owner as a master, it may be a promoted replica
+        // that lacks some locks. `promoted` then delays the work of newly acquired locks, so that
+        // earlier holders can notice their loss. The redirected command is sent at once, before a
+        // new map could confirm the fail-over. A master that was merely added to the cluster
+        // therefore causes this delay too, once.
         let last = self.last_answer.lock().clone();
         if last
             .zip(owner.connector().address())
@@ -174,9 +176,10 @@ impl Cluster {
         if last.as_deref() != Some(&shards) {
             let before = last.as_deref().map(|last| masters(last)).unwrap_or_default();
             let now = masters(&shards);
-            // Treat new masters as a fail-over only if a former master is gone. A master that is
-            // merely added receives its keys from the others, so no lock is lost and no work has to
-            // be delayed.
+            // If a former master is missing from the new map, each new master may be a promoted
+            // replica that lacks some locks, so `promoted` delays the work of newly acquired locks.
+            // If all former masters remain, the new ones were only added. They receive their keys
+            // from the others, so no lock is lost and no delay is needed.
             if !before.is_subset(&now) {
                 now.difference(&before).for_each(|address| self.connector().to(address).server().promoted());
             }
