@@ -86,9 +86,9 @@ async fn release_after_attempt(
         let reply = match timeout(SILENT_AFTER + link.round_trip() * 2, &mut reply).await {
             Ok(reply) => reply,
             Err(_) => {
-                // Mark the connection as unresponsive, so that the next command opens a new one.
-                // Requests do this when they time out, but if all of them are cancelled before
-                // their time limit, the store would keep using a connection that no longer answers.
+                // Mark the connection as unresponsive, so that the next command opens a new one. A
+                // request replaces its connection when its reply is overdue. If all requests are
+                // cancelled sooner, the store would otherwise keep using this connection.
                 link.suspect();
                 reply.await
             }
