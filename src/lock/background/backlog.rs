@@ -18,15 +18,16 @@ use crate::lock::outage::MeteredStore;
 /// How many jobs run at a time. The number is limited, so that the clean-ups of many dropped
 /// requests do not delay renewals.
 const MAX_RUNNING: usize = 256;
-/// A job that takes longer than this counts as slow, and makes room for others, see [`TaskSet`]. A
-/// server that works answers earlier, even from another region.
+/// A job that takes longer than this continues, but no longer counts against the limit of running
+/// jobs, see [`TaskSet`]. A healthy server answers within this time, even from another region, so
+/// such a job probably waits for a dead one.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
 /// How many jobs may wait, which needs about 50 MB. Further ones are dropped, and the locks that
 /// they would have released expire with their ttl.
 const MAX_WAITING: usize = 100_000;
-/// While this many background jobs wait, new acquisitions pause. A client that cancels its request
-/// at once then does so during the pause, before a lock exists, and so adds no further release to
-/// the backlog.
+/// When this many background jobs wait, new acquisitions pause before they ask the store. Each
+/// request that is cancelled after it has asked the store can add one more job. With the pause,
+/// clients that cancel their requests at once do so before that point, and add none.
 const CROWDED: usize = 1_000;
 /// For how long an acquisition pauses at most while the backlog is crowded: half of the default
 /// `max_wait`.
@@ -126,7 +127,9 @@ impl Backlog {
         Arc::clone(&self.stored_tokens)
     }
 
-    /// Whether the clean-ups of stored tokens alone are enough to congest the backlog.
+    /// Whether thousands of running clean-ups have a token that is probably in the store. These
+    /// clean-ups give up last when the backlog is congested: only if this is true, because stopping
+    /// all others would then not be enough.
     pub(crate) fn has_many_stored_tokens(&self) -> bool {
         Arc::strong_count(&self.stored_tokens) > CONGESTED
     }

@@ -59,20 +59,21 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     fn slot(&self) -> &ScheduleSlot;
     /// When this work has to run next. `None` if it has ended.
     fn due_at(&self) -> Option<Moment>;
-    /// Does what is due without waiting, and returns the rest, which then runs as a task.
+    /// Does the part of the due work that needs no waiting. If more is to be done, such as sending
+    /// a renewal, this returns a future for it, which the background task spawns.
     fn run_due(self: Arc<Self>, now: Moment, store: &Arc<dyn MeteredStore>)
     -> Option<BoxFuture<'static, ()>>;
-    /// Asks the work to renew its lock at once, because the server may have lost it. Returns
-    /// whether it does.
+    /// If this work renews a lock that `which` selects, makes the renewal due at once, because the
+    /// server may have lost the lock. Returns `true` in that case.
     fn renew_now(self: Arc<Self>, _now: Moment, _which: Recheck) -> bool {
         false
     }
 }
 
-/// While a value of this type exists, the background task keeps a connection to the server, and so
-/// notices a restart at once. A lock gets one when it has been held long enough to be watched. A
-/// younger lock needs none: it ends or gets one before other processes start new work after a
-/// restart.
+/// While a value of this type exists, the background task keeps reconnecting to the server, and so
+/// notices a restart quickly. A held lock gets one when the watch of its key starts, after 250 ms
+/// by default. A younger lock needs none: after a restart, other processes delay new work by 0.5 s,
+/// and by then the lock has been released or has got one.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
 /// Identifies the entry of some work in the schedule.
@@ -129,11 +130,14 @@ impl Background {
         Ok(Self(shared))
     }
 
-    /// Calls [`run_due`](Scheduled::run_due) whenever the work is due. Replaces its earlier entry.
+    /// Makes the background task call [`run_due`](Scheduled::run_due) once, when the work is due.
+    /// This replaces an earlier entry of the work in the schedule. To run again, the work has to be
+    /// scheduled again.
     pub(crate) fn schedule<T: Scheduled>(&self, scheduled: &Arc<T>) {
         let shared = &self.0;
-        // The slot is locked before the time is read. Otherwise, of two concurrent calls, the one
-        // with the older time could come last.
+        // Lock the slot before reading `due_at`. Two threads can schedule the same work at once.
+        // Without the lock, the thread that has read an outdated time could insert its entry last,
+        // and replace the correct one.
         let mut slot = scheduled.slot().0.lock();
         let Some(due) = scheduled.due_at() else { return };
         let mut schedule = shared.schedule.lock();

@@ -7,8 +7,9 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// Paced looks are sent in rounds, with this pause between them. So a server that reports changes
-/// without end gets ten further commands a second for each observer.
+/// The pause between two rounds of reads for the keys that are read at a limited rate. A round
+/// reads the key of an observer at most once. So even a server that reports changes without end
+/// causes at most ten such reads a second for each observer.
 pub(super) const PACED_EVERY: Duration = Duration::from_millis(100);
 /// How many keys the watch reads in one round. The limit bounds the commands of a locker that
 /// watches many keys.
@@ -19,8 +20,9 @@ const ROUND: usize = 16;
 pub(crate) trait Observer: Send + Sync + 'static {
     /// The lock that the store is asked about.
     fn owned(&self) -> Owned<'_>;
-    /// The token to compare the key with, for an observer whose token changes. With `None`, that of
-    /// [`owned`](Self::owned) is used.
+    /// The observer's current token, if it can change, as when the next request reuses a waiter's
+    /// observer. The store checks whether the key contains this token. With `None`, it checks for
+    /// the token in [`owned`](Self::owned).
     fn token(&self) -> Option<OwnerToken> {
         None
     }
@@ -39,8 +41,9 @@ pub(crate) trait Observer: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     AtOnce,
-    /// The watch reads the key later, at a limited rate ([`PacedLooks`]), because the last changes
-    /// that the store has reported have brought no new holder.
+    /// The watch reads the key later, at a limited rate ([`PacedLooks`]). An observer asks for this
+    /// when the store has reported more changes than renewals and new holders explain, because each
+    /// read may itself cause the next report.
     Paced,
 }
 

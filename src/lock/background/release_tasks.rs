@@ -41,14 +41,16 @@ impl ReleaseTasks {
 impl Task {
     fn start(runtime: &Handle) -> Self {
         let (sender, mut receiver) = unbounded_channel::<Release>();
-        // A set of futures yields when it has polled all of them, and tokio then wakes another
-        // thread, which is expensive. To prevent that, the set always contains one future that is
-        // never ready.
+        // `for_each_concurrent` wakes its own task and yields whenever it has polled all its
+        // futures in one go. tokio then wakes another thread, which is expensive. To prevent that,
+        // the set contains one extra future that is not woken until this `Task` is dropped, and so
+        // is not polled again.
         let (_is_open, closed) = oneshot::channel();
         drop(sender.send(Box::pin(closed.map(drop))));
         let releases = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        // The task runs without tokio's cooperative budget. With it, each turn would poll all
-        // releases, and only 128 of them would make progress.
+        // `unconstrained` turns off tokio's cooperative budget, which allows a task 128 operations
+        // for each poll. With the budget, each poll of the task would poll all ready releases, but
+        // only 128 of them would make progress.
         runtime.spawn(unconstrained(releases.for_each_concurrent(None, |release| release)));
         Self { runtime: runtime.id(), releases: sender, _is_open }
     }

@@ -10,13 +10,16 @@ use tokio::time::timeout;
 /// How many slow tasks may run in addition to the quick ones. Each needs about 3 KB, so all of them
 /// need 24 MB.
 const MAX_SLOW: usize = 8_192;
-/// From this number of slow tasks on, further ones may soon have to wait.
+/// With this many slow tasks, the set counts as congested: half of the room for them is used. When
+/// all of it is used, further slow tasks keep counting against the caller's limit, and so delay new
+/// tasks.
 pub(super) const CONGESTED: usize = MAX_SLOW / 2;
 
-/// Tasks whose number is limited by the caller, except for slow ones.
+/// A set of tasks in two groups. The caller limits how many *quick* tasks run at a time. A task
+/// that runs for longer than `slow_after` becomes *slow*, and no longer counts against that limit.
 ///
-/// Slow tasks wait for a server that does not answer, and others run beside them. Otherwise, one dead node of a cluster would stop
-/// the work on all nodes.
+/// Slow tasks usually wait for a server that does not answer. If they counted, one dead node of a
+/// cluster would use up the limit, and stop the work on all nodes.
 pub(super) struct TaskSet<T> {
     slow_after: Duration,
     /// A task that turns out to be slow returns its unfinished future, which then continues in

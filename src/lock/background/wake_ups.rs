@@ -13,13 +13,15 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// For each watched key, this many reported changes make the watch read it at once. A release and
-/// the next grant cause two reports, and a renewal one. If more come while the holder stays the
-/// same, the server reports changes that have not happened, and the reads are slowed down.
+/// How many reported changes for each watched key the watch answers with an immediate read, while
+/// the holder stays the same. A release and the next grant cause two reports, and a renewal causes
+/// one. More reports suggest that the server reports changes that have not happened, so the watch
+/// then reads at a limited rate.
 const FREE_REPORTS: u32 = 4;
-/// How many reported changes make the watch read a key at once, while its holders keep changing.
-/// That is enough for a new holder in each millisecond, because the waiter's next attempt comes
-/// within half a second, and resets the count.
+/// How many reported changes the watch answers with an immediate read, after the waiting request
+/// has seen a new holder. The request's next attempt comes within half a second, and refills the
+/// count if the holder has changed again. So this lasts even with a new holder, and thus two
+/// reports, in each millisecond.
 const FREE_WHILE_BUSY: u32 = 1024;
 
 /// Wakes one waiting request when a key that it wants changes in the store. The keys are watched as
@@ -38,8 +40,9 @@ struct Signals {
     reported: Notify,
     /// How many changes of the keys the store has reported since the request's last attempt.
     reports: AtomicU32,
-    /// How many more reported changes make the watch read the key at once. After that, it reads at
-    /// a limited rate. A new holder refills this.
+    /// How many more reported changes the watch answers with an immediate read of the key. At zero,
+    /// it reads at a limited rate. `note_holder` refills this count when the request sees that the
+    /// lock has a new holder.
     free_reports: AtomicU32,
     is_offered: AtomicBool,
 }
@@ -124,16 +127,17 @@ impl WakeUps {
         self.signals.is_offered.load(Ordering::Acquire)
     }
 
-    /// Forgets the reports and offers so far. The request calls this before an attempt, because the
-    /// attempt sees all earlier changes.
+    /// Resets the number of reported changes, and the flag that a lock was passed on to this
+    /// request. The request calls this before each attempt. The store's answer reflects all earlier
+    /// changes, so they must not cause yet another attempt.
     pub(crate) fn forget(&self) {
         self.signals.reports.store(0, Ordering::Release);
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
-    /// Notes whether the holder has changed between the request's last two attempts. If so, the
-    /// changes that the store reports are real, and the watch reads the key after each. Otherwise
-    /// it soon reads at a limited rate.
+    /// Notes whether the lock has got a new holder between the request's last two attempts. If it
+    /// has, the reported changes are real, and the watch may read the key at once after many more
+    /// of them. If not, the watch does so only a few more times, and then reads at a limited rate.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         if has_changed {
@@ -186,8 +190,9 @@ impl Observer for Place {
 
     fn found(&self, ownership: Ownership) {
         let mut state = self.state.lock();
-        // The answer can arrive after the watch has closed. The place must then stay marked as
-        // unwatched, so that it is watched again.
+        // The answer to a read can arrive after the watch connection has closed. The state must
+        // then stay `Unwatched`. Otherwise the request would rely on reports that no longer come,
+        // and `WakeUps::watch` would skip this key.
         if *state != Known::Unwatched {
             *state = if ownership == Ownership::Free { Known::Free } else { Known::Taken };
         }

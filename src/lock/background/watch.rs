@@ -28,13 +28,14 @@ use crate::telemetry::StoreMetrics;
 /// The first pause before a watch is opened again. It is short, because most watches end only
 /// because one connection was closed.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
-/// During an outage, a watch opens at most one connection in this time.
+/// The longest pause before a failed watch is opened again. During an outage, the pauses grow to
+/// this limit, and each is cut to a random 10 to 100 %.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 /// The pause before the next try if the server does not support a watch, or does not permit it. It
 /// is long, because Redis logs each refusal.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
-/// How often the watch looks at one key to test its connection, which can be cut without notice.
-/// Each test costs one script.
+/// How often the watch reads one of its keys to test its connection. A connection can be cut
+/// without an error, and the watch would then miss all changes. Each test runs one script in Redis.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A watch is closed when nothing was watched for this time, to free its connection.
 const IDLE: Duration = Duration::from_secs(60);
@@ -44,8 +45,9 @@ const MIN_SWEEP: usize = 256;
 /// How many keys the watch reads at a time. Each read needs about as much memory as a held lock, so
 /// reading all keys at once would double the memory.
 const MAX_LOOKS: usize = 32;
-/// A look that takes longer than this counts as slow, and makes room for others, see [`TaskSet`].
-/// So a dead node of a cluster delays the looks at other nodes by at most this time.
+/// A read that takes longer than this continues, but no longer counts against the limit of
+/// concurrent reads, see [`TaskSet`]. So each batch of reads that waits for a dead node of a
+/// cluster delays the reads on other nodes only by this time.
 const SLOW_AFTER: Duration = Duration::from_millis(20);
 
 pub(super) struct Watch {
@@ -94,8 +96,9 @@ enum Cause {
 struct Looked {
     observer: Arc<dyn Observer>,
     result: Result<Ownership, StoreError>,
-    /// Which opening of the watch connection has sent the question. An answer from an earlier one
-    /// is outdated.
+    /// The value of `Watch::number` when the read was sent. If the watch has been reopened since,
+    /// the result says nothing about the new connection: an error must not close it, and a success
+    /// must not mark it as up.
     number: u64,
 }
 
@@ -291,15 +294,17 @@ impl Watch {
                     }
                 }
             }
-            // Redis reports each flush of any database. If many come in a row, they cause only one
-            // further round of checks.
+            // Any key may have changed, so the watch reads all its keys. Redis reports this for
+            // each flush of any database, so many such reports can come in a row. All that arrive
+            // while keys still wait to be read cause only one further round of reads.
             Change::All if self.checks.is_empty() => self.check_all(),
             Change::All => self.check_all_again = true,
             Change::Closed if self.is_open(number) => {
                 let pause = self.backoff.next_delay();
                 self.close(pause);
             }
-            // This message is from an earlier watch, which has been replaced already.
+            // The connection that has closed is not the open one: the watch is not open now, or has
+            // been reopened since.
             Change::Closed => {}
         }
     }
@@ -357,8 +362,9 @@ impl Watch {
         self.metrics.set_watch_up(Some(false));
     }
 
-    /// Starts to read the keys that wait for it. If the watch is not open, all keys are read when
-    /// it opens.
+    /// Starts the queued reads, urgent ones first, as far as the limit of concurrent reads allows.
+    /// If the watch is not open, this empties both queues instead, because the watch reads all its
+    /// keys when it opens.
     fn start_looks(&mut self) {
         let State::Open { watch, .. } = &self.state else {
             self.urgent.clear();

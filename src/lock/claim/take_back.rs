@@ -41,12 +41,14 @@ fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
     metrics.log().turn(key, format_args!("lock taken back: the future that acquires it is not polled"));
 }
 
-/// Searches the table for overdue claims, as long as any request is acquiring a lock. One timer for
-/// all claims costs a free lock nothing.
+/// Searches the table at intervals for overdue claims, whose futures are no longer polled, and
+/// takes their tokens back. It runs as long as any request is acquiring a lock. All claims share
+/// this one timer, so acquiring a free lock does not pay for a timer of its own.
 struct Supervisor {
     engine: Weak<Engine>,
-    /// The metrics of any locker of the engine. Each clean-up replaces the lock's name in them with
-    /// that of its own lock.
+    /// The metrics of the locker whose request has started this supervisor. Overdue claims can
+    /// belong to other lockers of the engine, so each clean-up makes a copy that is labelled with
+    /// the name of its own lock.
     metrics: LockMetrics,
     slot: ScheduleSlot,
     due_at: Mutex<Option<Moment>>,
@@ -75,7 +77,9 @@ impl Scheduled for Supervisor {
         let engine = self.engine.upgrade()?;
         let (taken_back, next) = engine.table.take_back(now, engine.shutdown.tasks.is_closed());
         *self.due_at.lock() = next;
-        // The next search is scheduled first, because a clean-up can call a recorder that panics.
+        // Schedule the next search before starting the clean-ups. Starting one can call the
+        // application's metrics recorder, and if that panicked first, no further search would ever
+        // run.
         engine.background.schedule(&self);
         for (abandoned, options) in taken_back {
             let clean_up = CleanUp::new(&engine, &self.metrics, abandoned, &options, None);

@@ -15,8 +15,9 @@ use super::lease::LeaseState;
 use super::work::{WorkOf, run_work_of};
 use crate::error::LostReason;
 
-/// Reports a loss. Each poll reads the clock, so work that is polled after it does not continue beyond the deadline, even
-/// if the whole process was paused.
+/// Reports when one of a set of locks is lost. Each poll compares the clock with the locks'
+/// deadlines, instead of relying on the background task. So a caller that polls this signal before
+/// its work never resumes the work after a deadline, even if the whole process was paused.
 pub(crate) struct LossSignal(SmallVec<[Observed; 1]>);
 
 struct Observed {
@@ -35,8 +36,9 @@ impl Observed {
             let hold = Arc::clone(&self.hold);
             Box::pin(async move { hold.loss.notified().await })
         });
-        // This registers the waker before the state is read again, so that a loss in between is not
-        // missed. The result is ignored, because the state tells the same.
+        // Register the waker before the lease is checked again. In the other order, a loss between
+        // the two steps would not wake this task. The result of the poll is ignored, because
+        // `check_state` reports the same loss.
         let _ = announced.as_mut().poll(cx);
         match self.hold.check_state() {
             LeaseState::Lost(reason) => Poll::Ready(reason),

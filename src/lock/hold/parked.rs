@@ -22,9 +22,10 @@ impl Hold {
         if self.check_state() == LeaseState::Held {
             self.lose(LostReason::Drained);
         }
-        // The lock was marked as lost before this check. So if only response streams keep it, and
-        // none is being polled right now, each will see the loss before it does more work. Then the
-        // token can be removed.
+        // If only response streams keep the lock, and none is being polled right now, the token can
+        // be removed without waiting for them. That is safe because the lock was marked as lost
+        // above, before this check: each stream sees the loss at its next poll, before it does more
+        // work.
         let state = self.state.lock();
         let is_parked = state.shares > 0 && state.shares == state.parked;
         drop(state);
@@ -34,10 +35,13 @@ impl Hold {
     }
 }
 
-/// Tells a response stream that its lock is lost. It has to be dropped before the stream's locks. A
-/// server does not poll a stream whose client has stopped reading, so that stream cannot release
-/// its lock. But each poll checks for a loss first, so between two polls the lock can safely be
-/// removed.
+/// Reports the loss of a lock to a response stream, and marks the stream as idle (*parked*) between
+/// its polls. A server does not poll a stream whose client has stopped reading, so that stream
+/// cannot release its locks. A drain may remove the locks of a parked stream, because each poll
+/// checks for a loss first.
+///
+/// Drop this value before the stream's locks. Otherwise a drain could take another reference to a
+/// lock for the parked one, and remove a lock whose work still runs.
 pub(crate) struct Parked {
     loss: LossSignal,
     is_parked: bool,
@@ -56,8 +60,9 @@ impl Parked {
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> T,
     ) -> Result<T, LostReason> {
-        // The stream is marked as running before it checks for a loss. So either it sees the loss,
-        // or `Hold::stop` sees that it runs, and leaves the token alone.
+        // Mark the stream as running before checking for a loss, because a drain can call
+        // `Hold::stop` at the same time. In this order, either the stream sees the loss and does no
+        // work, or `Hold::stop` sees that the stream runs and does not remove the token.
         self.set(false);
         if let Poll::Ready(reason) = self.loss.poll(cx) {
             return Err(reason);

@@ -14,7 +14,8 @@ pub(crate) struct HeldSnapshot {
     pub(crate) lock: &'static str,
     pub(crate) key: LockKey,
     pub(crate) token: OwnerToken,
-    /// The release was sent, and the store has not confirmed it.
+    /// The release has begun, and the store has not confirmed it. The command may not have been
+    /// sent yet.
     pub(crate) releasing: bool,
     pub(crate) held_for: Duration,
     pub(crate) remaining: Duration,
@@ -29,7 +30,7 @@ impl Hold {
         Holder::new(self.token().clone(), Some(self.remaining()))
     }
 
-    /// `None` if the lock is not held any more.
+    /// The current state of this lock. `None` if the lock is lost, or if its release has ended.
     pub(crate) fn snapshot(&self) -> Option<HeldSnapshot> {
         let now = self.now();
         let is_valid = self.lease.state() == LeaseState::Held && now < self.lost_at();

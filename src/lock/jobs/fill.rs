@@ -24,7 +24,8 @@ struct Running<'a>(Option<&'a HeldLock>);
 
 impl Drop for Running<'_> {
     fn drop(&mut self) {
-        // If the lock was lost, that has stopped the fill, and the lock has logged it already.
+        // If the lock was lost, log nothing here. The loss has been logged already, and is usually
+        // the reason why the fill is dropped.
         if let Some(held) = self.0.filter(|held| held.lost_reason().is_none()) {
             log(held, if panicking() { Event::FillFailed } else { Event::FillDropped });
         }
@@ -79,7 +80,8 @@ where
     match Handle::current().spawn(task.in_current_span()).await.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
-        // The runtime is shutting down.
+        // The task was cancelled, which happens only when the runtime shuts down. The caller gets
+        // the same error as for work that a drain has stopped.
         Err(Err(_)) => Err(LostReason::Drained),
     }
 }

@@ -95,7 +95,8 @@ impl Locker {
             }
             Err(_) => self.metrics().log().of_key(Event::JobFailed, guard.held().key()),
         }
-        // If the store does not answer, this is repeated in the background.
+        // The result is ignored: if the store does not answer, the background task repeats the
+        // release.
         let _ = guard.release().await;
         if result.is_err() {
             // A caller that retries in a loop must not block its thread.

@@ -62,12 +62,13 @@ pub(super) struct Tick {
     pub(super) due: WallTime,
     /// For how long after `due` a run may start.
     pub(super) window: Duration,
-    /// The time until the next tick, if one is known.
+    /// The time from `due` to the next tick, if the schedule returns one.
     pub(super) period: Option<Duration>,
 }
 
 impl Tick {
-    /// For how long a run may still start. Before the tick, this is the whole window.
+    /// How much time is left at `now` to start a run of this tick. If the tick is not due yet, this
+    /// is all of `window`.
     pub(super) fn time_left(&self, now: WallTime) -> Duration {
         self.window.saturating_sub(now.duration_since(self.due).unwrap_or_default())
     }
@@ -160,9 +161,9 @@ impl Schedule {
         Err(NoTick::Broken("its function stands still: it must return a time after the given one"))
     }
 
-    /// The tick that the job runs next, after the one at `handled`. If several are due, this is the
-    /// newest, provided that it is not later than `start_within` allows. Otherwise it is the first
-    /// one in the future.
+    /// The tick that the job runs next. Only ticks after `handled` count. Returns the newest tick
+    /// that is due at `now`, if it became due less than `start_within` ago. If there is no such
+    /// tick, returns the first one in the future.
     pub(super) fn current(&self, handled: WallTime, now: WallTime) -> Result<Tick, NoTick> {
         let earliest = handled.max(self.earliest(now));
         // The search goes back in growing steps, because the whole window can have millions of ticks.

@@ -30,15 +30,20 @@ use crate::lock::locker::{Locker, until_vacant};
 use crate::store::Holder;
 use crate::telemetry::{Event, JobMetrics, RunOutcome};
 
-/// By how much the clocks of the instances may differ. A mark is kept for this long after its window,
-/// because an instance whose clock is behind still has to find it.
+/// By how much the clocks of the instances may differ. The key that marks a tick as done is kept
+/// for this long after the last time at which the tick may start. Otherwise an instance whose clock
+/// is behind would not find the key, and would run the tick again.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
-/// A failed run is followed by a pause of the window divided by this.
+/// After a failed run, the job pauses for the tick's window (the time in which a run may start)
+/// divided by this number. So a tick that keeps failing is tried about this many times at most.
 const TRIES: u32 = 10;
-/// The longest pause between two questions to a store that does not report changes, or has failed.
+/// The longest pause before the job asks the store again after an error of the store. While another
+/// instance has the job's lock, the job also checks that lock at this interval, if the store does
+/// not report changes of keys.
 const ASK_EVERY: Duration = Duration::from_millis(500);
-/// The shortest ttl of a job. With the default `command_timeout`, each third of it has time for two
-/// renewals. A shorter one would stop runs at a brief stall of Redis.
+/// A job with a short period gets a shorter ttl than its locker, but not less than this. With the
+/// default `command_timeout`, two renewals can time out in each third of this ttl. With a shorter
+/// ttl, a brief stall of Redis would make runs lose their lock.
 const SHORTEST_TTL: Duration = Duration::from_secs(3);
 
 impl Locker {
@@ -193,12 +198,16 @@ impl Job {
         }
     }
 
-    /// The locker with a ttl that fits the period, so that a killed run does not block further ticks.
+    /// Returns a copy of the locker whose ttl is half the period, so that the locks of a killed
+    /// instance expire before they block further ticks. The ttl is at least `SHORTEST_TTL` and
+    /// three `command_timeout`s, but never longer than the locker's own.
     fn locker_for(&self, tick: &Tick) -> Locker {
         let settings = self.locker.settings();
         let half_period = tick.period.map_or(Duration::MAX, |period| period / 2);
         let ttl = half_period.max(SHORTEST_TTL).max(settings.command_timeout() * 3).min(settings.ttl());
-        // A ttl is cut to whole milliseconds, and may then be refused. The locker's own is used instead.
+        // The builder rounds the ttl down to whole milliseconds. The ttl can then be less than
+        // three `command_timeout`s, which the builder refuses. In that case the job uses the
+        // locker's settings unchanged.
         self.locker.with_settings(settings.to_builder().ttl(ttl).build().unwrap_or_else(|_| settings.clone()))
     }
 
@@ -214,7 +223,7 @@ impl Job {
         let running = match locker.acquire_if_free(&self.running, Duration::ZERO).await {
             Ok(guard) => guard,
             Err(error) if error.is_busy() => return Tried::Busy,
-            // The metrics and the log of the store report its errors.
+            // The error is not logged here, because the store logs and counts its errors already.
             Err(_) => return Tried::Later(pause.min(ASK_EVERY)),
         };
         let tried = match locker.acquire_if_free(mark, Duration::ZERO).await {
@@ -224,7 +233,8 @@ impl Job {
             // lock for this tick expires a little later than its lock for the job.
             Err(_) => Tried::Later(pause.min(ASK_EVERY)),
         };
-        // If the store does not answer, this is repeated in the background.
+        // The result is ignored: if the store does not answer, the background task repeats the
+        // release.
         let _ = running.release().await;
         tried
     }
@@ -255,15 +265,17 @@ impl Job {
             Err(LostReason::MaxHold) => (RunOutcome::Failed, LostReason::MaxHold.to_string()),
             Err(lost) => (RunOutcome::Stopped, lost.to_string()),
         };
-        // Work that gives up because of a shutdown has not failed, so a rolling restart raises no alert.
+        // An error during a shutdown counts as a stopped run instead of a failed one, because work
+        // returns an error to stop early. Otherwise a rolling restart would raise an alert.
         let is_shutting_down = self.locker.context.engine.shutdown.begun.is_cancelled();
         let outcome =
             if is_shutting_down && outcome == RunOutcome::Failed { RunOutcome::Stopped } else { outcome };
         counted.ended(outcome);
         let event = if outcome == RunOutcome::Stopped { Event::RunStopped } else { Event::RunFailed };
         self.metrics.log(event, &reason);
-        // The pause after a failed run ends at the latest when this tick may no longer start, so
-        // that it does not delay the next tick.
+        // After a failed run, the job's lock stays held for a pause, so that no instance retries at
+        // once. The pause ends at the latest when this tick may no longer start. A longer pause
+        // could delay the next tick, which needs the same lock.
         let pause = (tick.window / TRIES).min(time_left);
         if outcome != RunOutcome::Stopped {
             keep_for(running, pause);
@@ -294,8 +306,9 @@ impl Job {
             }
             Tried::Later(pause) => sleep(pause.min(time_left)).await,
         }
-        // Reading the mark is enough to see that the tick is done. If all instances took the job's lock
-        // for that, each would wait for all others.
+        // Check whether another instance has finished the tick by reading the tick's key (its
+        // mark), without taking a lock. If each instance took the job's lock to find that out, the
+        // instances would have to check one after the other.
         let context = &locker.context;
         let holder =
             context.engine.store.holder(&context.prefixed(mark), context.settings.command_timeout()).await;

@@ -12,8 +12,9 @@ use crate::telemetry::{Event, JobMetrics};
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The wall clock counts as set if it has moved this much more or less than the monotonic clock.
 const SET_BY: Duration = Duration::from_secs(1);
-/// After the clock was set back, no tick runs a second time, so the job pauses until the clock has
-/// caught up. If that would take longer than this, the earlier date was wrong, and is forgotten.
+/// After the wall clock was set back, the job pauses until the clock has passed the last handled
+/// tick, so that no tick runs twice. If that tick is more than this far in the future, we assume
+/// that the clock was wrong before, and the job continues from the current time.
 const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Ticker {
@@ -23,7 +24,9 @@ pub(super) struct Ticker {
     /// This process is done with all ticks up to this time. It does not ask Redis about them again,
     /// so a Redis that has lost its data repeats none of them.
     handled: WallTime,
-    /// Ticks up to this time are not counted as missed: earlier processes may have run them.
+    /// Ticks up to this time are not counted as missed. At first it is when this ticker was
+    /// created, because other processes may have run the earlier ticks. It advances whenever missed
+    /// ticks are counted, so that none is counted twice.
     started: WallTime,
     /// The last reading of both clocks.
     read: (WallTime, Moment),
@@ -108,7 +111,8 @@ impl Ticker {
             && rest <= longest
         {
             longest = rest;
-            // A recorder that was installed meanwhile gets the gauges too.
+            // Set the job's gauges again before each sleep. A metrics recorder that was installed
+            // after they were last set would otherwise lack them until the next tick.
             self.metrics.publish();
             sleep(rest.min(slice)).await;
         }

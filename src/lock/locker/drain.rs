@@ -114,8 +114,9 @@ impl Locker {
         for hold in &running {
             hold.context().metrics.log().of_key(Event::UsedAfterDrain, hold.key());
         }
-        // If the wait has succeeded, nothing is unfinished. The tracker is not read then, because
-        // it briefly counts new requests that are about to be refused.
+        // If all locks were released in time, the report says that none is unfinished.
+        // `shutdown.tasks` is not read then: it briefly counts new requests that are about to be
+        // refused, and the report would show them as unfinished.
         ShutdownReport {
             unfinished: if has_ended { 0 } else { tasks.len() },
             stopped: asked.len() - running.len(),
@@ -137,8 +138,9 @@ impl Locker {
         let engine = &self.context.engine;
         engine.shutdown.tasks.close();
         engine.shutdown.closed.cancel();
-        // If the wait has succeeded, nothing is unfinished. The tracker is not read then, because
-        // it briefly counts new requests that are about to be refused.
+        // If all locks were released in time, the report says that none is unfinished.
+        // `shutdown.tasks` is not read then: it briefly counts new requests that are about to be
+        // refused, and the report would show them as unfinished.
         let unfinished = if self.refuse_and_wait(limit).await { 0 } else { engine.shutdown.tasks.len() };
         ShutdownReport { unfinished, stopped: 0 }
     }
@@ -146,8 +148,9 @@ impl Locker {
     /// Returns whether all locks were released within `limit`.
     async fn refuse_and_wait(&self, limit: Duration) -> bool {
         let engine = &self.context.engine;
-        // A release may be waiting for a background task whose runtime has ended. That task
-        // continues on this runtime.
+        // In `KeeperMode::Task`, the background task stops when its runtime ends. This call
+        // restarts it on the current runtime, because the releases that the drain waits for would
+        // otherwise not be sent.
         engine.background.ensure_running();
         engine.shutdown.tasks.close();
         engine.shutdown.begun.cancel();

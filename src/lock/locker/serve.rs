@@ -71,8 +71,9 @@ impl Locker {
         let tenth = limit / 10;
         let _ = timeout(tenth, &mut server).await;
         let rest = limit.saturating_sub(clock.now().since(signalled));
-        // Some servers run their requests in their own future. So the server is polled during the drain,
-        // and dropped when its time is up, which releases the locks of these requests.
+        // Some servers run their handlers inside the server's future instead of spawning them. That
+        // future is therefore polled during the drain, or those handlers could not finish. It is
+        // dropped when its time is up, which releases the locks that they still hold.
         let last_responses = async move {
             let _ = timeout(rest.saturating_add(tenth), &mut server).await;
             server.as_mut().take_output()

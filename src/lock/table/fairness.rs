@@ -1,19 +1,20 @@
-//! Leaves a lock to rivals that have no entry in a queue: earlier releases, hand-written locks, and
-//! all processes of a store without a queue.
+//! Leaves a lock to rivals that have no entry in a queue: older versions of this crate,
+//! hand-written locks, and all processes of a store without a queue.
 //!
 //! Within one process, a lock is handed over without becoming free, and even a released lock is
-//! taken again before another process learns that it was free. So after 0.5 s without a free moment,
-//! this process releases the lock and stays away until a rival has had the time to take it. Such a
-//! rival shows itself only by holding the lock, so a single client pauses too.
+//! taken again before another process learns that it was free. So after 0.5 s without a free
+//! moment, this process releases the lock and does not ask for it until a rival has had the time to
+//! take it. This process cannot see whether such a rival is waiting, so it also pauses if it is the
+//! only client.
 
 use std::time::Duration;
 
 use crate::clock::Moment;
 use crate::store::queue::PassOn;
 
-/// The time for which this process leaves a lock to others grows with the round trip to the store,
-/// but only up to this value. Otherwise, on a slow link, the lock would be free for longer than it
-/// is used.
+/// A measured round trip to the store counts as at most this long. This process leaves a lock to
+/// others for two round trips plus `REACTION`, so on a slow link, without this limit, the lock
+/// would be free for longer than it is used.
 const SLOWEST: Duration = Duration::from_millis(250);
 /// This process leaves a lock free for a moment, so that another one can take it. That one needs
 /// this long for its timers and threads, in addition to two round trips.
@@ -22,7 +23,9 @@ const REACTION: Duration = Duration::from_millis(5);
 /// other processes have waited for longer. Passing the lock to another process takes two round
 /// trips, which would dominate short work.
 const BATCH: Duration = Duration::from_millis(10);
-/// A waiting time that no entry in a queue can exceed, because it is longer than any `max_wait`.
+/// Reported to the store as the waiting time of this process's next request, when that request is
+/// to get the lock ahead of all other processes. No entry in the queue can have waited this long,
+/// because `max_wait` is at most 7 days.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
 /// For how many keys that nobody holds right now the table remembers how long this process has been
 /// using them. Without that, a client that sends one request after the other would never have to
@@ -44,7 +47,8 @@ impl TurnLimit {
     }
 }
 
-/// How the first release of a lock has ended.
+/// The outcome of the release that a hold sends when its work ends. Later retries by a clean-up are
+/// not reported with this type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReleaseAnswer {
     pub(crate) round_trip: Duration,
@@ -53,8 +57,8 @@ pub(crate) struct ReleaseAnswer {
     pub(crate) was_passed_on: bool,
 }
 
-/// How often and for how long this process has held one key without a break, in which another
-/// process could have taken it.
+/// Tracks how many times in a row, and for how long, this process has held one key without leaving
+/// it free long enough for another process to take it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fairness {
     /// Since when this process has had the lock without a break: the time at which it found the
@@ -92,9 +96,10 @@ impl Fairness {
         self.measured(answered.since(sent));
     }
 
-    /// Called before a release. Returns whether this process then has to leave the lock to others
-    /// for a moment. That pause starts now and not at the answer, because an attempt that follows
-    /// the release on the same connection would take the lock at once.
+    /// Called before a release is sent. Returns whether this process has to pause afterwards, so
+    /// that other processes can take the lock. The pause starts now, and not when the store
+    /// answers: otherwise another request of this process could send an attempt right behind the
+    /// release, on the same connection, and take the lock again at once.
     pub(super) fn releasing(&mut self, now: Moment, limit: TurnLimit, uses_all_places: bool) -> bool {
         if self.turns == 0 {
             self.since = now;
@@ -120,9 +125,9 @@ impl Fairness {
         }
     }
 
-    /// The parameters of a release that tell the store whether to give the lock to another process,
-    /// and when to leave it free for a moment. `next` is when the first waiting request of this
-    /// process has arrived.
+    /// Returns the parameters of a release, from which the store decides whether another process
+    /// gets the lock next, and when to leave the lock free for a moment. `next` is the arrival time
+    /// of the first request of this process that waits for the lock, if there is one.
     pub(super) fn pass_on(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> PassOn {
         let next_waited = match next {
             Some(_) if self.began.is_some_and(|began| now.since(began) < BATCH) => FOREVER,
@@ -170,9 +175,9 @@ impl Recent {
         if slot.hash == hash { slot.fairness } else { Fairness::default() }
     }
 
-    /// Remembers how long this process has been using a key. If another key has the same slot, the
-    /// one that has been in use for longer stays. So keys that are locked only once do not displace
-    /// a busy one.
+    /// Remembers how long this process has been using a key. If another key has the same slot, that
+    /// entry is replaced only if it is out of date (`chance_until` has passed), or if the new key
+    /// has been in use for longer. So keys that are locked only once do not displace a busy one.
     pub(super) fn keep(&mut self, hash: u64, fairness: Fairness, now: Moment) {
         let slot = &mut self.0[hash as usize % SLOTS];
         if slot.hash == hash

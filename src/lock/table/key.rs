@@ -10,8 +10,9 @@ use crate::key::LockKey;
 /// keys collide.
 static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// A key of the table, with its hash. All limits and places of one lock key are equal, so they
-/// share one queue of claims.
+/// A key of the table, with its hash. Two values are equal if they belong to the same lock key,
+/// even if they have different `at_most` limits or name different places. So all claims on one lock
+/// key share one queue.
 #[derive(Clone, Debug, Eq)]
 pub(super) struct TableKey {
     pub(super) hash: u64,

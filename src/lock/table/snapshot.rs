@@ -1,5 +1,6 @@
-//! Copies what inspection and the drain need from the table. They get weak references to the holds,
-//! and upgrade them outside the mutex.
+//! Copies data about waiting requests and held locks out of the table, for inspection and for the
+//! drain. Held locks are returned as `Weak` references, which the caller upgrades after the table's
+//! mutex is unlocked.
 
 use std::collections::HashMap;
 use std::sync::Weak;
@@ -16,8 +17,9 @@ use crate::store::OwnerToken;
 pub(crate) struct WaitingSnapshot {
     pub(crate) options: AcquireOptions,
     pub(crate) key: LockKey,
-    /// The request's position among the waiters of this process, from 1. It is 0 if the request
-    /// itself asks the store.
+    /// The request's position among the requests of this process that wait for the same places,
+    /// from 1. It is 0 if the request itself asks the store, or if the lock is being handed over to
+    /// it.
     pub(crate) position: usize,
     /// How many attempts of this request the store has refused.
     pub(crate) refusals: u32,
@@ -28,8 +30,9 @@ impl<H> Table<H> {
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // If `place` is only the stored name of a place, as an inspection returns it, its key is
-        // unknown. Then all keys are searched for the token.
+        // An inspection returns a place of a limit only by the name under which it is stored. That
+        // name does not lead back to the lock key under which the table has the claim. For such a
+        // `place`, the claims of all keys are searched for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.record.token == *token)?.holder.clone()

@@ -29,7 +29,8 @@ pub(super) struct ClaimState<H> {
     pub(super) phase: Phase,
     /// Set until the acquisition ends. Boxed, because a held lock does not need it.
     pub(super) wait: Option<Box<WaitState>>,
-    /// Set from the grant until the claim leaves, also after a loss.
+    /// The hold that has this claim's lock. It is set when the lock is granted, and stays set if
+    /// the lock is lost. It is cleared when the hold ends and the claim is left to a clean-up.
     pub(super) holder: Option<Weak<H>>,
 }
 
@@ -72,10 +73,14 @@ pub(super) struct WaitState {
     pub(super) token_since: Sequence,
     /// The claim counts as one of `max_waiters`.
     pub(super) is_admitted: bool,
-    /// When the claim becomes overdue unless it takes a step, see [`GRACE`]. While the claim is
-    /// `Receiving`, this is when the hand-over counts as unanswered.
+    /// If the request has not asked the table for its next step by this time, the claim is overdue:
+    /// its future counts as no longer polled, see [`GRACE`]. While the claim is `Receiving`, this
+    /// is instead the time at which the hand-over to it counts as unanswered.
     pub(super) overdue_at: Moment,
-    /// The last answer of the store, to this claim or to the one that has asked before it.
+    /// Why the lock was last found to be unavailable: the error of this claim's last attempt, or
+    /// the error inherited from the claim that asked before it. The table also sets a "held in this
+    /// process" error here after a release or a hand-over, so that new requests do not go ahead of
+    /// this one.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
     /// This process may have freed a place since the last attempt was sent.
@@ -88,10 +93,13 @@ pub(super) struct WaitState {
     /// The request waits until the token of an earlier one is removed (rule 3), so each claim that
     /// leaves has to wake it.
     pub(super) awaits_predecessor: bool,
-    /// This request has paused once to let earlier requests run whose futures are late. They have
-    /// not come back, so it may now ask the store before them (rule 4).
+    /// This request has already paused once, so that earlier requests whose futures are overdue
+    /// could run first. If they are still overdue after the pause, this request asks the store
+    /// before them (rule 4).
     pub(super) has_yielded: bool,
-    /// The watches of the claim that has asked before this one, so that they need not be opened again.
+    /// For a key with a limit: the subscriptions to changes of its places, inherited from the
+    /// previous claim when that one got a place. If the store refuses this claim, it uses them
+    /// instead of subscribing again.
     pub(super) wake_ups: Option<WakeUps>,
 }
 
@@ -212,9 +220,9 @@ impl<H> ClaimState<H> {
             }
     }
 
-    /// Whether this claim is asking the store for one of `places`, and has a good chance. That is
-    /// so if this process has freed such a place, and the store has not refused the claim after
-    /// that.
+    /// Whether this claim is asking the store for one of `places`, is still polled, and has a good
+    /// chance to get it. The chance is good if the claim has no refusal, or if this process may
+    /// have freed a place since the claim was refused because of a holder.
     pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {
         self.phase == Phase::Asking
             && self.competes_for(places)
@@ -227,8 +235,10 @@ impl<H> ClaimState<H> {
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // The deadline for the claim's next poll is not extended. Otherwise, if many waiting
-            // futures are no longer polled, each in turn would block the others for another second.
+            // A claim that is overdue stops blocking others, so its deadline is never moved to a
+            // later time here. If each claim got a new `GRACE` when its turn came, many futures
+            // that are no longer polled would block the key for one second each, one after the
+            // other.
             wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
             wait.wake(update);
         }
@@ -243,8 +253,8 @@ impl<H> ClaimState<H> {
 }
 
 impl WaitState {
-    /// Notes that the claim's future has to be polled again by this time. If it is not, it becomes
-    /// overdue a little later.
+    /// Notes that the request is expected to ask the table for its next step by `moment`. If it has
+    /// not done so `GRACE` after that, the claim is overdue.
     pub(super) fn steps_by(&mut self, moment: Moment) {
         self.overdue_at = moment + GRACE;
     }
@@ -256,13 +266,16 @@ impl WaitState {
     }
 
     pub(super) fn set_refusal(&mut self, refusal: Option<AcquireError>, update: &mut Update<'_>) {
-        // The error of a custom store can have any source, whose destructor must not run in the mutex.
+        // An error of a custom store can contain any value, whose destructor could drop a guard and
+        // so lock the table again. The replaced error is therefore dropped only after the table's
+        // mutex is unlocked.
         if let Some(earlier @ AcquireError::Store(_)) = std::mem::replace(&mut self.refusal, refusal) {
             update.deferred().errors.push(earlier);
         }
     }
 
-    /// The last answer of the store, unless it has named a holder that may be gone.
+    /// The claim's `refusal`, if it still applies. A refusal because the lock was held no longer
+    /// applies once this process may have freed a place. A failure of the store always applies.
     pub(super) fn current_refusal(&self) -> Option<&AcquireError> {
         self.refusal
             .as_ref()

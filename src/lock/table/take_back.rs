@@ -23,7 +23,8 @@ use super::step::{Next, Step};
 use super::{ClaimId, State, Table, Update};
 use crate::clock::Moment;
 
-/// Each search reads all keys, so claims that become overdue within this time are found together.
+/// The shortest time between two searches for overdue claims. Each search reads all keys of the
+/// table, so claims that become overdue shortly after each other are left to a single search.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// A token that the store may have, and that no request uses. The caller has to start its clean-up.
@@ -40,15 +41,17 @@ pub(crate) struct Abandoned {
 #[must_use]
 pub(crate) struct Left {
     pub(crate) abandoned: Option<Abandoned>,
-    /// Set if the token needs no clean-up. Dropping this tells a drain that the token is gone, and
-    /// can wake it, so that has to happen outside the mutex.
+    /// Set if a drain need not wait for the lock token any more, usually because no clean-up is
+    /// needed. Dropping this value can wake the drain, so it must be dropped outside the table's
+    /// mutex.
     task: Option<TaskTrackerToken>,
 }
 
 /// How a hold has ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HoldEnd {
-    /// The lock is to stay in the store beyond its work, and a clean-up has to see to that.
+    /// The lock has to stay held after its work has ended, as for a finished job. A clean-up then
+    /// extends the lock instead of releasing it.
     pub(crate) is_kept: bool,
     /// The answer to the first release, if one was sent.
     pub(crate) answer: Option<ReleaseAnswer>,
@@ -59,10 +62,11 @@ impl<H> Table<H> {
     pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
         let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
-                // The request was dropped while a lock is being handed over to it. A release now
-                // could arrive before that command, so the clean-up starts only in `handed_over`.
-                // Until then, a drain waits for the giving request, and must not count the same
-                // lock twice.
+                // The request was dropped while a lock is being handed over to it. A release sent
+                // now could reach the store before the hand-over and remove nothing, so the
+                // clean-up starts only when the result is known, in `handed_over`. Until then, a
+                // drain waits only for the giver: if it also waited for this claim, it would count
+                // one lock twice.
                 queue.detach(index, update);
                 return Left { abandoned: None, task: queue.claims[index].record.take_task() };
             }
@@ -94,7 +98,9 @@ impl<H> Table<H> {
         self.update(&receiver.id, now, report).unwrap_or_default()
     }
 
-    /// Gives a claim that was taken back a new token, and returns its next step.
+    /// Lets a request continue with the new token in `record`, after its old token was taken back
+    /// because its future was not polled. The claim keeps its position among the waiters. Returns
+    /// its next step, and the clean-up that the caller may have to start for the old token.
     pub(crate) fn restart(
         &self,
         id: &ClaimId,
@@ -120,10 +126,13 @@ impl<H> Table<H> {
             .unwrap_or_else(|| (Next::of(Step::TakenBack), Left::default()))
     }
 
-    /// Takes back the tokens of overdue claims, and lets others pass these claims. Also returns when to
-    /// call this again, or `None` if no request is acquiring a lock.
+    /// Finds the claims whose futures are no longer polled, and wakes the waiters that these claims
+    /// have blocked. Returns the tokens that it has taken from such claims because they may hold a
+    /// lock: the caller has to start their clean-ups. Also returns when to call this again, or
+    /// `None` if no request is acquiring a lock.
     ///
-    /// If the locker `is_draining`, the drain stops waiting for overdue claims that cannot have a lock.
+    /// If the locker `is_draining`, the drain stops waiting for overdue claims that cannot have a
+    /// lock.
     pub(crate) fn take_back(
         &self,
         now: Moment,
@@ -138,8 +147,8 @@ impl<H> Table<H> {
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut taken_back = Vec::new();
-        // The next search for futures that are no longer polled is due after `GRACE` at the latest,
-        // because that is the earliest time at which a new request could become late.
+        // The next search is due after `GRACE` at the latest. A request that enters the table after
+        // this search schedules no search of its own, and can be overdue after that time.
         let mut next = now + GRACE;
         for (key, queue) in queues {
             // The loop runs backwards, so that it is not disturbed when it removes a claim or
@@ -241,9 +250,9 @@ impl<H> KeyQueue<H> {
         }
     }
 
-    /// A request has ended while the clean-up of its token was already running. Its last attempt
-    /// may only now have stored the token again. So the next request for the key waits until the
-    /// clean-up has sent one more release.
+    /// Called when a request ends or continues with a new token while a clean-up of its old token
+    /// is already running. The request's last attempt may only now have stored that token again.
+    /// This makes the next request for the key wait until the clean-up has sent one more release.
     fn await_clean_up_again(&mut self, index: usize) {
         let record = Arc::clone(&self.claims[index].record);
         for entry in &mut self.claims {
