@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// An endless sequence of pauses.
+/// Produces the pauses between retries, which grow up to a limit and are partly random. It never
+/// runs out, so the caller decides when to give up.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     step: Duration,

@@ -76,7 +76,8 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
 /// and by then the lock has been released or has got one.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
-/// Identifies the entry of some work in the schedule.
+/// Remembers which entry of the schedule belongs to one piece of work, such as a lock's renewal, so
+/// that the entry can be replaced or removed. Empty while the work has no entry.
 #[derive(Debug, Default)]
 pub(crate) struct ScheduleSlot(Mutex<Option<EntryId>>);
 
@@ -86,7 +87,8 @@ pub(crate) struct Background(Arc<Shared>);
 
 struct Shared {
     mode: KeeperMode,
-    /// The id of the process that has started the thread.
+    /// The id of the process that has started the background thread. A forked child has another id,
+    /// and no such thread, so comparing the ids reveals a fork.
     process: u32,
     clock: Clock,
     /// The store's handle for renewals. It has a connection of its own, so that other work cannot

@@ -18,7 +18,7 @@ const ROUND: usize = 16;
 /// A waiter or a holder that wants to know who owns a key. A *look* is one question about that,
 /// which the watch sends to the store.
 pub(crate) trait Observer: Send + Sync + 'static {
-    /// The lock that the store is asked about.
+    /// The key and the token with which the watch asks the store who holds the lock.
     fn owned(&self) -> Owned<'_>;
     /// The observer's current token, if it can change, as when the next request reuses a waiter's
     /// observer. The store checks whether the key contains this token. With `None`, it checks for
@@ -26,7 +26,8 @@ pub(crate) trait Observer: Send + Sync + 'static {
     fn token(&self) -> Option<OwnerToken> {
         None
     }
-    /// Whether the observer still wants to know.
+    /// Whether the request still waits for the lock, or still holds it. If not, the watch stops
+    /// reading the key for this observer.
     fn is_interested(&self) -> bool;
     /// Tells the observer that the store has reported a change of its key. Returns how soon the key
     /// has to be read.

@@ -11,7 +11,8 @@ use crate::clock::Moment;
 /// after waking up, an expired lock is noticed within this time.
 const MAX_SLEEP: Duration = Duration::from_millis(500);
 
-/// Identifies an entry.
+/// The key of an entry in the background task's schedule. Entries are sorted by their due time, and
+/// a unique number tells apart entries that are due at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EntryId {
     due: Moment,

@@ -57,7 +57,7 @@ struct Place {
     signals: Arc<Signals>,
 }
 
-/// What the watch knows about a place.
+/// What the watch has found out about one of the keys that a request waits for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Known {
     Unwatched,

@@ -82,7 +82,7 @@ pub(super) struct Watch {
     check_all_again: bool,
 }
 
-/// Why the watch looks at a key.
+/// Why the watch reads a key: because the store has reported a change, or as a precaution.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     /// The store has reported a change of this key.
@@ -118,7 +118,8 @@ enum State {
     Unsupported,
 }
 
-/// The result of a task.
+/// The result of a task that the watch has spawned: to open its connection, or to wait before a key
+/// is read again.
 enum Finished {
     Opened(OpenedWatch),
     /// The pause of an observer whose key could not be read has ended.
@@ -150,7 +151,9 @@ impl Watch {
         }
     }
 
-    /// Handles the next event. Cancel safe.
+    /// Waits for the watch's next event, such as a reported change, an answer or a timer, and
+    /// handles it. The background task calls this in a loop. No event is lost if the future is
+    /// dropped.
     pub(super) async fn turn(&mut self) {
         let now = self.clock.now();
         let pause = self.due_at().map(|at| at.since(now));

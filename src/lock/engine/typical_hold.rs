@@ -21,7 +21,7 @@ impl TypicalHold {
         self.0.store(average.max(1), Ordering::Relaxed);
     }
 
-    /// `None` before the first hold has ended.
+    /// The average time for which these locks are held. `None` before the first hold has ended.
     pub(crate) fn get(&self) -> Option<Duration> {
         let nanos = self.0.load(Ordering::Relaxed);
         (nanos > 0).then(|| Duration::from_nanos(nanos))

@@ -26,7 +26,8 @@ pub(crate) enum LeaseState {
 
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// When the last command was sent that the store has confirmed.
+    /// When the last acquisition or renewal was sent that the store has confirmed. The lease counts
+    /// from this time, because the ttl in the store cannot have begun earlier.
     confirmed: AtomicU64,
     /// Whether the lock was released or lost. Empty while it is held.
     end: OnceLock<LeaseState>,
@@ -45,7 +46,8 @@ impl Lease {
         self.end.get().copied().unwrap_or(LeaseState::Held)
     }
 
-    /// A renewal that was sent at `sent` was confirmed.
+    /// Extends the lease after the store has confirmed a renewal that was sent at `sent`. A late
+    /// answer to an older renewal never shortens the lease.
     pub(crate) fn extend(&self, sent: Moment) {
         self.confirmed.fetch_max(sent.0, Ordering::AcqRel);
     }

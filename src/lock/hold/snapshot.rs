@@ -7,7 +7,7 @@ use super::{Duty, Hold};
 use crate::key::LockKey;
 use crate::store::{Holder, OwnerToken};
 
-/// A lock that was held when it was looked at.
+/// A copy of the state of one held lock, which inspection shows to the user.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldSnapshot {
     /// The lock's name in metrics.

@@ -128,7 +128,7 @@ impl Schedule {
         now.checked_sub(self.start_within).unwrap_or(now)
     }
 
-    /// The first tick after `time`.
+    /// The first time after `time` at which the job is due, including the schedule's offset.
     pub(super) fn after(&self, time: WallTime) -> Result<WallTime, NoTick> {
         let out_of_range = NoTick::Broken("its offset or its ticks are out of range");
         let time = time.checked_sub(self.offset).ok_or(out_of_range)?;
@@ -146,7 +146,7 @@ impl Schedule {
         Err(NoTick::Broken("its function has over 10,000 ticks in a second"))
     }
 
-    /// The function's first tick after `time`, without the offset.
+    /// Calls the user's schedule function for the first tick after `time`. The offset is not added.
     fn ask(&self, time: WallTime) -> Result<WallTime, NoTick> {
         // Some cron functions return the given time if that is a tick, so a later time is tried too.
         for nudge in [Duration::ZERO, MILLISECOND, Duration::from_secs(1)] {

@@ -28,7 +28,8 @@ pub(super) struct Ticker {
     /// created, because other processes may have run the earlier ticks. It advances whenever missed
     /// ticks are counted, so that none is counted twice.
     started: WallTime,
-    /// The last reading of both clocks.
+    /// The last reading of the wall clock and of the monotonic clock. If the two have advanced by
+    /// different amounts since, the wall clock was set.
     read: (WallTime, Moment),
 }
 

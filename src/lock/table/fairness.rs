@@ -85,7 +85,8 @@ impl Fairness {
         self.pause_until
     }
 
-    /// A command has acquired the lock.
+    /// Notes that this process has acquired the lock again. If other processes have had enough time
+    /// to take it since the last release, the count of consecutive turns starts again.
     pub(super) fn acquired(&mut self, sent: Moment, answered: Moment) {
         if sent >= self.chance_until {
             self.began = None;

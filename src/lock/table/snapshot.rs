@@ -12,7 +12,7 @@ use super::state::{Phase, Places};
 use crate::key::LockKey;
 use crate::store::OwnerToken;
 
-/// A request that was waiting when it was looked at.
+/// A copy of the state of one waiting request, which inspection shows to the user.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitingSnapshot {
     pub(crate) options: AcquireOptions,
@@ -26,7 +26,7 @@ pub(crate) struct WaitingSnapshot {
 }
 
 impl<H> Table<H> {
-    /// The hold that has this token.
+    /// Finds the lock that this process holds on `place` with `token`, if there is one.
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();

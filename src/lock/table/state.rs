@@ -38,7 +38,8 @@ pub(super) struct ClaimState<H> {
 pub(super) enum Phase {
     /// Another claim is ahead, so this one sends nothing. The store has no trace of its token.
     Waiting,
-    /// A hand-over to the claim is under way.
+    /// Another request of this process has sent a command that passes its lock to this claim, and
+    /// the store has not answered yet.
     Receiving,
     /// The claim makes attempts, or is about to take the lock that it has received.
     Asking,
@@ -55,7 +56,8 @@ pub(super) enum Phase {
     Lingering,
 }
 
-/// The places that a claim accepts.
+/// Which places of a key would satisfy a claim. A key with an `at_most` limit has several places,
+/// and an ordinary key has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
     /// The request wants this one numbered place of a limit. An ordinary lock without a limit
@@ -71,7 +73,7 @@ pub(super) struct WaitState {
     /// When the claim got its current token. It waits for the tokens of all requests that had ended
     /// before then to be removed.
     pub(super) token_since: Sequence,
-    /// The claim counts as one of `max_waiters`.
+    /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// If the request has not asked the table for its next step by this time, the claim is overdue:
     /// its future counts as no longer polled, see [`GRACE`]. While the claim is `Receiving`, this
