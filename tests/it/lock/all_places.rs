@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::{LockKey, LockSettings, Locker};
+use tower_redis_lock::{AcquireError, LockKey, LockSettings, Locker};
 
-use crate::doubles::scripted_store::ScriptedStore;
+use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
 use crate::doubles::{key, locker};
 use crate::support::eventually::{eventually, ms, secs};
 use crate::support::instances::instance;
@@ -129,4 +129,41 @@ async fn job_that_is_refused_or_dropped_leaves_no_place_and_no_gate() {
     tokio::time::timeout(ms(100), locker.acquire_all(&places)).await.unwrap_err();
     store.free_as(&places[2], &rival);
     eventually("no lock", secs(1), async || store.memory().is_empty()).await;
+}
+
+/// The first call gives its places back while it waits for another limit, and then needs them again.
+#[tokio::test(start_paused = true)]
+async fn call_that_takes_its_places_a_second_time_does_not_block_with_another_job() {
+    let locker = locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(60)));
+    let (other, places) = (key("a").at_most(NonZeroU8::MIN), limited(3).places());
+    let job = |keys: Vec<LockKey>| {
+        let locker = locker.clone();
+        Running::start(async move { locker.acquire_all(&keys).await.unwrap().release().await.unwrap() })
+    };
+    let holder = locker.acquire(&other).await.unwrap();
+    let first = job([vec![other], places.clone()].concat());
+    sleep(ms(1500)).await;
+    let client = locker.try_acquire(&places[1]).await.unwrap();
+    holder.release().await.unwrap();
+    sleep(ms(100)).await;
+    let second = job(places);
+    sleep(ms(100)).await;
+    client.release().await.unwrap();
+    sleep(ms(100)).await;
+    assert!(first.has_ended() && second.has_ended(), "the calls wait for each other");
+    tokio::join!(first.end(), second.end());
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_fails_at_once_while_the_store_is_known_to_be_down() {
+    let store = ScriptedStore::with_watch();
+    let locker = locker(store.clone(), LockSettings::builder());
+    store.always(Op::Acquire, Act::Hang);
+    for _ in 0..3 {
+        locker.acquire(&key("k")).await.unwrap_err();
+    }
+    let began = Instant::now();
+    let error = locker.acquire_all(&limited(4).places()).await.unwrap_err();
+    assert!(matches!(&error, AcquireError::Store(error) if error.is_outage()), "{error}");
+    assert_eq!(began.elapsed(), Duration::ZERO);
 }
