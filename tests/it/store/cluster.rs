@@ -481,12 +481,12 @@ async fn error_of_a_node_is_reported_although_the_others_do_not_answer() {
     for node in &mut cluster.nodes[1..] {
         node.pause().await;
     }
-    // The limit has to end while the store asks the two other nodes, for 250 ms each. So a busy
-    // machine can delay the answer of the first node beyond it.
+    // The limit has to end while the store asks the two other nodes, which it does for 300 ms after
+    // a pause. So a busy machine can delay the answer of the first node beyond the limit.
     check_in_one_of_four_rounds(async || {
         for _ in 0..5 {
             tokio::time::sleep(ms(200)).await;
-            let error = store.holder(&key("b"), ms(450)).await.unwrap_err();
+            let error = store.holder(&key("b"), ms(350)).await.unwrap_err();
             if error.kind() != StoreErrorKind::Auth {
                 return Err(error.to_string());
             }

@@ -59,7 +59,9 @@ async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_on
         let (released, kept) =
             (lasting.acquire(&key("released")).await.unwrap(), locker.acquire(&key("kept")).await.unwrap());
         kept.held().hold_at_least(secs(60));
-        for name in ["held", "released", "kept"] {
+        // This lock is not renewed during the test, so only a watch can notice its loss.
+        let watched = lasting.acquire(&key("watched")).await.unwrap();
+        for name in ["held", "released", "kept", "watched"] {
             group.replicas[0].until_key(name).await;
         }
         group.fail_over().await;
@@ -88,17 +90,17 @@ async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_on
         })
         .await;
 
-        tokio::time::sleep(secs(6)).await;
-        assert!(replica.pttl("held").await > 0, "renewed on the new master");
-        let () = replica.command(&["DEL", "held"]).await;
-        let deleted = Instant::now();
-        within("the loss on the new master", secs(10), held.held().lost()).await;
-        // Without a watch on the new master, the loss would wait up to 1.7 s for a renewal.
-        let noticed = deleted.elapsed();
-        if moved < secs(3) && noticed < ms(500) {
+        // The change of the master has all locks renewed once. The old master is demoted some
+        // seconds later, which does the same. The loss has to fall between the two.
+        tokio::time::sleep(secs(2)).await;
+        let () = replica.command(&["DEL", "watched"]).await;
+        let is_noticed = tokio::time::timeout(secs(3), watched.held().lost()).await.is_ok();
+        tokio::time::sleep(secs(4)).await;
+        assert!(replica.pttl("held").await > 0 && held.held().is_held(), "renewed on the new master");
+        if moved < secs(3) && is_noticed {
             Ok(())
         } else {
-            Err(format!("moved after {moved:?}, loss noticed after {noticed:?}"))
+            Err(format!("moved after {moved:?}, loss noticed: {is_noticed}"))
         }
     })
     .await;

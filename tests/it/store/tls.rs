@@ -160,7 +160,7 @@ async fn master_is_found_by_a_sentinel_over_tls() {
     }
 }
 
-/// The password is replaced, and all connections are closed, five times a second.
+/// The password is replaced, and all connections are closed, up to five times a second.
 #[tokio::test]
 async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
     let redis = RedisServer::start().await;
@@ -178,12 +178,15 @@ async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let held = locker.acquire(&key("held")).await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
+    let turns = Arc::new([const { AtomicUsize::new(0) }; 8]);
     let clients: Vec<_> = (0..8)
         .map(|number| {
             let (locker, key, stop) = (locker.clone(), key(&format!("k{number}")), Arc::clone(&stop));
+            let turns = Arc::clone(&turns);
             Running::start(async move {
                 while !stop.load(Ordering::Relaxed) {
                     locker.acquire(&key).await.unwrap().release().await.unwrap();
+                    turns[number].fetch_add(1, Ordering::SeqCst);
                     tokio::time::sleep(ms(1)).await;
                 }
             })
@@ -195,7 +198,16 @@ async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
         current.store(number, Ordering::SeqCst);
         let () = redis.command(&["ACL", "SETUSER", "app", &old]).await;
         let _killed: i64 = redis.command(&["CLIENT", "KILL", "USER", "app"]).await;
+        // A release that loses its new connection too rightly fails. So each client has to complete
+        // a whole turn before the connections are closed again, however busy the machine is.
+        for turns in turns.iter() {
+            turns.store(0, Ordering::SeqCst);
+        }
         tokio::time::sleep(ms(200)).await;
+        eventually("a turn of each client", secs(30), async || {
+            turns.iter().all(|turns| turns.load(Ordering::SeqCst) >= 2)
+        })
+        .await;
     }
     stop.store(true, Ordering::Relaxed);
     ends(clients).await;
