@@ -470,7 +470,12 @@ async fn error_of_a_node_is_reported_although_the_others_do_not_answer() {
     for node in &cluster.nodes[1..] {
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
     }
-    let store = RedisStore::new(&cluster.url().replace("://", "://app:secret@")).unwrap();
+    // Each login takes some time, so a retry that starts at the end of the limit always times out.
+    let slowly = || async {
+        tokio::time::sleep(ms(20)).await;
+        Ok(("app".to_owned(), "secret".to_owned()))
+    };
+    let store = RedisStore::builder(&cluster.url()).credentials(slowly).build().unwrap();
     // The first node refuses the user, so these succeed only when the owners are known.
     for name in ["c", "a"] {
         eventually("the owners to be known", secs(30), async || {
