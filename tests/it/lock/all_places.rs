@@ -14,7 +14,7 @@ use crate::doubles::{key, locker};
 use crate::support::eventually::{eventually, ms, secs};
 use crate::support::instances::instance;
 use crate::support::redis_server::RedisServer;
-use crate::support::running::Running;
+use crate::support::running::{Running, ends};
 
 fn limited(places: u8) -> LockKey {
     key("bookings").at_most(NonZeroU8::new(places).unwrap())
@@ -166,4 +166,35 @@ async fn job_fails_at_once_while_the_store_is_known_to_be_down() {
     let error = locker.acquire_all(&limited(4).places()).await.unwrap_err();
     assert!(matches!(&error, AcquireError::Store(error) if error.is_outage()), "{error}");
     assert_eq!(began.elapsed(), Duration::ZERO);
+}
+
+/// The fourth job finds no room among the waiters for the gate. If it took places without the gate,
+/// it and the fifth job would each get one.
+#[tokio::test(start_paused = true)]
+async fn job_beyond_max_waiters_does_not_block_with_a_later_job() {
+    let locker =
+        locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(60)).max_waiters(2));
+    let job = || {
+        let locker = locker.clone();
+        Running::start(async move {
+            let guards = locker.acquire_all(&limited(2).places()).await?;
+            sleep(ms(100)).await;
+            guards.release().await.unwrap();
+            Ok::<_, AcquireError>(())
+        })
+    };
+    let client = locker.acquire(&limited(2).places()[0]).await.unwrap();
+    let mut jobs = Vec::new();
+    for _ in 0..4 {
+        jobs.push(job());
+        sleep(ms(10)).await;
+    }
+    client.release().await.unwrap();
+    sleep(ms(50)).await;
+    jobs.push(job());
+    let results = tokio::time::timeout(secs(2), ends(jobs)).await.expect("no two jobs wait for each other");
+    assert!(
+        matches!(&results[..], [Ok(()), Ok(()), Ok(()), Err(error), Ok(())] if error.is_busy()),
+        "{results:?}"
+    );
 }
