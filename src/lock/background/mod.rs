@@ -18,7 +18,7 @@ mod watch;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::sync_channel;
 
 use futures_util::FutureExt;
@@ -87,9 +87,10 @@ pub(crate) struct Background(Arc<Shared>);
 
 struct Shared {
     mode: KeeperMode,
-    /// The id of the process that has started the background thread. A forked child has another id,
-    /// and no such thread, so comparing the ids reveals a fork.
-    process: u32,
+    /// The id of the process in which the background thread or task runs, or 0 while no task runs.
+    /// A forked child has another id, and nothing runs the task there, so comparing the ids reveals
+    /// a fork.
+    process: AtomicU32,
     clock: Clock,
     /// The store's handle for renewals. It has a connection of its own, so that other work cannot
     /// delay them.
@@ -114,7 +115,7 @@ impl Background {
     ) -> io::Result<Self> {
         let shared = Arc::new(Shared {
             mode,
-            process: std::process::id(),
+            process: AtomicU32::new(if mode == KeeperMode::Thread { std::process::id() } else { 0 }),
             clock,
             store: store.isolated(),
             schedule: Mutex::new(Schedule::new()),
@@ -193,9 +194,11 @@ impl Background {
         &self.0.backlog
     }
 
-    /// Whether this process is a fork of the one that has the thread. A fork copies no other thread.
+    /// Whether this process is a fork of the one that runs the background thread or task. A fork
+    /// copies no other thread, and the parent's runtime does not continue in the child.
     pub(crate) fn is_lost_by_fork(&self) -> bool {
-        self.0.mode == KeeperMode::Thread && self.0.process != std::process::id()
+        let process = self.0.process.load(Ordering::Relaxed);
+        process != 0 && process != std::process::id()
     }
 
     /// In [`KeeperMode::Task`], starts the background task on the current runtime if its last
@@ -246,6 +249,7 @@ impl Shared {
             && let Ok(runtime) = Handle::try_current()
             && !self.is_running.swap(true, Ordering::AcqRel)
         {
+            self.process.store(std::process::id(), Ordering::Relaxed);
             let running = Task(Arc::clone(self));
             runtime.spawn(async move { running.0.run().await });
         }
@@ -316,6 +320,7 @@ struct Task(Arc<Shared>);
 
 impl Drop for Task {
     fn drop(&mut self) {
+        self.0.process.store(0, Ordering::Relaxed);
         self.0.is_running.store(false, Ordering::Release);
     }
 }

@@ -5,7 +5,7 @@
 use fork::{Fork, fork, waitpid};
 use tokio::runtime::Builder;
 use tower_redis_lock::store::OwnerToken;
-use tower_redis_lock::{Locker, MemoryStore};
+use tower_redis_lock::{KeeperMode, Locker, MemoryStore};
 
 use crate::doubles::key;
 use crate::doubles::logged::Logged;
@@ -47,4 +47,23 @@ fn locker_that_was_built_before_a_fork_logs_that() {
         });
     };
     assert!(output.contains("ERROR") && output.contains("built before a fork"), "{output}");
+}
+
+#[test]
+fn locker_whose_background_task_runs_in_the_parent_logs_the_fork() {
+    let Some(output) = output_of_this_test() else {
+        let locker = Locker::builder(MemoryStore::new(), "p:").keeper(KeeperMode::Task).build().unwrap();
+        let lock_on_new_runtime = || {
+            let (logged, runtime) =
+                (Logged::start(), Builder::new_current_thread().enable_all().build().unwrap());
+            runtime.block_on(locker.with_lock(&key("k"), |_| async {})).unwrap();
+            (logged.text(), runtime)
+        };
+        // Without a running task, the child starts its own.
+        drop(lock_on_new_runtime());
+        in_a_fork(|| format!("ended: {}", lock_on_new_runtime().0.contains("built before a fork")));
+        let _runtime = lock_on_new_runtime();
+        return in_a_fork(|| format!("running: {}", lock_on_new_runtime().0.contains("built before a fork")));
+    };
+    assert!(output.contains("ended: false") && output.contains("running: true"), "{output}");
 }
