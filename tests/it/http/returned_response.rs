@@ -65,3 +65,19 @@ async fn success_is_replaced_if_the_token_was_deleted_after_a_drain_or_has_expir
     let statuses = tokio::join!(deleted, expired);
     assert_eq!(statuses, (StatusCode::INTERNAL_SERVER_ERROR, StatusCode::INTERNAL_SERVER_ERROR));
 }
+
+/// The inner layer would wait for its release, and the outer one would meanwhile stop it.
+#[tokio::test(flavor = "multi_thread")]
+async fn success_after_max_hold_of_an_outer_layer_passes_an_inner_layer() {
+    let redis = RedisServer::start().await;
+    let settings = || ttl_and_wait(secs(60), secs(20));
+    let outer = redis_locker(&redis.url(), "outer:", settings().max_hold(Some(secs(2))));
+    let inner = redis_locker(&redis.url(), "inner:", settings().max_hold(None));
+    let handler = service_fn(|_: Request<TestBody>| async {
+        tokio::task::block_in_place(|| std::thread::sleep(secs(3)));
+        done()
+    });
+    let service = LockLayer::new(outer, by_path).layer(LockLayer::new(inner, by_path).layer(handler));
+    assert_eq!(send(&service, post("/k")).await.status, StatusCode::OK);
+    redis.until_no_key("inner:/k", secs(20)).await;
+}
