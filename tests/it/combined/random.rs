@@ -28,6 +28,8 @@ use crate::support::running::{Running, ends};
 
 /// The last commands that were held back arrive this long after the last call.
 const LATE: Duration = ms(1500);
+/// The lock with which the crate probes a failing store expires within this time.
+const PROBE_TTL: Duration = ms(1100);
 
 /// A store, and the faults on the way to it.
 trait Network {
@@ -74,7 +76,13 @@ impl Network for ScriptedStore {
 
     async fn deliver_late_commands(&self, ledger: &Ledger<MemoryStore>) {
         while let Some(token) = self.deliver_held_back() {
-            ledger.note(&call_of(&token), "its attempt arrives on a closed connection");
+            if token.label().is_some() {
+                ledger.note(&call_of(&token), "its attempt arrives on a closed connection");
+            } else {
+                // The probe of an outage belongs to no call, and leaves its own key to expire.
+                ledger.note(FAULT, "an attempt of the probe arrives on a closed connection");
+                sleep(PROBE_TTL).await;
+            }
         }
     }
 
