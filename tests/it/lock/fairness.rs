@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use tower_redis_lock::store::LockStore;
+use tower_redis_lock::store::custom::Owned;
 use tower_redis_lock::{LockSettings, Locker};
 
 use crate::doubles::scripted_store::ScriptedStore;
-use crate::doubles::{key, locker};
+use crate::doubles::{Tune as _, key, locker};
 use crate::support::eventually::{ms, secs};
 use crate::support::lockers::{default_locker, redis_locker};
 use crate::support::proxy::Proxy;
@@ -165,4 +167,30 @@ async fn one_client_beside_clients_of_another_process_that_use_up_a_limit_gets_i
         check_other_process_gets_turns(4, ms(1), 1),
         check_other_process_gets_turns(8, ms(2), 2),
     );
+}
+
+/// The waiter asks whenever the lock is due to expire, and so meets its second holder twice.
+#[tokio::test(start_paused = true)]
+async fn waiter_that_has_met_one_of_many_short_holders_twice_still_notices_a_release_at_once() {
+    let (store, key) = (ScriptedStore::with_watch(), key("k"));
+    let own = locker(store.clone(), LockSettings::builder().max_wait(secs(600)).retry(secs(60), secs(60)));
+    let mut token = store.rival_takes(&key);
+    store.renew(Owned::new(&key, &token, secs(1)), ms(30)).await.unwrap();
+    let waiter = Running::start(async move { own.acquire(&crate::doubles::key("k")).await.unwrap() });
+    sleep(ms(20)).await;
+    store.free_as(&key, &token);
+    token = store.rival_takes(&key);
+    store.renew(Owned::new(&key, &token, secs(1)), ms(30)).await.unwrap();
+    sleep(ms(20)).await;
+    store.renew(Owned::new(&key, &token, secs(1)), secs(60)).await.unwrap();
+    sleep(ms(20)).await;
+    for _ in 0..10 {
+        store.free_as(&key, &token);
+        token = store.rival_takes(&key);
+        sleep(ms(2)).await;
+    }
+    store.free_as(&key, &token);
+    let freed = Instant::now();
+    let _guard = waiter.end().await;
+    assert!(freed.elapsed() < ms(5), "{:?}", freed.elapsed());
 }
