@@ -476,13 +476,17 @@ async fn error_of_a_node_is_reported_although_the_others_do_not_answer() {
         Ok(("app".to_owned(), "secret".to_owned()))
     };
     let store = RedisStore::builder(&cluster.url()).credentials(slowly).build().unwrap();
-    // The first node refuses the user, so these succeed only when the owners are known.
     for name in ["c", "a"] {
-        eventually("the owners to be known", secs(30), async || {
+        eventually("the other nodes to be known", secs(30), async || {
             store.holder(&key(name), secs(5)).await.is_ok()
         })
         .await;
     }
+    let by_owner = format!("command to {}", cluster.nodes[0].addr());
+    eventually("the refusing node to be known as an owner", secs(30), async || {
+        store.holder(&key("b"), secs(1)).await.unwrap_err().to_string().contains(&by_owner)
+    })
+    .await;
     for node in &mut cluster.nodes[1..] {
         node.pause().await;
     }
