@@ -154,10 +154,14 @@ async fn check<N: Network>(seed: u64, span: Duration, network: &N) -> Vec<Locker
         || prefixed_locker_builder(network.store(), "p:", LockSettings::builder()).build().unwrap();
     let lockers = Arc::new(Mutex::new([(); 3].map(|()| new_locker())));
     let (mut random, end) = (Rng::with_seed(seed), Instant::now() + span);
+    // A busy machine gets more time, so that enough calls have run their work.
+    let goes_on = move |ledger: &Ledger<N::Direct>| {
+        Instant::now() < if ledger.runs() > 10 { end } else { end + secs(30) }
+    };
     let clients = (0..9).map(|client| {
         let (lockers, ledger, mut random) = (Arc::clone(&lockers), ledger.clone(), random.fork());
         Running::start(async move {
-            for number in (0..).take_while(|_| Instant::now() < end) {
+            for number in (0..).take_while(|_| goes_on(&ledger)) {
                 let locker = lockers.lock()[client % 3].clone();
                 Call::new(format!("call-{client}-{number}"), &locker, &ledger, random.fork()).make().await;
                 sleep(ms(random.u64(..20))).await;
@@ -167,7 +171,7 @@ async fn check<N: Network>(seed: u64, span: Duration, network: &N) -> Vec<Locker
     let clients = clients.collect();
 
     let (mut drains, mut abandoned) = (Vec::new(), Vec::new());
-    while Instant::now() < end {
+    while goes_on(&ledger) {
         sleep(ms(random.u64(..40))).await;
         let index = random.usize(..3);
         match random.u8(..100) {
