@@ -73,6 +73,8 @@ fn every(period: Duration, first: Duration) -> Schedule {
 async fn each_tick_runs_once_and_in_time_on_three_instances() {
     let (store, runs, recorded) = (ScriptedStore::distant(ms(1)), Runs::default(), Recorded::start());
     let schedule = Schedule::every(secs(5)).unwrap();
+    // Begin between two ticks, whatever the time is. Just before one, the first run would delay the second.
+    sleep(ms(7500 - UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 % 5000)).await;
     let _instances = [(); 3].map(|()| runs.instance(&store, &schedule, succeeds));
     runs.until(20).await;
     sleep(secs(1)).await;
