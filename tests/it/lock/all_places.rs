@@ -198,3 +198,24 @@ async fn job_beyond_max_waiters_does_not_block_with_a_later_job() {
         "{results:?}"
     );
 }
+
+/// While the call waits for its limited key, it gives its named places back, and that key gets one.
+#[tokio::test(start_paused = true)]
+async fn call_for_a_limit_and_some_of_its_places_does_not_wait_for_itself() {
+    for name in ["bookings", "uploads"] {
+        for limit in 2..=4 {
+            let limited = key(name).at_most(NonZeroU8::new(limit).unwrap());
+            let (store, places) = (ScriptedStore::with_watch(), limited.places());
+            let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(20)));
+            let rival = store.rival_takes(&places[0]);
+            let keys = [&[limited], &places[1..]].concat();
+            let rival_ends = async {
+                sleep(secs(5)).await;
+                store.free_as(&places[0], &rival);
+            };
+            let began = Instant::now();
+            let (result, ()) = tokio::join!(locker.acquire_all(&keys), rival_ends);
+            assert!(result.is_ok() && began.elapsed() < secs(6), "{limit} {name}: {result:?}");
+        }
+    }
+}
