@@ -137,13 +137,16 @@ impl WakeUps {
 
     /// Notes whether the lock has got a new holder between the request's last two attempts. If it
     /// has, the reported changes are real, and the watch may read the key at once after many more
-    /// of them. If not, the watch does so only a few more times, and then reads at a limited rate.
+    /// of them. If not, that allowance shrinks to a quarter, until only a few are left and the watch
+    /// reads at a limited rate. It does not shrink at once, because two quick attempts can meet the
+    /// same holder of a busy lock, and a slowed watch would miss the moment in which that is free.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
+        let free_reports = &self.signals.free_reports;
         if has_changed {
-            self.signals.free_reports.store(FREE_WHILE_BUSY, Ordering::Relaxed);
+            free_reports.store(FREE_WHILE_BUSY, Ordering::Relaxed);
         } else {
-            self.signals.free_reports.fetch_min(few, Ordering::Relaxed);
+            free_reports.fetch_min(few.max(free_reports.load(Ordering::Relaxed) / 4), Ordering::Relaxed);
         }
     }
 

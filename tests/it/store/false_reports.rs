@@ -53,6 +53,30 @@ async fn waiter_sends_few_scripts_whatever_the_server_reports() {
     }
 }
 
+/// A new holder lets the watch trust the reports again, but not for long.
+#[tokio::test]
+async fn waiter_sends_few_scripts_for_each_short_turn_whatever_the_server_reports() {
+    const TURNS: u32 = 25;
+    for condition in [FAILED_SET_NX, EACH_READ] {
+        let redis = RedisServer::start().await;
+        redis.rival_takes("p:k").await;
+        let locker = instance(&reporting(&redis, condition));
+        let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
+        sleep(secs(1)).await;
+        let scripts = async || redis.calls().await["eval"];
+        let (before, began) = (scripts().await, Instant::now());
+        for turn in 0..TURNS {
+            let () = redis.command(&["SET", "p:k", &format!("rival_{turn}"), "PX", "60000"]).await;
+            sleep(ms(80)).await;
+        }
+        let sent = (scripts().await - before) as f64;
+        let allowed = 30.0 * (f64::from(TURNS) + began.elapsed().as_secs_f64());
+        assert!(sent < allowed, "{sent} scripts after {condition}");
+        let () = redis.command(&["DEL", "p:k"]).await;
+        waiter.end().await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn holder_notices_a_loss_without_a_renewal_whatever_the_server_reports() {
     for condition in [FAILED_SET_NX, EACH_READ] {
