@@ -15,7 +15,6 @@ concurrency:
 
 env:
   CARGO_INCREMENTAL: "0"
-  CARGO_PROFILE_DEV_DEBUG: "false"
 
 jobs:
   # A pull request gets the two commands of .ci/run. The weekly run adds the steps for a release.

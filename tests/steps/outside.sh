@@ -6,6 +6,7 @@
 build_outside() {
   outside=$(mktemp -d "${work:?}/outside.XXXXXX")
   export CARGO_TARGET_DIR=$outside/target CARGO_BUILD_BUILD_DIR=${target:?}
+  export CARGO_INCREMENTAL=0 # they are compiled only once
 }
 
 readme_block() { # LANGUAGE: prints the first block of code in it
@@ -82,8 +83,7 @@ build_release() { # COMMIT EXAMPLE...
   sed -i -E "/^(plotters|rslock) /d; s/^version = .*/version = \"0.0.0-commit-$1\"/" "$source/Cargo.toml"
   mkdir -p "$target/releases"
   for example in "${@:2}"; do
-    # A release is compiled only once, so an incremental build would only cost time.
-    (cd "$source" && CARGO_INCREMENTAL=0 cargo build --example "$example")
+    (cd "$source" && cargo build --example "$example")
     # In two steps, so that an interrupted run leaves no incomplete program.
     cp "$outside/target/debug/examples/$example" "$target/releases/part"
     mv "$target/releases/part" "$target/releases/$example-$1"

@@ -17,6 +17,8 @@ examples_are_built=
 export ORDERS=$target/debug/examples/orders
 export PATH=$PATH:/usr/sbin # Debian's folder for nutcracker
 export PYTHONDONTWRITEBYTECODE=1
+# As in Cargo.toml. With another profile, programs outside of the workspace would compile each dependency again.
+export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
 
 build_examples() {
   [ -n "$examples_are_built" ] || cargo build --examples || return
