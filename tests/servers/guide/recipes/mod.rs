@@ -8,6 +8,7 @@ mod cool_down;
 mod errors;
 mod handler;
 mod import;
+mod last_scrape;
 mod leader;
 mod nightly;
 mod payment;

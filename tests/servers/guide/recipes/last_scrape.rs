@@ -1,0 +1,52 @@
+//! "Metrics during a shutdown" in `guide/metrics.md`.
+
+use std::time::{Duration, Instant};
+
+use axum::{Router, routing::post};
+use test_support::doubles::key;
+use test_support::eventually::{ms, secs};
+use test_support::http::{HttpClient, Version};
+use test_support::process::output_of_this_test;
+use test_support::running::Running;
+use tokio::net::TcpListener;
+use tower_redis_lock::telemetry::prometheus::install_all;
+use tower_redis_lock::{LockLayer, Locker, MemoryStore, ShutdownReport};
+
+use super::{Server, Work, check_recipe};
+
+async fn wait_for_a_scrape(report: ShutdownReport, scrape_interval: Duration) {
+    if report.stopped() > 0 {
+        tokio::time::sleep(scrape_interval + Duration::from_secs(1)).await;
+    }
+}
+
+#[test]
+fn recipe_is_that_of_the_guide() {
+    let guide = include_str!("../../../../guide/metrics.md");
+    check_recipe(guide, "fn wait_for_a_scrape", include_str!("last_scrape.rs"));
+}
+
+/// Runs in a process of its own, because it installs the global recorder.
+#[tokio::test]
+async fn handler_that_the_drain_has_stopped_can_be_scraped_for_one_more_interval() {
+    if let Some(output) = output_of_this_test() {
+        return assert!(output.contains("ok. 1 passed"), "{output}");
+    }
+    let metrics = Server::start(Router::new().route_service("/metrics", install_all().unwrap())).await;
+    let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
+    let locks = LockLayer::new(locker.with_name("orders"), key("order"));
+    let app = Router::new().route("/", post(async || Work::run().await.unwrap()).route_layer(locks));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = HttpClient::new(listener.local_addr().unwrap(), Version::H1);
+    let _request = Running::start(async move { client.send(http::Method::POST, "/").await });
+
+    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    let report = locker.serve_until(Work::until_started(1), ms(500), server).await.unwrap();
+    let ended = Instant::now();
+    wait_for_a_scrape(report, secs(1)).await;
+    assert!(ended.elapsed() > secs(1));
+    // The series that `TowerLockHeldLeak` reads.
+    let stopped = r#"tower_lock_lost_total{lock="orders",reason="max_hold"} 1"#;
+    let scrape = metrics.http.get("/metrics").await;
+    assert!(scrape.text().lines().any(|line| line == stopped), "{}", scrape.text());
+}
