@@ -27,7 +27,8 @@ use crate::telemetry::RejectionStatus;
 /// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start. So
 /// a handler that acquires a further lock should do so before it changes anything.
 ///
-/// An axum handler can return it. All errors of a lock convert into it:
+/// An axum handler can return it, and an error type of your own can store it and answer with its
+/// `into_response`. All errors of a lock convert into it:
 ///
 /// ```
 /// use tower_redis_lock::{HeldLock, Rejection};

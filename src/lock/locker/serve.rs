@@ -44,7 +44,8 @@ impl Locker {
     ///
     /// So this returns at most 22 s after the signal if `limit` is 20 s. With a short `limit`, it can take
     /// 0.5 s and two `command_timeout`s longer than that limit. A server that has not ended is dropped,
-    /// with a warning.
+    /// with a warning. On a route with two lock layers, a handler that ends just before `limit` can
+    /// still get 500.
     ///
     /// For two servers, call this once, and join them in `server`: the
     /// [guide](crate::guide::layers#shut-down) shows how.
