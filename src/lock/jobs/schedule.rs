@@ -132,7 +132,7 @@ impl Schedule {
     ///
     /// The locks of a run expire after half of the window, if that is less than the ttl, so that a run
     /// whose process is killed can be repeated. With a value below a minute, a long run therefore
-    /// survives only a shorter outage of the store.
+    /// survives only a shorter outage of the store. A window of up to 3 s is too short to repeat a killed run.
     #[must_use]
     pub fn start_within(self, start_within: Duration) -> Self {
         Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
@@ -143,6 +143,9 @@ impl Schedule {
     /// Every start counts, also that of a run which crashes or is stopped by a deployment. With 1, a
     /// run that has sent half of its e-mails is not repeated. Zero is logged as an error, and counts as 1.
     /// Instances of version 0.1.3 neither count their tries nor keep this limit.
+    ///
+    /// The store counts the tries of only one tick. If an instance whose clock is ahead has begun the next
+    /// tick, the others assume that theirs has had one try. A limit above 1 can then be exceeded.
     ///
     /// After a failure, the job pauses for a tenth of the [window](Self::start_within). If that
     /// leaves no time for `max_tries` tries, the pause is shorter.

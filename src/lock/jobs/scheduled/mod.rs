@@ -84,8 +84,11 @@ impl Locker {
     ///
     /// The *window* of a tick is `start_within`, or the time until the next tick if that is shorter. The
     /// locks of a killed process expire after half of the window, or after the ttl if that is shorter.
-    /// They last for at least 3 s, and for at least three `command_timeout`s. A run holds two locks, the
-    /// key and a mark of its tick, so the log of a drain or of a loss has two lines for it.
+    /// The job never shortens the ttl below 3 s or three `command_timeout`s. If the window is no longer than
+    /// that, a killed run is not repeated, and its locks expire after half of the period instead.
+    ///
+    /// A run holds two locks, the key and a mark of its tick, so the log of a drain or of a loss has two
+    /// lines for it.
     ///
     /// A run that hangs prevents all later ones. To limit it, set
     /// [`max_hold`](crate::LockSettingsBuilder::max_hold), which counts as a failure.

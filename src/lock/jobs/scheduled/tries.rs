@@ -72,7 +72,7 @@ impl Tries {
         let count = self.count(record);
         // Only the newest tick runs, because two ticks would keep resetting each other's tries. But a
         // later tick that is not due here comes from a clock that is ahead. If the work always fails on
-        // that instance, the job would never run, so this instance still gets one try.
+        // that instance, the job would never run, so this instance may try if it has not tried yet.
         let is_superseded = record.is_some_and(|record| {
             record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(clock.wall_time()))
         });

@@ -104,6 +104,23 @@ async fn failing_instance_whose_clock_is_ahead_does_not_stop_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_try_is_not_repeated_after_an_instance_whose_clock_is_ahead_has_begun_the_next_tick() {
+    for (period, ahead) in [(5, 1), (5, 6), (5, 12), (60, 90), (60, 290)] {
+        let (service, schedule) = (Service::at(ms(500)), every(secs(period)).max_tries(1));
+        let clock = Clock::tokio_at(at(ms(500) + secs(ahead)));
+        let _ahead = service.start_with(clock, &LockKey::of_job("bills"), &schedule, fails);
+        // These instances start at all times of a period, and remember no try.
+        for _ in 0..100 {
+            let _instance = service.start(&schedule, fails);
+            sleep(secs(period) / 10).await;
+        }
+        let ticks = service.ticks();
+        let distinct = std::collections::BTreeSet::from_iter(&ticks).len();
+        assert!(distinct >= 10 && distinct == ticks.len(), "{period} s, {ahead} s ahead: {ticks:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn instance_that_has_failed_the_only_try_leaves_the_next_ticks_to_another_one() {
     let (service, schedule) = (Service::at(Duration::ZERO), every(secs(10)).max_tries(1));
     let _broken = service.start(&schedule, fails);
