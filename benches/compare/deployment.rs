@@ -46,6 +46,14 @@ impl Deployment {
         Self::of(server.url(), vec![server])
     }
 
+    /// Asks the server for its setting, because an option on its command line would override the file.
+    pub(crate) async fn with_aof() -> Self {
+        let single = Self::single("appendonly yes").await;
+        let info: String = single.servers[0].run(&["INFO", "persistence"]).await;
+        assert!(info.contains("aof_enabled:1"), "the server has no AOF");
+        single
+    }
+
     /// A master and a replica. With a `lag`, they are connected by a network that can be cut.
     async fn replicated(lag: Option<Duration>) -> Self {
         let master = Server::start_with(SYNC_AT_ONCE).await;

@@ -80,7 +80,7 @@ pub(crate) enum Replication {
 impl Event {
     pub(crate) async fn deploy(self) -> Deployment {
         match self {
-            Self::Restart(_, Data::Aof) => Deployment::single("appendonly yes").await,
+            Self::Restart(_, Data::Aof) => Deployment::with_aof().await,
             Self::Restart(..) | Self::ClientKill => Deployment::single("").await,
             Self::SentinelCrash(down_after, replication) => {
                 let lag = match replication {

@@ -313,7 +313,7 @@ fn spawn(port: u16, folder: &std::path::Path, arguments: &[String]) -> Process {
     }
     command
         .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
-        .args(["--save", "", "--appendonly", "no"])
+        .args(["--save", ""])
         .arg("--dir")
         .arg(folder)
         .args(arguments);
