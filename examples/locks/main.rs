@@ -92,8 +92,9 @@ enum Command {
     /// List the scheduled jobs: the state of each, who runs it since when, and its last success
     ///
     /// STATE describes the newest try: running, succeeded, failed, stopped (by a shutdown or the loss
-    /// of its lock) or crashed. A killed run counts as running until its locks have expired. "held"
-    /// means that something else than a scheduled run holds the job's key, such as a run by hand.
+    /// of its lock) or crashed (killed or aborted). A killed run counts as running until its locks have
+    /// expired. "held" means that the job's key is held without a running try: by a run by hand, or
+    /// briefly by an instance before or after its try.
     /// SINCE is when that try began or ended, and BY whether a name or a key identifies the job.
     /// LAST SUCCESS is the tick of the newest run that has succeeded. Times are UTC.
     ///

@@ -26,7 +26,7 @@ impl LockKey {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
     /// if locker.try_with_lock(&LockKey::of_job("bills"), |_held| send_bills()).await?.is_none() {
-    ///     println!("the job is running already");
+    ///     println!("the job is busy");
     /// }
     /// # Ok(())
     /// # }

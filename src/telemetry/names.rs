@@ -88,7 +88,7 @@ catalogue! {
     LEADER = "tower_lock_leader", Gauge(lock),
         "1 while this process leads, otherwise 0. Exists from the first call of run_as_leader.";
     JOB_RUNS = "tower_lock_job_runs_total", Counter(lock, outcome: RunOutcome),
-        "Runs of run_on_schedule and run_once in this process. stopped: by a loss or a shutdown. Only for jobs.";
+        "Runs of run_on_schedule and run_once in this process. stopped: by a loss, a shutdown or an abort. Only for jobs.";
     JOB_MISSED_TICKS = "tower_lock_job_missed_ticks_total", Counter(lock),
         "Ticks whose time to start has passed without a success. Every instance can count the same tick, so do not sum them. Only for schedules.";
     JOB_LAST_SUCCESS = "tower_lock_job_last_success_timestamp_seconds", Gauge(lock),

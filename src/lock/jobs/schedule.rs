@@ -132,7 +132,10 @@ impl Schedule {
     ///
     /// The locks of a run expire after half of the window, if that is less than the ttl, so that a run
     /// whose process is killed can be repeated. With a value below a minute, a long run therefore
-    /// survives only a shorter outage of the store. A window of up to 3 s is too short to repeat a killed run.
+    /// survives only a shorter outage of the store.
+    ///
+    /// A killed run is repeated only if its locks expire within the window. The job does not shorten
+    /// the ttl below 3 s, so a window of a few seconds is often too short for that.
     #[must_use]
     pub fn start_within(self, start_within: Duration) -> Self {
         Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
@@ -159,6 +162,9 @@ impl Schedule {
     /// Without it, a new job runs at once if its last tick was less than
     /// [`start_within`](Self::start_within) ago. Give all instances the same time, such as that at
     /// which a tenant was created. With `SystemTime::now()`, a restart would drop a tick that is due.
+    ///
+    /// A second call replaces the time. To [change the schedule](crate::guide::jobs#change-a-schedule)
+    /// of a tenant's job, pass the later of the two times, as in `created_at.max(midnight)`.
     #[must_use]
     pub fn not_before(self, time: WallTime) -> Self {
         Self { not_before: Some(time), ..self }

@@ -6,9 +6,12 @@ use tower_redis_lock::{LockKey, Locker, Schedule};
 use super::{End, JOBS, MINUTE, Service, Work, at, check_recipe};
 
 async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
-    match locker.try_with_lock(&LockKey::of_job("bills"), |_held| send_bills()).await? {
+    let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
+    let run = async move { locker.try_with_lock(&key, |_held| send_bills()).await };
+    // In a task of its own, so that the run continues if a handler's client disconnects.
+    match tokio::spawn(run).await?? {
         Some(sent) => Ok(format!("{} bills sent", sent?)),
-        None => Ok("the job is running already".to_owned()),
+        None => Ok("the job is busy: try again later".to_owned()),
     }
 }
 
@@ -40,7 +43,7 @@ async fn tick_waits_for_a_run_by_hand_and_then_excludes_another_one() {
     assert_eq!(by_hand.end().await, "3 bills sent");
 
     Work::until_started(2).await;
-    assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "the job is running already");
+    assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "the job is busy: try again later");
     assert_eq!(Work::started(), 2);
 }
 
@@ -54,4 +57,28 @@ async fn run_by_hand_starts_in_the_pause_after_a_failure_and_the_tick_is_still_r
     assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "3 bills sent");
     service.sleep_until(at(1, 50)).await;
     assert_eq!(Work::started(), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_by_hand_has_the_name_of_its_job_and_continues_when_its_caller_is_dropped() {
+    let service = Service::starting_at(at(0, 0));
+    let locker = service.instance();
+    assert!(tokio::time::timeout(MINUTE, bill_by_hand(&locker)).await.is_err());
+    service.sleep_until(at(0, 20)).await;
+    let inspection = locker.inspect();
+    assert_eq!(inspection.held().iter().map(|held| held.lock()).collect::<Vec<_>>(), ["bills"]);
+
+    Work::end(End::Success);
+    service.sleep_until(at(0, 21)).await;
+    assert_eq!((Work::started(), service.store.is_empty()), (1, true));
+}
+
+#[tokio::test(start_paused = true)]
+async fn panic_in_a_run_by_hand_is_an_error_and_frees_the_job() {
+    let service = Service::starting_at(at(0, 0));
+    Work::end(End::Panic);
+    Work::end(End::Success);
+    assert!(bill_by_hand(&service.instance()).await.is_err());
+    service.sleep_until(at(0, 1)).await;
+    assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "3 bills sent");
 }

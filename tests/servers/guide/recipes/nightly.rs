@@ -97,6 +97,18 @@ async fn tick_that_moves_earlier_does_not_run_that_day() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn not_before_midnight_gives_one_run_each_day_only_if_deployed_after_the_run() {
+    for (old, new) in [(2, 4), (4, 2)] {
+        let runs = async |deployed| {
+            runs_around(daily_at(old), deployed, ("bills", daily_at(new).not_before(at(24, 0)))).await
+        };
+        let (today, tomorrow) = (at(old.into(), 0), at((24 + new).into(), 0));
+        assert_eq!(runs(today + HOUR / 2).await, [today, tomorrow]);
+        assert_eq!(runs(today - HOUR / 2).await, [tomorrow]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn renamed_job_repeats_the_tick_unless_it_has_not_before() {
     let runs = async |name, new| runs_around(daily_at(2), at(2, 30), (name, new)).await;
     assert_eq!(runs("bills", daily_at(2)).await, [at(2, 0), at(26, 0)]);
