@@ -3,11 +3,12 @@
 
 # The commits whose API and stored format are kept, oldest first.
 releases=(
-  e6190f87965b3fe5e49b5125cddcdc1686648f3e
-  7b3d18be936e6e22652905ca12de456b9f543db1
-  ee4acefbdc75d43617eb0fb57fdc5738440bdaf5
-  774e89d6f21eee7ea89a9dc22435aee42a72033e
-  b4054152f88ba820ca67a62e8c3b25ecc16a5aca
+  e6190f87965b3fe5e49b5125cddcdc1686648f3e # 0.1.0, an earlier state
+  7b3d18be936e6e22652905ca12de456b9f543db1 # 0.1.0
+  ee4acefbdc75d43617eb0fb57fdc5738440bdaf5 # 0.1.1
+  774e89d6f21eee7ea89a9dc22435aee42a72033e # 0.1.2
+  b4054152f88ba820ca67a62e8c3b25ecc16a5aca # 0.1.3
+  15cca8eb63c750030a0f1f6b943aff50a2fbb8d9 # 0.1.4
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
