@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# usage: draw.sh FRAMES.json DASHBOARDS_DIR: draws overview.png and detail.png there from the answers in FRAMES.json.
+# usage: draw.sh FRAMES.json DASHBOARDS_DIR
+# Draws overview.png, overview-top.png and detail.png there, from the query results in FRAMES.json.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 frames=$1
@@ -7,7 +8,7 @@ out=$2
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$here"
-programs=(chromium=chromium pngquant=pngquant jq=jq npm=npm)
+programs=(chromium=chromium pngquant=pngquant pamcut=netpbm jq=jq npm=npm)
 [[ $(fc-list) == *Inter* ]] || programs+=(Inter=fonts-inter)
 ../../../tests/install.sh "${programs[@]}"
 [ -d node_modules/@grafana/ui ] || npm ci --ignore-scripts --legacy-peer-deps --no-audit --no-fund
@@ -37,4 +38,7 @@ for name in overview detail; do
         --screenshot="$work/$name.png" "file://$work/page.html" >"$work/chromium.log" 2>&1 || { cat "$work/chromium.log"; exit 1; }
     pngquant --force --speed 1 --output "$out/$name.png" 96 "$work/$name.png"
 done
-ls -l "$out/overview.png" "$out/detail.png"
+# The crate's README shows the first two rows. 36 and 52 are ROW and HEADER in main.jsx.
+height=$(jq '[.panels[] | select(.type == "row")][2].gridPos.y * 36 + 52' "$out/tower-lock-overview.json")
+pngtopam "$out/overview.png" | pamcut -height "$height" | pnmtopng >"$out/overview-top.png"
+ls -l "$out"/{overview,overview-top,detail}.png
