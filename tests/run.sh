@@ -6,7 +6,8 @@
 #   tests/run.sh --all     both, and the steps for a release
 #   tests/run.sh STEP...   only these; CONTRIBUTING.md says what each one checks
 #
-# A step that fails does not stop the others.
+# A step that fails does not stop the others. With --install as the first argument, the script only
+# installs the programs of the steps. Nothing else needs root.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 command -v cargo >/dev/null || { echo "the checks need Rust: cargo is not on the PATH" >&2; exit 1; }
@@ -49,6 +50,11 @@ run_in_lanes() {
   run "${alone[@]}"
 }
 
+only_install=
+if [ "${1:-}" = --install ]; then
+  only_install=yes
+  shift
+fi
 known=(tests "${checks[@]}" "${release[@]}")
 case "$*" in
   "") steps=(tests) ;;
@@ -74,6 +80,7 @@ for step in "${steps[@]}"; do
   exit 2
 done
 install_programs_for "${steps[@]}" || exit 1
+[ -z "$only_install" ] || exit 0
 
 work=$(mktemp -d) || exit
 background=

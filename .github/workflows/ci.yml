@@ -1,6 +1,8 @@
 name: CI
 
 on:
+  push:
+    branches: [main]
   pull_request:
   schedule:
     - cron: "17 3 * * 1" # each Monday
@@ -10,14 +12,14 @@ permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 env:
   CARGO_INCREMENTAL: "0"
 
 jobs:
-  # A pull request gets the two commands of .ci/run. The weekly run adds the steps for a release.
+  # A change gets the two commands of .ci/run. The weekly run adds the steps for a release.
   check:
     name: ./tests/run.sh ${{ matrix.arguments }}
     runs-on: ubuntu-24.04
@@ -25,14 +27,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        arguments: ${{ fromJSON(github.event_name == 'pull_request' && '["", "--checks"]' || '["--all"]') }}
+        arguments: ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["", "--checks"]' || '["--all"]') }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0 # some steps compare with earlier releases
           persist-credentials: false
       - run: rustup toolchain install stable --profile default && rustup default stable
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         if: matrix.arguments != ''
         with:
           init-shell: none

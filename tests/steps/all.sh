@@ -10,7 +10,7 @@ install_programs_for() { # STEP...
   for step in "$@"; do
     case $step in
       tests | versions)
-        programs+=("${redis[@]}" curl=curl nutcracker=nutcracker haproxy=haproxy lua5.4=lua5.4)
+        programs+=("${redis[@]}" curl=curl nutcracker=nutcracker haproxy=haproxy nginx=nginx lua5.4=lua5.4)
         [ "$(uname)" != Linux ] || programs+=(faketime=faketime)
         ;;
       chaos | portable-clock) programs+=("${redis[@]}") ;;

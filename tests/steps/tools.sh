@@ -16,7 +16,7 @@ target=$(cargo metadata --no-deps --format-version 1 | sed 's/.*"target_director
 micromamba=${MAMBA_EXE:-micromamba}
 examples_are_built=
 export ORDERS=$target/debug/examples/orders
-export PATH=$PATH:/usr/sbin # Debian's folder for nutcracker
+export PATH=$PATH:/usr/sbin # Debian's folder for nutcracker, HAProxy and nginx
 export PYTHONDONTWRITEBYTECODE=1
 # As in Cargo.toml. With another profile, programs outside of the workspace would compile each dependency again.
 export CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
