@@ -8,12 +8,12 @@ use axum::{Router, body::Body, routing::post};
 use http::{Request, StatusCode};
 use test_support::eventually::{eventually, eventually_some, secs, within};
 use test_support::history::now_us;
-use test_support::lockers::{default_locker, redis_locker, ttl_and_wait};
+use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
 use tower_redis_lock::{
-    AcquireError, HeaderKey, HeldLock, JoinedKey, LockKey, LockLayer, Locker, OwnerLabel, PathKey,
-    RedisStore, RouteKey, Schedule,
+    AcquireError, HeaderKey, HeldLock, JoinedKey, LockKey, LockLayer, OwnerLabel, PathKey, RedisStore,
+    RouteKey, Schedule,
 };
 
 const RUNNING: &str = "0123456789ab4def8123456789abcdef:old-1/request-7";
@@ -53,7 +53,7 @@ async fn key_is_the_prefix_and_the_escaped_parts_and_holds_a_random_token() {
         ("", LockKey::new("x".repeat(257)), &cut),
         ("", LockKey::hashed("secret"), hashed),
     ] {
-        let guard = default_locker(&redis.url(), prefix).acquire(&key.unwrap()).await.unwrap();
+        let guard = tolerant_locker(&redis.url(), prefix).acquire(&key.unwrap()).await.unwrap();
         check_token(&redis.get(expected).await.expect(expected), "4", "");
         assert!((1..=30_000).contains(&redis.pttl(expected).await));
         guard.release().await.unwrap();
@@ -64,7 +64,7 @@ async fn key_is_the_prefix_and_the_escaped_parts_and_holds_a_random_token() {
 #[tokio::test]
 async fn request_stores_the_key_of_its_extractor_and_the_labels_of_instance_and_request() {
     let redis = RedisServer::start().await;
-    let builder = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop:");
+    let builder = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop:", tolerant());
     let locker = builder.owner(OwnerLabel::new("new-1").unwrap()).build().unwrap();
     let route = || RouteKey::new("order:{id}").unwrap();
     let path = PathKey::new("/{id}", "order:{id}").unwrap();
@@ -88,7 +88,7 @@ async fn request_stores_the_key_of_its_extractor_and_the_labels_of_instance_and_
 #[tokio::test]
 async fn stored_tokens_exclude_and_are_read_with_their_label_and_state() {
     let redis = RedisServer::start().await;
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     for (token, label, is_finished) in [(RUNNING, "old-1/request-7", false), (FINISHED, "old-1", true)] {
         let () = redis.command(&["SET", "shop:order:42", token, "PX", "60000"]).await;
         assert!(matches!(locker.try_acquire(&order()).await, Err(AcquireError::Contended(_))));
@@ -103,7 +103,7 @@ async fn stored_tokens_exclude_and_are_read_with_their_label_and_state() {
 async fn finished_job_keeps_its_token_with_version_8_for_the_rest_of_the_time() {
     let redis = RedisServer::start().await;
     let job = async |_| redis.get("shop:order:42").await.ok_or(());
-    let run = default_locker(&redis.url(), "shop:").run_once(&order(), secs(600), job).await;
+    let run = tolerant_locker(&redis.url(), "shop:").run_once(&order(), secs(600), job).await;
     let mut token = run.unwrap().unwrap().unwrap();
     token.replace_range(12..13, "8");
     assert_eq!(redis.get("shop:order:42").await, Some(token));
@@ -118,7 +118,7 @@ async fn places_and_fencing_counters_are_named_so_that_they_share_the_slot_of_th
         ("{a}", ["fence:shop:{a}:", "shop:place:2:shop:{a}:", "shop:{a}"]),
         ("a}", ["fence:{16798}shop:a}}", "shop:a}", "shop:place:2:{16798}shop:a}}"]),
     ] {
-        let locker = default_locker(&redis.url(), "shop:");
+        let locker = tolerant_locker(&redis.url(), "shop:");
         let key = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap());
         let guards = [locker.acquire(&key).await.unwrap(), locker.acquire(&key).await.unwrap()];
         guards[0].held().fencing_token().await.unwrap();
@@ -134,7 +134,7 @@ async fn places_and_fencing_counters_are_named_so_that_they_share_the_slot_of_th
 async fn fencing_token_is_the_time_in_microseconds_or_continues_a_greater_counter() {
     const COUNTER: &str = "fence:{shop:order:42}";
     let redis = RedisServer::start().await;
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     let next = async || {
         let guard = locker.acquire(&order()).await.unwrap();
         let token = guard.held().fencing_token().await.unwrap();
@@ -159,8 +159,8 @@ async fn queue_has_a_header_and_a_line_for_each_waiting_process() {
         [("a", "shop:queue:{shop:a}"), ("{a}", "shop:queue:shop:{a}:"), ("a}", "shop:queue:{16798}shop:a}}")]
     {
         let key = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap());
-        let _guards = default_locker(&redis.url(), "shop:").acquire_all(&key.places()).await.unwrap();
-        let waiter = default_locker(&redis.url(), "shop:").with_owner(OwnerLabel::new("new-1").unwrap());
+        let _guards = tolerant_locker(&redis.url(), "shop:").acquire_all(&key.places()).await.unwrap();
+        let waiter = tolerant_locker(&redis.url(), "shop:").with_owner(OwnerLabel::new("new-1").unwrap());
         let text = tokio::select! {
             result = waiter.acquire_within(&key, secs(60)) => panic!("{result:?}"),
             text = eventually_some("the queue", secs(10), async || redis.get(name).await) => text,
@@ -181,7 +181,7 @@ async fn queue_has_a_header_and_a_line_for_each_waiting_process() {
 #[tokio::test]
 async fn release_offers_the_lock_to_the_oldest_stored_entry_that_accepts_its_place() {
     let redis = RedisServer::start().await;
-    let guard = default_locker(&redis.url(), "shop:").acquire(&order()).await.unwrap();
+    let guard = tolerant_locker(&redis.url(), "shop:").acquire(&order()).await.unwrap();
     let queue =
         format!("2 2000 0 0\n-5 2000 2000 2 2 second-place\n7 2000 2000 1 3 {RUNNING}\n9 2000 50 1 1 later");
     let () = redis.command(&["SET", "shop:queue:{shop:order:42}", &queue, "PX", "1000"]).await;
@@ -210,7 +210,7 @@ async fn scheduled_job_holds_its_name_and_its_tick_and_keeps_the_tick_with_versi
         }
         Ok::<(), String>(())
     };
-    let job = default_locker(&redis.url(), "shop:").run_on_schedule("bills:eu", schedule, work);
+    let job = tolerant_locker(&redis.url(), "shop:").run_on_schedule("bills:eu", schedule, work);
     within("the job", secs(30), Box::pin(job)).await;
     let (held, mut tokens): (Vec<_>, Vec<_>) = seen.into_inner().into_iter().unzip();
     assert_eq!(held, [running, mark.clone()]);
@@ -234,7 +234,7 @@ async fn scheduled_job_waits_for_its_stored_name_and_skips_a_tick_that_is_stored
         *runs.lock() += 1;
         Ok::<(), String>(())
     };
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     let old_instance = async {
         // Each look at the holder calls PTTL. A job that ignored the stored name would run instead.
         let looks = async || redis.calls().await.get("pttl").copied().unwrap_or(0);
@@ -264,7 +264,7 @@ async fn record_of_a_job_is_the_label_of_a_finished_token() {
             );
             Ok::<(), String>(())
         };
-        let job = default_locker(&redis.url(), "shop:").run_on_schedule_for(&key, schedule, work);
+        let job = tolerant_locker(&redis.url(), "shop:").run_on_schedule_for(&key, schedule, work);
         // A failed assertion in the work is a failed run, after which the job does not end in time.
         within("the job", secs(30), Box::pin(job)).await;
         check_token(&redis.get(&record).await.unwrap(), "8", &format!(":3,succeeded,{tick},1,0,{tick},-,8"));
@@ -293,7 +293,7 @@ async fn stored_record_decides_whether_a_tick_runs_and_gives_the_number_of_its_t
         let value = format!("{}:{stored}", &FINISHED[..32]);
         let () = redis.command(&["SET", "shop:job::bills:record", &value, "EX", "604800"]).await;
         let work = async |_| Ok::<(), String>(());
-        let job = default_locker(&redis.url(), "shop:").run_on_schedule("bills", schedule.clone(), work);
+        let job = tolerant_locker(&redis.url(), "shop:").run_on_schedule("bills", schedule.clone(), work);
         within("the job", secs(30), Box::pin(job)).await;
         check_token(&redis.get("shop:job::bills:record").await.unwrap(), "8", &format!(":{expected}"));
     }
@@ -308,7 +308,7 @@ async fn call_that_waits_for_several_places_holds_place_0_as_the_gate() {
         ("a}", "shop:place:0:{16798}shop:a}}"),
     ] {
         let places = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap()).places();
-        let guard = default_locker(&redis.url(), "shop:").acquire(&places[1]).await.unwrap();
+        let guard = tolerant_locker(&redis.url(), "shop:").acquire(&places[1]).await.unwrap();
         let waiter = redis_locker(&redis.url(), "shop:", ttl_and_wait(secs(30), secs(60)));
         let holder = async {
             let token = eventually_some("the gate", secs(10), async || redis.get(gate).await).await;

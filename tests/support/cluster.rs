@@ -41,7 +41,8 @@ impl Cluster {
         Self::start(3, &[]).await
     }
 
-    /// The masters and their replicas. A master is replaced when it was silent for a second.
+    /// The masters and their replicas. A master is replaced when it was silent for 5 s, which is
+    /// longer than a stall of a busy machine.
     pub async fn with_replicas(options: &[&str]) -> Self {
         Self::start(6, options).await
     }
@@ -51,7 +52,7 @@ impl Cluster {
     }
 
     pub async fn start_over(tls: bool, nodes: usize, options: &[&str]) -> Self {
-        let more = ["--cluster-enabled", "yes", "--cluster-node-timeout", "1000"];
+        let more = ["--cluster-enabled", "yes", "--cluster-node-timeout", "5000"];
         let options = [&more[..], &["--repl-diskless-sync-delay", "0"], options].concat();
         let servers = (0..nodes).map(|_| RedisServer::start_over(tls, &options));
         let nodes = futures_util::future::join_all(servers).await;
@@ -115,6 +116,13 @@ impl Cluster {
                 replica.command::<String>(&["INFO", "commandstats"]).await.contains("cmdstat_flushall")
             })
             .await;
+        }
+    }
+
+    /// From now on, a master is replaced when it was silent for a second.
+    pub async fn fail_over_quickly(&self) {
+        for node in &self.nodes {
+            node.config_set("cluster-node-timeout", "1000").await;
         }
     }
 

@@ -7,8 +7,20 @@ use tower_redis_lock::{LockSettings, LockSettingsBuilder, Locker, LockerBuilder,
 
 use super::eventually::secs;
 
+/// A `command_timeout` that a stall of Redis on a shared host does not reach, if `ttl` allows one.
+pub fn tolerant_timeout(ttl: Duration) -> Duration {
+    secs(5).min(ttl / 3)
+}
+
+/// The default settings with a [`tolerant_timeout`].
+pub fn tolerant() -> LockSettingsBuilder {
+    let defaults = LockSettings::default();
+    ttl_and_wait(defaults.ttl(), defaults.max_wait())
+}
+
+/// Has a [`tolerant_timeout`].
 pub fn ttl_and_wait(ttl: Duration, max_wait: Duration) -> LockSettingsBuilder {
-    LockSettings::builder().ttl(ttl).max_wait(max_wait)
+    LockSettings::builder().ttl(ttl).max_wait(max_wait).command_timeout(tolerant_timeout(ttl))
 }
 
 pub fn builder_on(store: impl LockStore, prefix: &str, settings: LockSettingsBuilder) -> LockerBuilder {
@@ -20,6 +32,12 @@ pub fn redis_locker(url: &str, prefix: &str, settings: LockSettingsBuilder) -> L
     builder_on(RedisStore::new(url).unwrap(), prefix, settings).build().unwrap()
 }
 
+/// For a test whose subject is no time limit.
+pub fn tolerant_locker(url: &str, prefix: &str) -> Locker {
+    redis_locker(url, prefix, tolerant())
+}
+
+/// Has the default `command_timeout`, which a stall of Redis can exceed.
 pub fn default_locker(url: &str, prefix: &str) -> Locker {
     redis_locker(url, prefix, LockSettings::builder())
 }

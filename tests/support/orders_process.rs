@@ -12,17 +12,19 @@ use tower_redis_lock::telemetry::names::STORE_OPERATION_DURATION;
 use super::eventually::{eventually, eventually_some, secs};
 use super::examples::example;
 use super::http::{Answer, HttpClient, Version};
+use super::lockers::tolerant_timeout;
 use super::log_lines::LogLines;
 use super::metrics_text::Metrics;
 use super::process::Process;
 use super::redis_server::RedisServer;
 use super::running::Running;
 
-/// The options of a process to be started.
+/// The options of a process to be started. Its commands get a [`tolerant_timeout`] by default.
 #[derive(Clone, Debug, Default)]
 pub struct Orders {
     options: Vec<(String, String)>,
     environment: Vec<(String, String)>,
+    has_default_timeout: bool,
     not_inspected: bool,
     log_is_full: bool,
     log_pipe: Option<Arc<PipeWriter>>,
@@ -84,6 +86,20 @@ impl Orders {
         self.option("--max-wait", duration)
     }
 
+    /// Keeps the library's `command_timeout`, for a test in which commands have to time out.
+    pub fn default_timeout(self) -> Self {
+        Self { has_default_timeout: true, ..self }
+    }
+
+    /// The TTL that the process will use, or `None` if the test spells it in an unusual way.
+    fn chosen_ttl(&self) -> Option<Duration> {
+        let mut settings = self.options.iter().chain(&self.environment);
+        match settings.find(|(name, _)| name == "--ttl" || name == "LOCK_TTL") {
+            Some((_, ttl)) => humantime::parse_duration(ttl).ok(),
+            None => Some(secs(30)),
+        }
+    }
+
     /// `--on-lost notify`: the handler continues after its lock is lost.
     pub fn notify_on_lost(self) -> Self {
         self.option("--on-lost", "notify")
@@ -109,6 +125,11 @@ impl Orders {
         {
             command.env_remove(format!("LOCK_{name}"));
         }
+        // As a variable, so that the test's own option or variable takes precedence.
+        match self.chosen_ttl().filter(|_| !self.has_default_timeout).map(tolerant_timeout) {
+            Some(timeout) => command.env("LOCK_COMMAND_TIMEOUT", format!("{}ms", timeout.as_millis())),
+            None => command.env_remove("LOCK_COMMAND_TIMEOUT"),
+        };
         command.args(["--listen", "127.0.0.1:0"]);
         if !self.not_inspected {
             command.arg("--inspect");

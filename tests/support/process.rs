@@ -1,10 +1,12 @@
 //! Child processes, which are killed when they are dropped or take too long.
 
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::mpsc;
+use std::sync::{Once, mpsc};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getrlimit, kill_process, setrlimit, waitid,
+};
 
 use super::eventually::eventually_some;
 use super::log_lines::LogLines;
@@ -47,10 +49,28 @@ pub fn output_within(command: &mut Command, bound: Duration) -> Output {
     panic!("{command:?} did not end within {bound:?}: {so_far:?}");
 }
 
-/// A running program, whose output is collected line by line.
+/// Raises the soft limit of open files, for this process and its later children. The usual 1,024
+/// are too few: tests run concurrently, and some open hundreds of connections to their servers.
+fn raise_file_limit() {
+    // The hard limit can be a billion, and HAProxy reserves memory for each file that it may open.
+    const ENOUGH: u64 = 16_384;
+    static RAISED: Once = Once::new();
+    RAISED.call_once(|| {
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let wanted = maximum.map_or(ENOUGH, |maximum| maximum.min(ENOUGH));
+        if current.is_some_and(|current| current < wanted) {
+            setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum })
+                .expect("each user may raise the soft limit up to the hard one");
+        }
+    });
+}
+
+/// A running program, whose output is collected line by line. A test that fails or times out prints
+/// the end of that output.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
+    command_line: String,
     /// What it has written to stdout so far.
     pub stdout: LogLines,
     /// What it has written to stderr so far.
@@ -65,13 +85,16 @@ impl Process {
 
     /// Starts `command` with the stderr that it was given.
     pub fn start_with(command: &mut Command, how_to_get_it: &str) -> Self {
+        raise_file_limit();
         let mut child = match command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn() {
             Ok(child) => child,
             Err(error) => panic!("cannot start {command:?}: {error}; {how_to_get_it}"),
         };
         let stdout = LogLines::follow(child.stdout.take().expect("stdout is piped"));
         let stderr = child.stderr.take().map(LogLines::follow).unwrap_or_default();
-        Self { child, stdout, stderr }
+        let words = std::iter::once(command.get_program()).chain(command.get_args());
+        let command_line = words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
+        Self { child, command_line, stdout, stderr }
     }
 
     /// The process id.
@@ -97,7 +120,7 @@ impl Process {
     /// Prevents the process from opening further files and connections.
     #[cfg(target_os = "linux")]
     pub fn forbid_new_files(&self) {
-        use rustix::process::{Resource, Rlimit, prlimit};
+        use rustix::process::prlimit;
 
         let none = Rlimit { current: Some(0), maximum: Some(0) };
         prlimit(Some(Pid::from_child(&self.child)), Resource::Nofile, none)
@@ -133,11 +156,24 @@ impl Process {
         let what = format!("process {} to end", self.pid());
         eventually_some(&what, bound, async || self.exit_status()).await
     }
+
+    fn print_last_lines(&self) {
+        const LINES: usize = 30;
+        eprintln!("-- process {}: {}", self.pid(), self.command_line);
+        for (name, lines) in [("stdout", self.stdout.all()), ("stderr", self.stderr.all())] {
+            for line in &lines[lines.len().saturating_sub(LINES)..] {
+                eprintln!("   {name}: {line}");
+            }
+        }
+    }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
         let _gone_already = self.child.kill();
         let _status = self.child.wait();
+        if std::thread::panicking() {
+            self.print_last_lines();
+        }
     }
 }

@@ -6,11 +6,11 @@
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use socket2::{SockRef, Socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -28,6 +28,8 @@ struct Faults {
     refusing: bool,
     delay_commands: Duration,
     delay_replies: Duration,
+    /// When the packets of connections from before that time are lost.
+    packet_loss: Option<Range<Instant>>,
     /// Connections of an older generation are closed.
     generation: u64,
 }
@@ -52,8 +54,6 @@ struct Late {
     /// The next command with this word is held back.
     wanted: Option<(String, Connection)>,
     held_back: Vec<Vec<u8>>,
-    /// The proxy's end of each connection of a client.
-    sockets: Vec<Weak<Socket>>,
 }
 
 impl Late {
@@ -81,18 +81,6 @@ impl Proxy {
     /// Listens on a free loopback port and passes everything on to `target`.
     pub async fn to(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port for the proxy");
-        Self::on(listener, target)
-    }
-
-    /// Like [`to`](Self::to), with the segment size of Ethernet. With that of loopback, the kernel
-    /// would send all lost commands of a connection again in one packet.
-    pub async fn with_small_packets_to(target: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port for the proxy");
-        SockRef::from(&listener).set_tcp_mss(1460).expect("a valid segment size");
-        Self::on(listener, target)
-    }
-
-    fn on(listener: TcpListener, target: SocketAddr) -> Self {
         let addr = listener.local_addr().expect("a bound address");
         let (faults, seen) = watch::channel(Faults {
             target,
@@ -100,6 +88,7 @@ impl Proxy {
             refusing: false,
             delay_commands: Duration::ZERO,
             delay_replies: Duration::ZERO,
+            packet_loss: None,
             generation: 0,
         });
         let swallows = Swallows::default();
@@ -108,6 +97,11 @@ impl Proxy {
         let accepting = accept(listener, seen, Arc::clone(&swallows), Arc::clone(&copies), Arc::clone(&late));
         let accepting = tokio::spawn(accepting).abort_handle();
         Self { addr, faults, swallows, copies, late, accepting }
+    }
+
+    /// Like [`to`](Self::to), on another thread, so that a busy test adds no delays.
+    pub async fn on_another_thread_to(target: SocketAddr) -> Self {
+        super::tunnel::RUNTIME.spawn(Self::to(target)).await.expect("the proxy starts")
     }
 
     /// Where it listens.
@@ -204,23 +198,16 @@ impl Proxy {
         commands.iter().map(|command| words(command).iter().map(text).collect()).collect()
     }
 
-    /// Drops every packet that the clients of the open connections send during `span`. Their
-    /// kernel sends them again later. New connections work.
-    #[cfg(target_os = "linux")]
+    /// Imitates the loss of every packet that the clients of the open connections send during
+    /// `span`. New connections work. A real packet filter would need root.
+    ///
+    /// The commands arrive after `span`, as if the client's kernel had retransmitted them. If the
+    /// client has closed its socket by then, only the first command arrives: a kernel answers the
+    /// reply to that command with a reset, and discards the rest.
     pub fn lose_packets(&self, span: Duration) -> impl Future<Output = ()> + use<> {
-        /// The BPF instruction `ret #0`: accept no byte of the packet.
-        const DROP: socket2::SockFilter = socket2::SockFilter::new(0x06, 0, 0, 0);
-        let sockets = self.late.lock().unwrap().sockets.clone();
-        for socket in sockets.iter().filter_map(Weak::upgrade) {
-            socket.attach_filter(&[DROP]).expect("a socket filter needs no privileges");
-        }
-        let end = Instant::now() + span;
-        async move {
-            tokio::time::sleep_until(end).await;
-            for socket in sockets.iter().filter_map(Weak::upgrade) {
-                socket.detach_filter().expect("the filter is attached");
-            }
-        }
+        let now = Instant::now();
+        self.faults.send_modify(|faults| faults.packet_loss = Some(now..now + span));
+        tokio::time::sleep_until(now + span)
     }
 
     fn add_swallow(&self, command: Option<String>, count: usize) {
@@ -265,6 +252,7 @@ async fn forward(
     copies: Copies,
     late: Arc<Mutex<Late>>,
 ) {
+    let opened = Instant::now();
     let (target, born) = {
         let now = faults.borrow();
         (now.target, now.generation)
@@ -274,8 +262,6 @@ async fn forward(
         return;
     };
     let _no_nagle = (client.set_nodelay(true), server.set_nodelay(true));
-    let socket = Arc::new(SockRef::from(&client).try_clone().expect("a free file descriptor"));
-    late.lock().unwrap().sockets.push(Arc::downgrade(&socket));
     let (from_client, to_client) = client.into_split();
     let (from_server, to_server) = server.into_split();
     // The commands that wait for their reply on this connection, oldest first.
@@ -295,7 +281,12 @@ async fn forward(
             return None;
         }
         unanswered.lock().unwrap().push_back(command_name(frame));
-        Some((1, now.delay_commands))
+        match &now.packet_loss {
+            Some(loss) if opened < loss.start && loss.contains(&Instant::now()) => {
+                Some(Delivery { times: 1, at: loss.end, is_retransmitted: true })
+            }
+            _ => Some(Delivery::after(now.delay_commands, 1)),
+        }
     };
     let replies = |frame: &[u8], now: &Faults| {
         if !is_push(frame) && !silenced.load(Ordering::Relaxed) {
@@ -303,7 +294,7 @@ async fn forward(
             silenced.store(is_to_be_swallowed(&swallows, &command), Ordering::Relaxed);
         }
         let times = if is_push(frame) { None } else { copies.lock().unwrap().pop_front() };
-        (!silenced.load(Ordering::Relaxed)).then_some((times.unwrap_or(1), now.delay_replies))
+        (!silenced.load(Ordering::Relaxed)).then(|| Delivery::after(now.delay_replies, times.unwrap_or(1)))
     };
     let traffic = async {
         tokio::join!(
@@ -327,14 +318,27 @@ fn is_to_be_swallowed(swallows: &Swallows, command: &str) -> bool {
     due.map(|(_command, left)| *left -= 1).is_some()
 }
 
-/// Forwards one direction. `verdict` returns how often and how late a frame is delivered, or `None` to drop it.
+/// How many times and when a frame is delivered.
+struct Delivery {
+    times: usize,
+    at: Instant,
+    is_retransmitted: bool,
+}
+
+impl Delivery {
+    fn after(delay: Duration, times: usize) -> Self {
+        Self { times, at: Instant::now() + delay, is_retransmitted: false }
+    }
+}
+
+/// Forwards one direction. `verdict` returns `None` to drop a frame.
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     faults: watch::Receiver<Faults>,
-    verdict: impl Fn(&[u8], &Faults) -> Option<(usize, Duration)>,
+    verdict: impl Fn(&[u8], &Faults) -> Option<Delivery>,
 ) {
-    let (held_back, mut due) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+    let (held_back, mut due) = mpsc::unbounded_channel::<(Vec<u8>, Delivery)>();
     let faults_now = faults.clone();
     let read = async move {
         let mut bytes = Vec::new();
@@ -342,18 +346,21 @@ async fn pump(
             while let Some(length) = frame_len_of_nonempty(&bytes) {
                 let frame: Vec<u8> = bytes.drain(..length).collect();
                 let now = faults_now.borrow().clone();
-                if let Some((times, delay)) = verdict(&frame, &now) {
-                    let _closing = held_back.send((Instant::now() + delay, frame.repeat(times)));
+                if let Some(delivery) = verdict(&frame, &now) {
+                    let _closing = held_back.send((frame.repeat(delivery.times), delivery));
                 }
             }
         }
     };
     let mut thaw = faults;
     let write = async move {
-        while let Some((at, frame)) = due.recv().await {
-            tokio::time::sleep_until(at).await;
+        while let Some((frame, delivery)) = due.recv().await {
+            tokio::time::sleep_until(delivery.at).await;
             if thaw.wait_for(|now| !now.frozen).await.is_err() || to.write_all(&frame).await.is_err() {
                 return;
+            }
+            if delivery.is_retransmitted && due.is_closed() {
+                break;
             }
         }
         // The end of the stream is delivered after all bytes.

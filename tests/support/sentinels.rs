@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redis::{FromRedisValue, RedisResult, Value};
 
-use super::eventually::{eventually, eventually_some, secs};
+use super::eventually::{eventually, eventually_some, ms, secs};
 use super::process::Process;
 use super::redis_server::{RedisServer, connect, free_port, server_command};
 
@@ -29,7 +29,7 @@ impl Sentinel {
         std::fs::create_dir_all(&folder).expect("a temporary folder");
         let file = folder.join("sentinel.conf");
         let group = format!("sentinel monitor m {} {} 2", master.ip(), master.port());
-        let times = "sentinel down-after-milliseconds m 500\nsentinel failover-timeout m 3000";
+        let times = "sentinel down-after-milliseconds m 60000\nsentinel failover-timeout m 60000";
         let own = format!("port {port}\nbind 127.0.0.1\ndir {}", folder.display());
         std::fs::write(&file, [&own, &group, times, &lines.join("\n"), ""].join("\n")).expect("a new file");
         let mut command = server_command();
@@ -72,7 +72,7 @@ impl Drop for Sentinel {
     }
 }
 
-/// Dropping it ends all of them.
+/// The sentinels replace no master until the test asks for it. Dropping the group ends all processes.
 #[derive(Debug)]
 pub struct Sentinels {
     pub master: RedisServer,
@@ -128,24 +128,22 @@ impl Sentinels {
         self.sentinels[0].command(words).await
     }
 
-    /// Sets for how long the master has to be silent before it is replaced.
+    /// Lets the sentinels replace a master that was silent for `time`. Call this directly before
+    /// the fault, so that no earlier stall of a busy machine causes a failover.
     pub async fn set_down_after(&self, time: Duration) {
         let millis = time.as_millis().to_string();
         for sentinel in &self.sentinels {
-            let set = ["SENTINEL", "SET", "m", "down-after-milliseconds", &millis];
+            // After a split vote, the sentinels wait for twice the `failover-timeout`.
+            let set =
+                ["SENTINEL", "SET", "m", "down-after-milliseconds", &millis, "failover-timeout", "3000"];
             let () = sentinel.command(&set).await.expect("the sentinel accepts the setting");
         }
     }
 
-    /// Leaves fail-overs to [`fail_over`](Self::fail_over). Otherwise, the sentinels replace a
-    /// master that a busy machine delays by 500 ms, and abort a fail-over that takes 3 s.
-    pub async fn without_automatic_failover(self) -> Self {
-        self.set_down_after(secs(60)).await;
-        for sentinel in &self.sentinels {
-            let set = ["SENTINEL", "SET", "m", "failover-timeout", "60000"];
-            let () = sentinel.command(&set).await.expect("the sentinel accepts the setting");
-        }
-        self
+    /// Kills the master, and lets the sentinels replace it after 500 ms.
+    pub async fn kill_master(&mut self) {
+        self.master.kill();
+        self.set_down_after(ms(500)).await;
     }
 
     /// Starts a planned fail-over. A sentinel refuses it until a replica has answered recently.

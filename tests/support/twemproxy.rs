@@ -22,7 +22,12 @@ impl Twemproxy {
 
     /// With more lines in the configuration of the pool.
     pub async fn start_with(lines: &str) -> Self {
-        let (shards, port) = (join_all((0..3).map(|_| RedisServer::start())).await, free_port());
+        Self::before(join_all((0..3).map(|_| RedisServer::start())).await, lines).await
+    }
+
+    /// Like [`start_with`](Self::start_with), for these servers.
+    pub async fn before(shards: Vec<RedisServer>, lines: &str) -> Self {
+        let port = free_port();
         let servers: String = shards.iter().map(|shard| format!("   - {}:1\n", shard.addr())).collect();
         let file = std::env::temp_dir().join(format!("tower-redis-lock-{}.yml", uuid::Uuid::new_v4()));
         std::fs::write(
@@ -33,6 +38,8 @@ impl Twemproxy {
         let mut command = Command::new("nutcracker");
         command.env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin");
         command.arg("-c").arg(&file).args(["-a", "127.0.0.1", "-s", &free_port().to_string()]);
+        // Debian's build logs to /var/log by default, and exits if it may not write there.
+        command.args(["-o", "/dev/stderr"]);
         let process = Process::start(&mut command, "apt-get install nutcracker");
         eventually("twemproxy to listen", secs(30), async || {
             tokio::net::TcpStream::connect(("127.0.0.1", port)).await.is_ok()

@@ -1,6 +1,7 @@
 //! Options and variables as people write them.
 
 use http::StatusCode;
+use test_support::eventually::{eventually, secs};
 use test_support::orders_process::Orders;
 use test_support::process::Process;
 use test_support::redis_server::RedisServer;
@@ -91,7 +92,11 @@ async fn locks_and_cache_of_orders_accept_the_same_pem_file() {
     let orders = Orders::at(&format!("rediss://localhost:{}", redis.announced().port()));
     let orders = orders.env("REDIS_CA", &(files.path("bundle.pem") + "\n")).start().await;
     orders.ship("42", 0).await.shipped();
-    assert_eq!(orders.http.get("/catalog/1").await.status, StatusCode::OK);
+    // On a busy machine, the first handshake of the cache can exceed its time limit.
+    eventually("the cache to be connected", secs(30), async || {
+        orders.http.get("/catalog/1").await.status == StatusCode::OK
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -3,6 +3,7 @@
 use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::http::Refusal;
+use test_support::lockers::{builder_on, tolerant};
 use test_support::orders_process::{Orders, key_of};
 use test_support::redis_server::RedisServer;
 use test_support::settled::{check_lost, check_settled};
@@ -13,7 +14,7 @@ use tower_redis_lock::{KeeperMode, Locker, RedisStore};
 /// An operator's program on the same Redis.
 fn operator(redis: &RedisServer) -> Locker {
     let store = RedisStore::new(&redis.url()).unwrap();
-    Locker::builder(store, "orders:").name("orders").keeper(KeeperMode::Task).build().unwrap()
+    builder_on(store, "orders:", tolerant()).name("orders").keeper(KeeperMode::Task).build().unwrap()
 }
 
 fn forced(recorded: &Recorded, outcome: &str) -> f64 {
@@ -26,7 +27,7 @@ async fn forced_release_by_another_process_stops_the_handler() {
     let orders = Orders::on(&redis).start().await;
     let operator = operator(&redis);
     let shipping = orders.start_to_ship("42", 60_000);
-    redis.until_handler_runs("42").await;
+    orders.until_handler_has_its_token().await;
 
     let holder = operator.holder(&key("order:42")).await.unwrap().expect("it is held");
     assert!(!holder.is_in_this_process());

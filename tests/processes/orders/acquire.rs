@@ -47,17 +47,30 @@ async fn check_recovery(orders: &RunningOrders, fail: impl AsyncFnOnce(), recove
 #[tokio::test]
 async fn request_with_a_paused_redis_gets_503_in_time() {
     let redis = tokio::sync::Mutex::new(RedisServer::start().await);
-    let orders = Orders::on(&*redis.lock().await).max_wait("300ms").start().await;
+    let orders = Orders::on(&*redis.lock().await).max_wait("300ms").default_timeout().start().await;
     let fail = async || redis.lock().await.pause().await;
     check_recovery(&orders, fail, async || redis.lock().await.resume()).await;
     check_no_orphans(&*redis.lock().await, secs(30)).await;
 }
 
 #[tokio::test]
+async fn request_gets_200_if_redis_stalls_for_less_than_the_chosen_command_timeout() {
+    let mut redis = RedisServer::start().await;
+    let orders = Orders::on(&redis).default_timeout().option("--command-timeout", "10s");
+    let orders = orders.max_wait("0s").start().await;
+    redis.pause().await;
+    let shipping = orders.start_to_ship("42", 0);
+    tokio::time::sleep(secs(2)).await;
+    redis.resume();
+    shipping.end().await.shipped();
+    assert_eq!(orders.metrics().await.sum("tower_lock_store_errors_total", &[]), 0.0);
+}
+
+#[tokio::test]
 async fn request_over_a_half_open_connection_gets_503_in_time() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).max_wait("300ms").start().await;
+    let orders = Orders::at(&proxy.url()).max_wait("300ms").default_timeout().start().await;
     check_recovery(&orders, async || proxy.freeze(), async || proxy.unfreeze()).await;
     check_no_orphans(&redis, secs(30)).await;
 }
@@ -66,7 +79,7 @@ async fn request_over_a_half_open_connection_gets_503_in_time() {
 async fn request_to_a_silent_listener_gets_503_in_time() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).max_wait("300ms").start().await;
+    let orders = Orders::at(&proxy.url()).max_wait("300ms").default_timeout().start().await;
     let fail = async || {
         proxy.freeze();
         proxy.close_all();
@@ -149,8 +162,8 @@ async fn request_without_max_wait_sends_one_attempt() {
 async fn waiters_send_their_attempts_at_different_times() {
     const WAITERS: usize = 200;
     let redis = RedisServer::start().await;
-    let instances =
-        [Orders::on(&redis).max_wait("30s").start().await, Orders::on(&redis).max_wait("30s").start().await];
+    let start = || Orders::on(&redis).ttl("5m").max_wait("55s").start();
+    let instances = [start().await, start().await];
     redis.rival_takes(&key_of("42")).await;
     let monitor = redis.monitor().await;
     let all = (0..WAITERS).map(|n| instances[n % 2].start_to_ship("42", 0)).collect();
@@ -226,7 +239,7 @@ async fn max_wait_decides_between_200_and_409() {
 async fn request_whose_first_reply_was_lost_gets_the_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).max_wait("5s").start().await;
+    let orders = Orders::at(&proxy.url()).max_wait("5s").default_timeout().start().await;
     proxy.swallow_replies_to("SET", 1);
     orders.ship("42", 0).await.shipped();
 
@@ -242,7 +255,7 @@ async fn request_without_any_reply_gets_503_and_leaves_no_key() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
         let proxy = Proxy::to(redis.addr()).await;
-        let orders = Orders::at(&proxy.url()).max_wait("0s").start().await;
+        let orders = Orders::at(&proxy.url()).max_wait("0s").default_timeout().start().await;
         // The command is repeated on a second connection.
         proxy.swallow_replies_to("SET", 2);
         let answer = orders.ship("42", 0).await;

@@ -56,7 +56,7 @@ async fn cache_works_in_memory() {
 
 #[tokio::test]
 async fn cache_works_with_sentinel() {
-    let group = Sentinels::start().await.without_automatic_failover().await;
+    let group = Sentinels::start().await;
     let url = format!("redis+sentinel://{}/m/2", group.hosts());
     check_one_fill_for_each_id(|| Orders::at(&url), 2, 3, 30).await;
 }

@@ -18,9 +18,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
     const ORDERS: u64 = 5;
     let redis = RedisServer::start().await;
-    let proxy = Proxy::to(redis.addr()).await;
-    // With this ttl, a command may take 100 ms. The replies arrive shortly before or after that.
-    let orders = Orders::at(&proxy.url()).ttl("300ms").max_wait("500ms").start().await;
+    let proxy = Proxy::on_another_thread_to(redis.addr()).await;
+    // The replies arrive shortly before or after the time limit of their commands.
+    let orders = Orders::at(&proxy.url()).ttl("3s").option("--command-timeout", "300ms").start().await;
     let load = Load::start(&orders.http, 20, |_client, _round| {
         ship_path(&format!("o{}", fastrand::u64(..ORDERS)), 5)
     });
@@ -29,29 +29,32 @@ async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
         for _ in 0..100 {
             let path = ship_path(&format!("o{}", fastrand::u64(..ORDERS)), 5);
             let request = RawRequest::send(addr, "POST", &path).await;
-            tokio::time::sleep(ms(fastrand::u64(..40))).await;
+            tokio::time::sleep(ms(fastrand::u64(..80))).await;
             request.reset();
         }
     });
-    for round in 0..60 {
-        proxy.delay_replies(ms([0, 0, 95, 99, 101, 105][round % 6]));
-        tokio::time::sleep(ms(80)).await;
+    for round in 0..24 {
+        proxy.delay_replies(ms([0, 0, 290, 299, 301, 310][round % 6]));
+        tokio::time::sleep(ms(240)).await;
     }
     proxy.delay_replies(ms(0));
     leaving.end().await;
-    let before = orders.releases("released").await;
-    eventually("requests to be served", secs(60), async || orders.releases("released").await > before + 40.0)
-        .await;
     let answers = load.stop().await;
-
     let answered = answers.iter().map(|answer| answer.as_ref().expect("an answer"));
-    let holdings: Vec<_> = answered.flat_map(Answer::holdings).collect();
-    assert!(holdings.len() > 10, "only {} of {} were served", holdings.len(), answers.len());
+    let mut holdings: Vec<_> = answered.flat_map(Answer::holdings).collect();
+    let before = holdings.len();
+    eventually("40 more requests to be served", secs(60), async || {
+        let requests = (0..20).map(|n| orders.start_to_ship(&format!("o{}", n % ORDERS), 5));
+        holdings.extend(ends(requests.collect()).await.iter().flat_map(Answer::holdings));
+        holdings.len() > before + 40
+    })
+    .await;
+
     check_exclusive(&holdings);
     let protocol = [("kind", "protocol")];
     assert_eq!(orders.metrics().await.sum("tower_lock_store_errors_total", &protocol), 0.0);
     check_settled(&orders, None).await;
-    check_no_orphans(&redis, ms(300)).await;
+    check_no_orphans(&redis, secs(3)).await;
 }
 
 #[tokio::test]

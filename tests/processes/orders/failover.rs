@@ -36,7 +36,7 @@ struct Seen {
 impl Service {
     async fn start(group: &Sentinels) -> Self {
         let url = format!("redis+sentinel://{}/m", group.hosts());
-        let start = || Orders::at(&url).ttl("10s").max_wait("2s").start();
+        let start = || Orders::at(&url).ttl("10s").max_wait("2s").default_timeout().start();
         let instances = tokio::join!(start(), start()).into();
         let stop = Arc::new(AtomicBool::new(false));
         let last_sent = Arc::<[AtomicU64; 2 * ORDERS]>::default();
@@ -127,7 +127,6 @@ async fn until_replicated(group: &Sentinels, orders: &[String]) {
 }
 
 async fn check_planned(what: &str, group: Sentinels) {
-    let group = group.without_automatic_failover().await;
     let mut service = Service::start(&group).await;
     let kept = names("kept");
     let keeping = service.ship(&kept);
@@ -197,7 +196,7 @@ async fn requests_are_served_soon_after_the_master_was_killed_and_replicated_loc
     let kept = names("kept");
     let keeping = service.ship(&kept);
     until_replicated(&group, &kept).await;
-    group.master.kill();
+    group.kill_master().await;
     let killed = now_us();
     group.announced().await;
     let announced = now_us();

@@ -274,6 +274,8 @@ async fn invalid_option_ends_the_program_with_an_error_that_names_it() {
         ("--ttl", "9ms"),
         ("--ttl", "long"),
         ("--max-wait", "soon"),
+        ("--command-timeout", "0s"),
+        ("--command-timeout", "11s"),
         ("--release", "never"),
         ("--on-lost", "ignore"),
         ("--on-store-error", "retry"),

@@ -197,7 +197,7 @@ async fn release_of_a_deleted_lock_is_sent_once() {
 async fn paused_redis_delays_the_response_by_at_most_command_timeout() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;
-        let orders = Orders::on(&redis).option("--release", mode).start().await;
+        let orders = Orders::on(&redis).option("--release", mode).default_timeout().start().await;
         let shipping = orders.start_to_ship("42", 2000);
         orders.until_handler_has_its_token().await;
         redis.pause().await;

@@ -14,7 +14,7 @@ use test_support::settled::{check_lost, check_no_orphans, check_settled};
 /// between two renewals.
 async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("6s").start().await;
+    let orders = Orders::on(&redis).ttl("6s").default_timeout().start().await;
     let shipping = orders.start_to_ship("42", 8000);
     redis.until_handler_runs("42").await;
     // The first renewal is after 0.8 to 2 s.
@@ -130,7 +130,7 @@ async fn process_paused_for_longer_than_its_ttl_leaves_the_new_owners_lock() {
     let mut orders = Orders::on(&redis).ttl("3s").start().await;
     let key = key_of("42");
     let shipping = orders.start_to_ship("42", 60_000);
-    redis.until_handler_runs("42").await;
+    orders.until_handler_has_its_token().await;
     orders.pause().await;
     redis.until_no_key(&key, secs(10)).await;
     redis.rival_takes(&key).await;
@@ -198,7 +198,7 @@ async fn slow_replies_do_not_lose_the_lock() {
 async fn request_gets_503_and_leaves_no_key_if_its_grant_arrives_too_late() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).max_wait("0s").start().await;
+    let orders = Orders::at(&proxy.url()).max_wait("0s").default_timeout().start().await;
     proxy.delay_replies(ms(900));
     orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
     redis.until_no_key(&key_of("42"), secs(10)).await;

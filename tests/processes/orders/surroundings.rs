@@ -18,7 +18,6 @@ async fn orders_are_shipped_over_tls_in_each_topology() {
         Sentinels::start_over(true, 1, &[]),
         Cluster::start_over(true, 3, &[])
     );
-    let group = group.without_automatic_failover().await;
     for url in [
         format!("rediss://localhost:{}", redis.announced().port()),
         format!("rediss+sentinel://localhost:{}/m", group.sentinels[0].announced.port()),
@@ -85,7 +84,7 @@ async fn service_starts_and_locks_with_a_slow_name_server() {
     assert!(built.status.success(), "{built:?}");
     let mut redis = RedisServer::start().await;
     let orders = Orders::at(&format!("redis://localhost:{}", redis.addr().port())).ttl("3s");
-    let orders = orders.env("LD_PRELOAD", &library).start().await;
+    let orders = orders.env("LD_PRELOAD", &library).default_timeout().start().await;
     assert_eq!(orders.log().find("cannot be used"), None);
     orders.ship("renewed", 3500).await.shipped();
     redis.kill();

@@ -1,9 +1,22 @@
 //! Tests of the test support: with a fault that has no effect, other tests would pass for the wrong reason.
 
 use http::Method;
+use test_support::eventually::{eventually, ms};
 use test_support::http::logged_holdings;
 use test_support::orders_process::{Orders, ship_path};
+use test_support::process::output_of_this_test;
 use test_support::running::Running;
+
+#[tokio::test]
+async fn test_that_times_out_prints_the_logs_of_its_processes() {
+    if let Some(output) = output_of_this_test() {
+        assert!(output.contains("for: nothing") && output.contains("stderr: no --redis-url"), "{output}");
+        return;
+    }
+    let orders = Orders::in_memory().start().await;
+    orders.log().until("no --redis-url").await;
+    eventually("nothing", ms(10), async || false).await;
+}
 
 #[tokio::test]
 async fn handler_of_a_killed_process_is_known_from_its_log() {

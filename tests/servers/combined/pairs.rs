@@ -1,8 +1,8 @@
 //! Two features at a time.
 
 use test_support::doubles::key;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{Locker, RedisStore};
 
 /// Counts in a process of its own, because other tests open files too.
 #[cfg(target_os = "linux")]
@@ -16,7 +16,7 @@ fn runtimes_that_have_ended_leave_no_open_files() {
     }
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let redis = runtime().block_on(RedisServer::start());
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "p:").unwrap();
+    let locker = tolerant_locker(&redis.url(), "p:");
     let files_after = |runtimes| {
         for _ in 0..runtimes {
             runtime().block_on(locker.with_lock(&key("k"), async |_| ())).unwrap();

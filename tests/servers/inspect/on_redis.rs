@@ -5,7 +5,7 @@ use std::num::NonZeroU8;
 use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::secs;
-use test_support::lockers::redis_locker;
+use test_support::lockers::{builder_on, redis_locker, tolerant};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::store::{OwnerToken, Release, StoreErrorKind};
@@ -15,7 +15,7 @@ use tower_redis_lock::{KeeperMode, LockSettings, Locker, RedisStore};
 /// An operator's program on the same Redis.
 fn operator(redis: &RedisServer) -> Locker {
     let store = RedisStore::new(&redis.url()).unwrap();
-    Locker::builder(store, "orders:").name("orders").keeper(KeeperMode::Task).build().unwrap()
+    builder_on(store, "orders:", tolerant()).name("orders").keeper(KeeperMode::Task).build().unwrap()
 }
 
 fn forced(recorded: &Recorded, outcome: &str) -> f64 {

@@ -7,14 +7,14 @@ use futures_util::future::join_all;
 use test_support::cluster::{Cluster, KEYS};
 use test_support::doubles::{Tune, key};
 use test_support::eventually::{eventually, eventually_some, ms, secs, within};
-use test_support::lockers::{redis_locker, ttl_and_wait};
+use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker, ttl_and_wait};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
 use tower_redis_lock::store::custom::{Change, ChangeSink, LockStore, Owned, Ownership};
 use tower_redis_lock::store::{OwnerToken, StoreError, StoreErrorKind};
-use tower_redis_lock::{AcquireError, LockError, LockGuard, LockSettings, Locker, LostReason, RedisStore};
+use tower_redis_lock::{AcquireError, LockError, LockGuard, Locker, LostReason, RedisStore};
 
 async fn make_store() -> (RedisStore, Arc<Cluster>) {
     let cluster = Cluster::shared().await;
@@ -71,16 +71,20 @@ async fn elected(replicas: &[RedisServer]) -> Instant {
 async fn frozen_master_delays_only_its_own_keys_and_they_work_within_a_second_of_the_election() {
     let mut cluster = Cluster::with_replicas(&["--cluster-require-full-coverage", "no"]).await;
     let (busy, quiet) = (
-        redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10))),
-        redis_locker(&cluster.url(), "", ttl_and_wait(LONG, ms(200))),
+        redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)).command_timeout(ms(500))),
+        redis_locker(&cluster.url(), "", ttl_and_wait(LONG, ms(200)).command_timeout(ms(500))),
     );
     // The first handshake of a store could wait until after the election.
     quiet.check().await.unwrap();
     let held = busy.acquire(&key("{b}held")).await.unwrap();
+    cluster.fail_over_quickly().await;
     // Shows how long a lock takes on this machine without a failure.
     let server = RedisServer::start().await;
-    let control =
-        load(&redis_locker(&server.url(), "", ttl_and_wait(LONG, secs(10))), "c", Instant::now() + secs(6));
+    let control = load(
+        &redis_locker(&server.url(), "", ttl_and_wait(LONG, secs(10)).command_timeout(ms(500))),
+        "c",
+        Instant::now() + secs(6),
+    );
     let loads = KEYS.map(|name| load(&busy, name, Instant::now() + secs(6)));
     tokio::time::sleep(ms(500)).await;
 
@@ -89,7 +93,7 @@ async fn frozen_master_delays_only_its_own_keys_and_they_work_within_a_second_of
     let Err(AcquireError::Store(error)) = refused else { panic!("{refused:?}") };
     assert!(!error.is_outage(), "requests must not run without their lock: {error}");
     let start = Instant::now();
-    redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(1)))
+    redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(1)).command_timeout(ms(500)))
         .acquire(&key("c"))
         .await
         .expect("a process that starts now")
@@ -134,6 +138,7 @@ async fn killed_master_stops_a_cluster_that_needs_full_coverage_until_the_electi
         })
         .await;
     }
+    cluster.fail_over_quickly().await;
     cluster.nodes[1].kill();
     let _elected = elected(&cluster.nodes[3..]).await;
     eventually("the cluster to work again", secs(10), async || {
@@ -217,7 +222,7 @@ async fn moved_slot_keeps_its_locks_and_their_watch() {
     let awaited = holder.acquire(&key("{b}awaited")).await.unwrap();
     let first = awaited.held().fencing_token().await.unwrap();
     // Another process, which does not ask again by itself.
-    let settings = LockSettings::builder().ttl(LONG).max_wait(secs(60)).retry(secs(60), secs(60));
+    let settings = tolerant().ttl(LONG).max_wait(secs(60)).retry(secs(60), secs(60));
     let store = RedisStore::new(&cluster.url()).unwrap();
     let waiter = Locker::builder(store, "").settings(settings.build().unwrap()).build().unwrap();
     let waiting = Running::start(async move { waiter.acquire(&key("{b}awaited")).await.unwrap() });
@@ -383,7 +388,7 @@ async fn locks_work_when_every_node_in_the_url_was_replaced_one_after_the_other(
     let (old, new) = cluster.nodes.split_at_mut(3);
     let hosts: Vec<_> = old.iter().map(|node| node.addr().to_string()).collect();
     let store = RedisStore::new(&format!("redis-cluster://{}", hosts.join(","))).unwrap();
-    let locker = Locker::new(store, "").unwrap();
+    let locker = builder_on(store, "", tolerant()).build().unwrap();
     let held = locker.acquire(&key("held")).await.unwrap();
     for replica in &*new {
         promote(replica).await;
@@ -511,7 +516,7 @@ async fn node_that_does_not_know_the_user_fails_only_requests_for_its_own_keys()
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
     }
     let url = cluster.url().replace("://", "://app:secret@");
-    let locker = Locker::new(RedisStore::new(&url).unwrap(), "").unwrap();
+    let locker = tolerant_locker(&url, "");
     let end = Instant::now() + secs(3);
     let loads = ["c", "a"].map(|name| load(&locker, name, end));
     while Instant::now() < end {
@@ -621,7 +626,7 @@ async fn refusal_of_one_master_concerns_only_its_own_keys_and_that_of_all_master
 #[tokio::test]
 async fn server_that_is_no_node_of_a_cluster_any_more_has_all_keys() {
     let mut cluster = Cluster::without_replicas().await;
-    let locker = Locker::new(RedisStore::new(&cluster.nodes[0].url()).unwrap(), "").unwrap();
+    let locker = tolerant_locker(&cluster.nodes[0].url(), "");
     for name in KEYS {
         locker.acquire(&key(name)).await.unwrap().release().await.unwrap();
     }

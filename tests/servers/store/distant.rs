@@ -88,6 +88,7 @@ async fn distant_sentinels_name_the_successor_of_a_master_that_hangs() {
         let locker = checked(tls, "redis+sentinel://*/m", &sentinels, &servers).await;
         until_locks_work(&locker).await;
         group.master.pause().await;
+        group.set_down_after(ms(500)).await;
         until_locks_work(&locker).await;
     };
     join(run(false), run(true)).await;
@@ -100,6 +101,7 @@ async fn distant_cluster_is_used_again_after_a_master_has_hung() {
         let nodes: Vec<_> = cluster.nodes.iter().map(RedisServer::announced).collect();
         let locker = checked(tls, "redis-cluster://*", &nodes[..1], &nodes).await;
         until_locks_work(&locker).await;
+        cluster.fail_over_quickly().await;
         cluster.nodes[0].pause().await;
         until_locks_work(&locker).await;
     };

@@ -19,7 +19,7 @@ use tower_redis_lock::{LostReason, RedisStore};
 /// Three of the four sentinels in the URL answer.
 #[tokio::test]
 async fn locks_work_although_the_first_sentinel_is_silent() {
-    let group = Sentinels::start().await.without_automatic_failover().await;
+    let group = Sentinels::start().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
     check_in_one_of_four_rounds(async || {
@@ -48,7 +48,7 @@ async fn locks_work_although_the_first_sentinel_is_silent() {
 #[tokio::test]
 async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_ones() {
     check_in_one_of_four_rounds(async || {
-        let group = Sentinels::start().await.without_automatic_failover().await;
+        let group = Sentinels::start().await;
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
         let locker = redis_locker(&url, "", ttl_and_wait(secs(5), secs(10)));
@@ -108,7 +108,7 @@ async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_on
 /// It refuses writes as long as it has no replica.
 #[tokio::test]
 async fn lock_released_on_the_old_master_is_released_when_the_new_one_accepts_commands() {
-    let group = Sentinels::start().await.without_automatic_failover().await;
+    let group = Sentinels::start().await;
     let locker =
         redis_locker(&format!("redis+sentinel://{}/m", group.hosts()), "", ttl_and_wait(secs(60), secs(10)));
     let (guard, _other) =
@@ -255,7 +255,7 @@ async fn lock_that_was_not_replicated_is_reported_lost_when_its_master_was_kille
     group.replicas[0].pause().await;
     let _cut: i64 = group.master.command(&["CLIENT", "KILL", "TYPE", "replica"]).await;
     let lost = first.acquire(&key("k")).await.unwrap();
-    group.master.kill();
+    group.kill_master().await;
     group.replicas[0].resume();
     let next = second.acquire(&key("k")).await.expect("the new master does not know the lock");
     let reason = within("the loss", secs(10), lost.held().lost()).await;

@@ -1,38 +1,22 @@
 //! Redis stalls for longer than a time limit, and then executes what it has received.
 
-use std::process::Command;
-
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::{key, prefixed_locker_builder};
-use test_support::eventually::{eventually, ms, secs};
-use test_support::process::Process;
-use test_support::redis_server::{RedisServer, free_port};
+use test_support::eventually::{ms, secs};
+use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
-use tokio::net::TcpStream;
+use test_support::twemproxy::Twemproxy;
 use tokio::time::sleep;
 use tower_redis_lock::telemetry::names::LOST;
 use tower_redis_lock::{LockError, LockGuard, LockSettings, Locker, RedisStore};
 
-/// Starts a twemproxy that answers with an error if Redis has not answered within 400 ms. Returns its URL.
-async fn impatient_twemproxy(redis: &RedisServer) -> (String, Process) {
-    let address = format!("127.0.0.1:{}", free_port());
-    let file = std::env::temp_dir().join(format!("tower-redis-lock-{}.yml", uuid::Uuid::new_v4()));
-    let pool = format!("  listen: {address}\n  redis: true\n  timeout: 400\n  hash_tag: \"{{}}\"\n");
-    std::fs::write(&file, format!("locks:\n{pool}  servers:\n   - {}:1\n", redis.addr())).unwrap();
-    let mut command = Command::new("nutcracker");
-    command.env("PATH", std::env::var("PATH").unwrap() + ":/usr/sbin");
-    command.arg("-c").arg(&file).args(["-a", "127.0.0.1", "-s", &free_port().to_string()]);
-    let process = Process::start(&mut command, "apt-get install nutcracker");
-    eventually("twemproxy to listen", secs(30), async || TcpStream::connect(&address).await.is_ok()).await;
-    std::fs::remove_file(file).unwrap();
-    (format!("redis://{address}/"), process)
-}
-
 /// Redis stalls for 650 ms while `release` runs, which gets the guard of the key `k`.
 async fn check_no_loss_is_reported(release: impl AsyncFnOnce(&Locker, LockGuard) -> Result<(), LockError>) {
-    let mut redis = RedisServer::start().await;
-    let (url, _twemproxy) = impatient_twemproxy(&redis).await;
+    // The proxy answers with an error if Redis has not answered within 400 ms.
+    let pool = "  timeout: 400\n  hash_tag: \"{}\"\n";
+    let mut twemproxy = Twemproxy::before(vec![RedisServer::start().await], pool).await;
+    let (url, redis) = (twemproxy.url.clone(), &mut twemproxy.shards[0]);
     let (logged, recorded) = (Logged::start(), Recorded::start());
     let settings = LockSettings::builder().max_wait(secs(10));
     let locker = prefixed_locker_builder(RedisStore::new(&url).unwrap(), "p:", settings).build().unwrap();

@@ -1,12 +1,13 @@
 //! Each version of the server gets the same commands.
 
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{LockKey, Locker, RedisStore};
+use tower_redis_lock::LockKey;
 
 #[tokio::test]
 async fn free_lock_needs_one_script_and_no_command_is_refused() {
     let server = RedisServer::start().await;
-    let locker = Locker::new(RedisStore::new(&server.url()).unwrap(), "shop:").unwrap();
+    let locker = tolerant_locker(&server.url(), "shop:");
     let lock = async || locker.acquire(&LockKey::new("42").unwrap()).await.unwrap().release().await.unwrap();
     // Loads the script.
     lock().await;

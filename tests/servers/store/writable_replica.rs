@@ -3,11 +3,12 @@
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, eventually_some, secs};
+use test_support::lockers::tolerant_locker;
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
+use tower_redis_lock::RedisStore;
 use tower_redis_lock::store::StoreErrorKind;
-use tower_redis_lock::{Locker, RedisStore};
 
 use super::lock_once;
 
@@ -62,7 +63,7 @@ async fn replica_at_the_only_address_is_used_with_one_warning() {
 async fn locker_that_holds_a_lock_leaves_a_demoted_server_if_its_address_leads_to_the_master() {
     let (old, new) = tokio::join!(writable(), writable());
     let address = Proxy::to(old.addr()).await;
-    let locker = Locker::new(RedisStore::new(&address.url()).unwrap(), "p:").unwrap();
+    let locker = tolerant_locker(&address.url(), "p:");
     let held = locker.acquire(&key("k")).await.unwrap();
     eventually("the watch", secs(15), async || {
         old.command::<String>(&["INFO", "clients"]).await.contains("tracking_clients:1")

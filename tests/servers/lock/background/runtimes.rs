@@ -9,7 +9,7 @@ use test_support::redis_server::RedisServer;
 #[tokio::test]
 async fn lock_that_is_granted_during_a_pause_of_the_runtime_is_acquired_again() {
     let redis = RedisServer::start().await;
-    let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(4), ms(0)));
+    let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(4), ms(0)).command_timeout(ms(500)));
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
     let k = key("k");
     let pause = async { std::thread::sleep(secs(4)) };

@@ -2,15 +2,16 @@
 
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs, within};
+use test_support::lockers::{tolerant, tolerant_locker};
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
-use tower_redis_lock::{LockSettings, Locker, RedisStore};
+use tower_redis_lock::{Locker, RedisStore};
 
 /// Redis then reports a key for each other one that is read.
 #[tokio::test]
 async fn more_locks_than_redis_can_track_cause_few_questions() {
     let redis = RedisServer::start_with(&["--tracking-table-max-keys", "20"]).await;
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "").unwrap();
+    let locker = tolerant_locker(&redis.url(), "");
     let mut guards = Vec::new();
     for index in 0..100 {
         guards.push(locker.acquire(&key(&format!("k{index}"))).await.unwrap());
@@ -28,7 +29,7 @@ async fn loss_is_noticed_soon_after_refused_logins() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;
     let store = RedisStore::new(&redis.url().replace("//", "//shop:secret@")).unwrap();
-    let settings = LockSettings::builder().ttl(secs(600)).build().unwrap();
+    let settings = tolerant().ttl(secs(600)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let guard = locker.acquire(&key("k")).await.unwrap();
     sleep(ms(500)).await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use test_support::doubles::key;
-use test_support::eventually::secs;
+use test_support::eventually::{eventually, secs};
 use test_support::lockers::redis_locker;
 use test_support::proxy::{Connection, Proxy};
 use test_support::redis_server::RedisServer;
@@ -39,18 +39,18 @@ async fn check_late_token_is_removed(redis: &RedisServer, proxy: &Proxy) {
     redis.until_no_key("p:k", FREE_WITHIN).await;
 }
 
-#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn attempt_that_the_kernel_delivers_after_2_s_of_packet_loss_leaves_no_lock() {
     let redis = RedisServer::start().await;
-    let proxy = Proxy::with_small_packets_to(redis.addr()).await;
+    let proxy = Proxy::to(redis.addr()).await;
     let (locker, key) = (warm_locker(&proxy).await, key("k"));
+    let monitor = redis.monitor().await;
     let network_works_again = proxy.lose_packets(secs(2));
     let (locked, ()) = tokio::join!(locker.with_lock(&key, async |_| ()), network_works_again);
     locked.expect("a new connection works");
-    // The pauses between retransmissions double, so the next one is due within this time.
-    sleep(secs(2)).await;
-    redis.until_no_key("p:k", secs(3)).await;
+    eventually("the lost attempt to arrive", secs(10), async || monitor.commands_on("SET", "p:k").len() > 1)
+        .await;
+    redis.until_no_key("p:k", FREE_WITHIN).await;
 }
 
 #[tokio::test]

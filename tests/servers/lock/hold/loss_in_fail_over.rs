@@ -173,9 +173,8 @@ async fn holder_keeps_its_lock_over_a_restart_with_an_append_only_file() {
 }
 
 /// A master and its replica, which gets none of the locks of the rivals.
-async fn start_group_with_cut_replication(down_after: Duration) -> (Sentinels, Rivals) {
+async fn start_group_with_cut_replication() -> (Sentinels, Rivals) {
     let group = Sentinels::start_with(1, &USER_WITHOUT_WATCH).await;
-    group.set_down_after(down_after).await;
     group.replicas[0].cut_replication().await;
     let url = format!("redis+sentinel://{}/m", group.hosts());
     let rivals = Rivals::start(&url, [instance(&url), instance_without_watch(&url)]).await;
@@ -185,7 +184,7 @@ async fn start_group_with_cut_replication(down_after: Duration) -> (Sentinels, R
 /// The old master keeps its connections and its locks, so only the sentinels know of the change.
 #[tokio::test]
 async fn holders_notice_a_planned_sentinel_failover_before_new_work_starts() {
-    let (group, rivals) = start_group_with_cut_replication(secs(30)).await;
+    let (group, rivals) = start_group_with_cut_replication().await;
     let failover = eventually("the sentinel to accept the fail-over", secs(20), async || {
         group.command::<()>(&["SENTINEL", "FAILOVER", "m"]).await.is_ok()
     });
@@ -194,9 +193,10 @@ async fn holders_notice_a_planned_sentinel_failover_before_new_work_starts() {
 
 #[tokio::test]
 async fn holders_notice_the_crash_of_a_master_with_cut_replication_before_new_work_starts() {
-    // Sentinels promote no replica that was cut off for ten times as long before the crash.
-    let (mut group, rivals) = start_group_with_cut_replication(secs(1)).await;
+    let (mut group, rivals) = start_group_with_cut_replication().await;
     group.master.kill();
+    // Sentinels promote no replica that was cut off for ten times as long before the crash.
+    group.set_down_after(secs(1)).await;
     rivals.check_holders_notice_first().await;
 }
 

@@ -6,7 +6,7 @@ use std::num::NonZeroU8;
 use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{secs, within};
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{AcquireError, LockError};
@@ -14,7 +14,7 @@ use tower_redis_lock::{AcquireError, LockError};
 #[tokio::test]
 async fn work_is_skipped_if_the_lock_is_busy_and_fails_only_if_something_is_wrong() {
     let (mut redis, recorded) = (RedisServer::start().await, Recorded::start());
-    let (locker, other) = (default_locker(&redis.url(), "p:"), default_locker(&redis.url(), "p:"));
+    let (locker, other) = (tolerant_locker(&redis.url(), "p:"), tolerant_locker(&redis.url(), "p:"));
     for k in [key("k"), key("k").at_most(NonZeroU8::MIN)] {
         let try_inside = async |_| {
             assert!(other.try_acquire(&k).await.unwrap_err().is_busy());
@@ -37,7 +37,7 @@ async fn work_is_skipped_if_the_lock_is_busy_and_fails_only_if_something_is_wron
 #[tokio::test]
 async fn other_tasks_see_each_term_of_a_leader() {
     let redis = RedisServer::start().await;
-    let (locker, k) = (default_locker(&redis.url(), "p:"), key("k"));
+    let (locker, k) = (tolerant_locker(&redis.url(), "p:"), key("k"));
     let changed = async |was| within("a change", secs(30), locker.leadership_changed(&k, was)).await;
     let guard = locker.acquire(&k).await.unwrap();
     let own = locker.with_name("relay");

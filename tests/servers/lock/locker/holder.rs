@@ -5,10 +5,11 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::traced::Traced;
 use test_support::doubles::{key, owner};
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::lockers::tolerant;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::telemetry::names::HANDOVERS;
-use tower_redis_lock::{AcquireError, Holder, LockSettings, Locker, LostReason, RedisStore};
+use tower_redis_lock::{AcquireError, Holder, Locker, LostReason, RedisStore};
 use tracing::level_filters::LevelFilter;
 
 const HELD_ELSEWHERE: &str = "lock held by another process";
@@ -17,7 +18,7 @@ const HELD_HERE: &str = "lock held by this process";
 /// An instance of a service.
 fn instance(redis: &RedisServer, name: &str) -> Locker {
     let store = RedisStore::new(&redis.url()).unwrap();
-    let settings = LockSettings::builder().ttl(secs(300)).max_wait(ms(0)).watch_after(ms(0)).build().unwrap();
+    let settings = tolerant().ttl(secs(300)).max_wait(ms(0)).watch_after(ms(0)).build().unwrap();
     Locker::builder(store, "").settings(settings).owner(owner(name)).build().unwrap()
 }
 
@@ -85,7 +86,7 @@ async fn value_of_another_program_is_shown_in_part_if_it_is_short_text() {
 async fn lock_that_was_handed_over_has_the_label_of_its_new_holder() {
     let (redis, recorded) = (RedisServer::start().await, Recorded::start());
     let locker = instance(&redis, "orders-a");
-    let patient = locker.with_settings(LockSettings::builder().max_wait(secs(60)).build().unwrap());
+    let patient = locker.with_settings(tolerant().max_wait(secs(60)).build().unwrap());
     let guard = locker.with_owner(owner("first")).acquire(&key("k")).await.unwrap();
     let first = redis.get("k").await.unwrap();
     let second = patient.with_owner(owner("second"));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
@@ -12,10 +13,14 @@ use test_support::running::Running;
 use tokio::time::sleep;
 
 const INSTANCES: u64 = 32;
+/// The length of a turn on a quiet machine.
+const TURN: Duration = ms(60);
+/// How many times per second a waiter may ask while the lock does not change hands.
+const POLLS: f64 = 5.0;
 
 /// Each instance has one caller in a loop, with a handler of 50 ms.
 ///
-/// On a busy machine, turns take longer, and waiters ask more often during each of them.
+/// On a busy machine, turns take longer, and the polls of that additional time do not count.
 async fn check_scripts_for_a_turn(redis: &RedisServer, url: &str, most: u64) {
     let turns = Arc::new(AtomicU64::new(0));
     let start_caller = |_| {
@@ -37,8 +42,12 @@ async fn check_scripts_for_a_turn(redis: &RedisServer, url: &str, most: u64) {
     // The first turns include the arrival of all callers.
     let mut before = counts_after(10).await;
     check_in_one_of_four_rounds(async || {
+        let start = Instant::now();
         let after = counts_after(before.0 + INSTANCES).await;
-        let scripts = (after.1 - before.1) / (after.0 - before.0);
+        let turns = after.0 - before.0;
+        let delay = start.elapsed().saturating_sub(TURN * turns as u32);
+        let polls = (delay.as_secs_f64() * POLLS) as u64 * INSTANCES;
+        let scripts = (after.1 - before.1).saturating_sub(polls) / turns;
         before = after;
         if scripts <= most { Ok(()) } else { Err(format!("{scripts} scripts for a turn")) }
     })

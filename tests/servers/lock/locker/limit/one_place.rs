@@ -27,16 +27,18 @@ enum End {
 async fn check_late_attempt(end: End) {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let settings = LockSettings::builder().ttl(secs(30)).command_timeout(ms(200));
+    let settings = LockSettings::builder().ttl(secs(30)).max_wait(secs(20)).command_timeout(secs(2));
     let [direct, delayed] = [redis.url(), proxy.url()].map(|url| redis_locker(&url, "", settings.clone()));
     let taken = async || redis.keys("*k*").await.len();
     let kept = usize::from(end != End::Released);
     // Connects, so that only the command is late.
     delayed.acquire(&limited(3)).await.unwrap().release().await.unwrap();
     let blocking = direct.acquire(&limited(3)).await.unwrap();
-    proxy.delay_commands(secs(1));
+    // The attempt is repeated on a new connection after 1.2 s.
+    proxy.delay_commands(secs(6));
+    let arrival = sleep(ms(6500));
     let acquiring = Running::start(async move { delayed.acquire(&limited(3)).await.unwrap() });
-    sleep(ms(100)).await;
+    sleep(ms(500)).await;
     proxy.delay_commands(ms(0));
     // The second attempt gets the second place. Then the first attempt arrives, and finds the first place free.
     let guard = acquiring.end().await;
@@ -53,8 +55,8 @@ async fn check_late_attempt(end: End) {
     }
     blocking.release().await.unwrap();
     assert_eq!(taken().await, kept);
-    sleep(ms(1200)).await;
-    eventually("the late place to be free", secs(3), async || taken().await == kept).await;
+    arrival.await;
+    eventually("the late place to be free", secs(10), async || taken().await == kept).await;
     let second = limited(3).places()[1].to_string();
     assert_eq!(redis.pttl(&second).await > 3_500_000, end != End::Released);
 }

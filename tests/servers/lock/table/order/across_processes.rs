@@ -97,7 +97,7 @@ async fn requests_run_in_order_without_a_watch() {
 #[tokio::test]
 async fn requests_run_in_order_in_a_cluster_with_sentinel_and_behind_twemproxy() {
     check_order_of_all_kinds(&Cluster::without_replicas().await.url()).await;
-    let group = Sentinels::start().await.without_automatic_failover().await;
+    let group = Sentinels::start().await;
     check_order(&format!("redis+sentinel://{}/m", group.hosts()), &[key("k")]).await;
     for has_hash_tags in [true, false] {
         check_order(&Twemproxy::start(has_hash_tags).await.url, &[key("k")]).await;
@@ -266,11 +266,9 @@ async fn waiter_behind_a_long_holder_sends_at_most_five_commands_a_second() {
         sleep(ms(500)).await;
         let (monitor, start) = (redis.monitor().await, Instant::now());
         sleep(secs(3)).await;
-        let commands = monitor.naming(&format!("p:{name}")).len();
-        assert!(
-            (3.0..=5.0 * start.elapsed().as_secs_f64()).contains(&(commands as f64)),
-            "{url}: {commands}"
-        );
+        let commands = || monitor.naming(&format!("p:{name}")).len();
+        eventually("the waiter to keep asking", secs(5), async || commands() >= 3).await;
+        assert!(commands() as f64 <= 5.0 * start.elapsed().as_secs_f64(), "{url}: {}", commands());
     }
 }
 

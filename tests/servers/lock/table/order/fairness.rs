@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
-use test_support::lockers::{default_locker, redis_locker};
+use test_support::lockers::{redis_locker, tolerant, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::{LockSettings, Locker};
+use tower_redis_lock::Locker;
 
 use crate::scenarios::fairness::{NEVER_WAITS, PATIENT, WAITS_FOR_A_MILLISECOND, busy_client, longest_wait};
 
@@ -20,7 +20,7 @@ async fn one_client_beside_a_busy_process_gets_its_turns_on_redis() {
     for (busy_clients, max_wait) in
         [(8, PATIENT), (1, PATIENT), (1, NEVER_WAITS), (4, NEVER_WAITS), (4, WAITS_FOR_A_MILLISECOND)]
     {
-        let [busy, other] = [(); 2].map(|()| default_locker(&redis.url(), ""));
+        let [busy, other] = [(); 2].map(|()| tolerant_locker(&redis.url(), ""));
         let _busy: Vec<_> = (0..busy_clients).map(|_| busy_client(&busy, max_wait)).collect();
         longest_wait(&other, 5).await;
     }
@@ -36,7 +36,7 @@ struct Turns {
 async fn locker_behind(proxy: &Proxy, one_way: Duration) -> Locker {
     proxy.delay_commands(one_way);
     proxy.delay_replies(one_way);
-    redis_locker(&proxy.url(), "", LockSettings::builder().max_wait(secs(20)))
+    redis_locker(&proxy.url(), "", tolerant().max_wait(secs(20)))
 }
 
 /// One or two holders at a time, for long enough that the lock is rarely free.
