@@ -83,8 +83,8 @@ impl JobGauges {
         }
     }
 
-    pub(super) fn forget_success(&mut self) {
-        self.last_success = None;
+    pub(super) fn forget_success_after(&mut self, latest: WallTime) {
+        self.last_success.take_if(|success| *success > latest);
     }
 
     /// Compares whole milliseconds, because the store has the ticks in that form.

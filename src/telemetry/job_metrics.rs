@@ -99,9 +99,10 @@ impl JobMetrics {
         });
     }
 
-    /// The last success came from a clock that was far ahead, and would hide all real ones.
-    pub(crate) fn forget_success(&self) {
-        self.change(JobGauges::forget_success);
+    /// Forgets a success after `latest`. It came from a clock that was far ahead, and would hide all
+    /// real ones.
+    pub(crate) fn forget_success_after(&self, latest: WallTime) {
+        self.gauges.lock().forget_success_after(latest);
     }
 
     /// Counts and logs `ticks` missed ticks, of which `first` is the oldest.

@@ -265,7 +265,7 @@ impl Schedule {
 }
 
 /// A microsecond is a step that the clocks of all systems can express.
-fn just_before(time: WallTime) -> WallTime {
+pub(super) fn just_before(time: WallTime) -> WallTime {
     time.checked_sub(Duration::from_micros(1)).unwrap_or(time)
 }
 

@@ -168,6 +168,9 @@ impl Job {
             self.signalled.run_until_cancelled(sleep(head_start)).await;
         }
         while status != Status::Succeeded && !self.signalled.is_cancelled() {
+            if self.ticker.now() < tick.due {
+                return self.ticker.put_back(&tick);
+            }
             // The work's destructor or a metrics recorder can panic too, and must not end the job.
             let step = AssertUnwindSafe(self.step(&mut followed, status, work)).catch_unwind().await;
             let next = step.unwrap_or_else(|panic| {

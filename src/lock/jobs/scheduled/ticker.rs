@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::clock::{Clock, Moment, WallTime};
-use crate::lock::jobs::schedule::{NoTick, Schedule, Tick};
+use crate::lock::jobs::schedule::{NoTick, Schedule, Tick, just_before};
 use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 
 /// A timer ignores changes of the wall clock and a suspended machine, so the clock is read this often.
@@ -75,7 +75,6 @@ impl Ticker {
         if self.handled.duration_since(wall).is_ok_and(|ahead| ahead > LONGEST_CATCH_UP) {
             self.handled = wall;
             self.started = self.started.min(wall);
-            self.metrics.forget_success();
         }
         wall
     }
@@ -84,6 +83,7 @@ impl Ticker {
     pub(super) async fn next(&mut self) -> Option<Next> {
         loop {
             let now = self.now();
+            self.metrics.forget_success_after(now + LONGEST_CATCH_UP);
             match self.schedule.current(self.handled, now) {
                 Ok(tick) => {
                     self.metrics.awaits(tick.into());
@@ -108,6 +108,12 @@ impl Ticker {
         }
     }
 
+    /// Takes back a tick that is no longer due, because the clock was set back before the tick
+    /// succeeded. [`next`](Self::next) returns it again when its time comes.
+    pub(super) fn put_back(&mut self, tick: &Tick) {
+        self.handled = self.handled.min(just_before(tick.due));
+    }
+
     /// Counts the ticks that have passed while this process was in a run or paused.
     fn count_missed_before(&mut self, end: WallTime) {
         let start = self.handled.max(self.started);
@@ -124,7 +130,9 @@ impl Ticker {
     /// Returns at `due`, or earlier if the clock was set back, which can make an earlier tick the next.
     pub(super) async fn sleep_until(&mut self, due: WallTime) {
         let slice = if self.clock.can_be_set() { READ_EVERY } else { Duration::MAX };
-        let mut longest = Duration::MAX;
+        // Start from the reading by which `next` chose the tick, because the clock may have been set
+        // back since. The job would otherwise sleep until a tick of the wrong year.
+        let mut longest = due.duration_since(self.read.0).unwrap_or_default();
         while let Ok(rest) = due.duration_since(self.now())
             && !rest.is_zero()
             && rest <= longest

@@ -125,7 +125,7 @@ impl Job {
     fn may_start(&self, tick: &Tick) -> impl Fn() -> bool + use<> {
         let tick = Tick { window: tick.window.max(TO_BEGIN), ..*tick };
         let (clock, signalled) = (self.locker.context.engine.clock.clone(), self.signalled.clone());
-        move || !tick.time_left(clock.wall_time()).is_zero() && !signalled.is_cancelled()
+        move || (tick.due..tick.due + tick.window).contains(&clock.wall_time()) && !signalled.is_cancelled()
     }
 
     /// Takes the mark and counts the try, while the job's `key` is held. Returns the number of the

@@ -1,5 +1,6 @@
 //! Scheduled jobs, leaders and cache fills.
 
+mod corrected_clock;
 mod fill;
 mod leadership_loss;
 mod run_once;
