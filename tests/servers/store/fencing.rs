@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use test_support::doubles::key;
-use test_support::eventually::secs;
+use test_support::eventually::{ms, secs};
+use test_support::instances::instance;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::store::custom::{Attempt, Fence, LockStore, Owned, Unanswered};
@@ -64,4 +65,18 @@ async fn numbers_grow_over_a_restart_that_forgets_the_counter() {
     let first = next_number(&store, &key).await;
     redis.restart().await;
     assert!(next_number(&store, &key).await > first);
+}
+
+#[tokio::test]
+async fn fencing_token_outlasts_a_stall_that_is_longer_than_the_command_timeout() {
+    let mut redis = RedisServer::start().await;
+    let locker = instance(&redis.url());
+    let guard = locker.acquire(&key("k")).await.unwrap();
+    redis.pause().await;
+    let stall = async {
+        tokio::time::sleep(locker.settings().command_timeout() + ms(200)).await;
+        redis.resume();
+    };
+    let (token, ()) = tokio::join!(guard.held().fencing_token(), stall);
+    assert_eq!(token.unwrap(), guard.held().fencing_token().await.unwrap());
 }

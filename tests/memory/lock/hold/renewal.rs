@@ -282,10 +282,24 @@ async fn fencing_token_of_a_holder_is_constant_and_that_of_the_next_one_is_great
     store.take_over(&key("other"));
     assert!(matches!(late.held().fencing_token().await, Err(LockError::Lost(_))));
 
-    store.next(Op::Fence, [Act::Fail(StoreErrorKind::Connect)]);
+    store.next(Op::Fence, [Act::Fail(StoreErrorKind::NoPermission)]);
     let again = locker.acquire(&key("again")).await.unwrap();
     assert!(matches!(again.held().fencing_token().await, Err(LockError::Store(_))));
     assert!(again.held().fencing_token().await.is_ok(), "the next call succeeds");
+}
+
+#[tokio::test(start_paused = true)]
+async fn fencing_token_retries_for_a_bounded_time_even_with_a_max_wait_of_zero() {
+    let store = ScriptedStore::new();
+    let (_locker, guard) = held(&store, tower_redis_lock::LockSettings::builder().max_wait(ms(0))).await;
+    store.always(Op::Fence, Act::Hang);
+    let began = Instant::now();
+    assert!(matches!(guard.held().fencing_token().await, Err(LockError::Store(_))));
+    assert!((secs(1)..=ms(1500)).contains(&began.elapsed()), "{:?}", began.elapsed());
+
+    store.always(Op::Fence, Act::Do);
+    store.next(Op::Fence, [Act::LoseReply, Act::Fail(StoreErrorKind::Loading)]);
+    guard.held().fencing_token().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
