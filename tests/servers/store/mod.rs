@@ -14,6 +14,7 @@ mod over_pool;
 mod over_tcp;
 mod over_tls;
 mod pasted;
+mod paused_client;
 mod pem;
 mod proxies;
 mod replaced;

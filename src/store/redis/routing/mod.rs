@@ -6,3 +6,4 @@ pub(super) mod sentinels;
 mod ended;
 pub(super) mod cluster;
 mod slots;
+pub(super) mod budget;

@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::budget::Budget;
 use super::ended::Ended;
 use crate::clock::{Clock, Moment};
 use crate::log;
@@ -160,8 +161,7 @@ impl Sentinels {
         request: &Request<'_>,
     ) -> Result<Reply, StoreError> {
         use StoreErrorKind::{Connect, Loading, NoReplicas, ReadOnly, Timeout};
-        let end = self.clock.now() + limit;
-        let left = || end.since(self.clock.now());
+        let budget = Budget::start(limit);
         let is_current = self.keep_asking();
         let (server, confirms) = match self.chosen() {
             Some(server) if is_current => (server, false),
@@ -179,8 +179,8 @@ impl Sentinels {
             ),
         };
         let result = match confirms {
-            true => Box::pin(join(server.run(left(), request), self.ask(left()))).await.0,
-            false => server.run(left(), request).await,
+            true => Box::pin(join(server.run(limit, request), self.ask(limit))).await.0,
+            false => server.run(budget.for_command(), request).await,
         };
         let was_sent = match &result {
             // Even a successful command is repeated if the master has changed meanwhile. The old
@@ -189,7 +189,8 @@ impl Sentinels {
             Ok(_) => true,
             Err(error) if matches!(error.kind(), ReadOnly | Loading | NoReplicas | Connect | Timeout) => {
                 self.failed(&server);
-                if error.kind() == Timeout || timeout(left(), self.ask_in_background()).await.is_err() {
+                if error.kind() == Timeout || timeout(budget.left(), self.ask_in_background()).await.is_err()
+                {
                     return result;
                 }
                 error.is_unresolved()
@@ -197,7 +198,7 @@ impl Sentinels {
             Err(_) => return result,
         };
         match self.chosen().filter(|master| !Arc::ptr_eq(master, &server)) {
-            Some(successor) => Reply::after(was_sent, successor.run(left(), request).await),
+            Some(successor) => Reply::after(was_sent, successor.run(budget.for_command(), request).await),
             None => result,
         }
     }

@@ -4,12 +4,12 @@ use std::slice;
 use std::time::Duration;
 
 use super::RedisStore;
-use crate::clock::{Clock, Moment};
 use crate::key::LockKey;
 use crate::log;
 use crate::store::redis::clean_up::note_if_unanswered;
 use crate::store::redis::commands::{self, Set};
 use crate::store::redis::connection::link::Reply;
+use crate::store::redis::routing::budget::Budget;
 use crate::store::{Acquire, AcquirePlace, Attempt, Holder, LockStore, StoreError};
 
 impl RedisStore {
@@ -28,12 +28,12 @@ impl RedisStore {
         first: Reply,
         set: Set,
         attempt: Attempt<'_>,
-        left: Duration,
+        budget: Budget,
     ) -> Result<Acquire, StoreError> {
         if matches!(set, Set::Exists { .. }) && attempt.waiter.is_some() {
-            self.queue.note_held(attempt.key, attempt.timeout.saturating_sub(left));
+            self.queue.note_held(attempt.key, budget.used().min(attempt.timeout));
         }
-        let second = self.attempt_by_script(&attempt, left).await;
+        let second = self.attempt_by_script(&attempt, budget).await;
         let second = match set {
             Set::Exists { is_large } => {
                 if is_large {
@@ -59,20 +59,16 @@ impl RedisStore {
     pub(super) async fn acquire_by_script(
         &self,
         attempt: Attempt<'_>,
-        limit: Duration,
+        budget: Budget,
     ) -> Result<Acquire, StoreError> {
-        let reply = self.attempt_by_script(&attempt, limit).await?;
+        let reply = self.attempt_by_script(&attempt, budget).await?;
         note_if_unanswered(&attempt, &reply, reply.acquired())
     }
 
-    async fn attempt_by_script(&self, attempt: &Attempt<'_>, limit: Duration) -> Result<Reply, StoreError> {
-        let end = Clock::system().now() + limit;
-        match self.attempt_in_order(attempt, slice::from_ref(attempt.key), limit).await {
+    async fn attempt_by_script(&self, attempt: &Attempt<'_>, budget: Budget) -> Result<Reply, StoreError> {
+        match self.attempt_in_order(attempt, slice::from_ref(attempt.key), budget.for_command()).await {
             Some(reply) => reply,
-            None => {
-                self.run_plain(attempt.key, end.since(Clock::system().now()), &commands::acquire(attempt))
-                    .await
-            }
+            None => self.run_plain(attempt.key, budget.for_command(), &commands::acquire(attempt)).await,
         }
     }
 
@@ -97,14 +93,13 @@ impl RedisStore {
         &self,
         attempt: &Attempt<'_>,
         mut places: Vec<LockKey>,
-        end: Moment,
+        budget: Budget,
     ) -> Result<AcquirePlace, StoreError> {
-        let clock = Clock::system();
         if attempt.number > 1 {
             // An earlier attempt whose answer was lost may already hold one of the places. Try that
             // place first, or the token could end up holding two.
             for index in 0..places.len() {
-                let holder = self.holder(&places[index], end.since(clock.now())).await?;
+                let holder = self.holder(&places[index], budget.for_command()).await?;
                 if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {
                     places.swap(0, index);
                     break;
@@ -114,7 +109,7 @@ impl RedisStore {
         let mut holders = Vec::new();
         for place in places {
             let attempt = Attempt { key: &place, waiter: None, ..*attempt };
-            match self.acquire_by_script(attempt, end.since(clock.now())).await? {
+            match self.acquire_by_script(attempt, budget).await? {
                 Acquire::Acquired => return Ok(AcquirePlace::Acquired(place)),
                 Acquire::Held(holder) => holders.push(holder),
             }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use super::budget::Budget;
 use super::slots::Slots;
 use crate::clock::{Clock, Moment};
 use crate::key::{LockKey, slot};
@@ -124,8 +125,8 @@ impl Cluster {
         limit: Duration,
         request: &Request<'_>,
     ) -> Result<Reply, StoreError> {
-        let started = self.clock.now();
-        let left = || (started + limit).since(self.clock.now());
+        let budget = Budget::start(limit);
+        let left = || budget.left();
         let pause = PAUSE.min(limit / 4);
         let slot = usize::from(slot(key.as_bytes()));
         let mut may_be_executed = false;
@@ -139,7 +140,7 @@ impl Cluster {
             server.note_use();
             let result = tokio::select! {
                 biased;
-                result = server.run(left(), &request) => result,
+                result = server.run(budget.for_command(), &request) => result,
                 () = self.replaced(slot, &server, pause) => {
                     may_be_executed = true;
                     continue;
@@ -186,15 +187,14 @@ impl Cluster {
                 }
             }
             let is_time_left = || left() > pause;
-            // Retry only if enough time is left, both before and after the pause. A retry without
-            // time would end in a time-out, which would hide the real error.
+            // Retry only if enough time is left, both before and after the pause.
             let is_tried_again =
                 is_time_left() && timeout(left(), self.pause(&server, pause)).await.is_ok() && is_time_left();
             if !is_tried_again {
                 // Refresh the slot map in the background. This command may have had no time for
                 // that, and the next one would go to the same failing node.
                 drop(self.ask_others(&server));
-                return Err(self.judged(of_node(error, &server), started));
+                return Err(self.judged(of_node(error, &server), budget.started));
             }
         }
     }
