@@ -9,6 +9,7 @@ mod evidence;
 mod false_reports;
 mod fencing;
 mod login;
+mod long_holders;
 mod lua;
 mod over_pool;
 mod over_tcp;

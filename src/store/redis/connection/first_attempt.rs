@@ -7,6 +7,9 @@
 //! **every older connection that waits for a reply has got one.** With a healthy server, those
 //! replies have arrived already, because their commands were sent earlier.
 //!
+//! An older connection that was **closed while in use** is a sign too. A process with one long handler
+//! uses only the connection of its renewals, and may never reopen that one once its lock is lost.
+//!
 //! An idle connection is not asked. Its runtime may not be running, as in a program that calls
 //! `block_on` on several runtimes, and its silence would then delay work without a reason.
 
@@ -31,32 +34,41 @@ pub(super) trait Older {
     fn silence_since(&self, since: Moment) -> Option<Silence>;
     /// Makes `silence_since` ignore the commands that were sent so far.
     fn forget_silence(&self);
+    /// Whether the server or a proxy has just closed the connection, although it was not idle.
+    fn was_closed_in_use(&self) -> bool;
 }
 
-pub(super) struct FirstAttempt<C> {
+pub(super) struct FirstAttempt<'a, C> {
     opened_at: Moment,
+    older: &'a [Weak<C>],
     /// The older connections that waited for a reply when the attempt was sent.
     waiting: Vec<(Weak<C>, Silence)>,
     give_up: Moment,
 }
 
-impl<C: Older> FirstAttempt<C> {
+impl<'a, C: Older> FirstAttempt<'a, C> {
     /// Call this before an attempt with the time limit `timeout` is sent on the connection that was
     /// opened at `opened_at`.
-    pub(super) fn begin(opened_at: Moment, older: &[Weak<C>], timeout: Duration) -> Self {
+    pub(super) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
         let silence =
             |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
         // After 60 % of its time limit, the attempt would be sent again on a further connection,
         // which would have to wait for the same older ones.
         let give_up = Clock::system().now() + PATIENCE.min(timeout / 2);
-        Self { opened_at, waiting: older.iter().filter_map(silence).collect(), give_up }
+        Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
     }
 
-    /// Call this when the attempt was answered. If an older connection stays silent, this marks
-    /// `server` as possibly replaced, so that the work of the attempt is delayed.
+    /// Call this when the attempt was answered. If an older connection was closed or stays silent,
+    /// this marks `server` as possibly replaced, so that the work of the attempt is delayed.
     pub(super) async fn end(self, server: &Server) {
-        let Self { opened_at, mut waiting, give_up } = self;
-        let is_in_doubt = server.extend_doubt(opened_at);
+        let Self { opened_at, older, mut waiting, give_up } = self;
+        // Look at the connections first: a thread that drops a closed one records the sign before.
+        let was_closed = older.iter().filter_map(Weak::upgrade).any(|older| older.was_closed_in_use());
+        let mut is_in_doubt = server.extend_doubt(opened_at);
+        if was_closed && !is_in_doubt {
+            server.suspect(opened_at, ReplacementSign::Closed);
+            is_in_doubt = true;
+        }
         loop {
             waiting.retain(|(_, silence)| silence.lasts());
             if waiting.is_empty() || is_in_doubt {
