@@ -63,7 +63,8 @@ impl Ticker {
     /// Reads the wall clock, and logs it if that was set since the last call.
     pub(super) fn now(&mut self) -> WallTime {
         let (wall, monotonic) = (self.clock.wall_time(), self.clock.now());
-        let expected = self.read.0 + monotonic.since(self.read.1);
+        let unobserved = monotonic.since(self.read.1);
+        let expected = self.read.0 + unobserved;
         self.read = (wall, monotonic);
         let (direction, distance) = match wall.duration_since(expected) {
             Ok(ahead) => ("forward", ahead),
@@ -73,8 +74,9 @@ impl Ticker {
             self.metrics.log(Event::ClockSet, &format_args!("{direction} by {distance:.1?}"));
         }
         if self.handled.duration_since(wall).is_ok_and(|ahead| ahead > LONGEST_CATCH_UP) {
-            self.handled = wall;
-            self.started = self.started.min(wall);
+            // The clock may have been corrected just after the last reading, so the ticks since count.
+            self.handled = wall.checked_sub(unobserved).unwrap_or(wall);
+            self.started = self.started.min(self.handled);
         }
         wall
     }

@@ -98,3 +98,26 @@ async fn run_that_succeeds_during_the_correction_does_not_hide_later_successes()
         check_job_continues_today(Schedule::every(PERIOD).unwrap(), work).await;
     }
 }
+
+#[tokio::test]
+async fn tick_that_passes_before_the_job_notices_the_correction_still_runs() {
+    if !can_set_clock() {
+        return;
+    }
+    let today = SystemTime::now() + secs(3);
+    let ticks = [today, today + secs(365 * 86_400 - 60)];
+    let schedule = Schedule::from_fn(move |after| ticks.into_iter().find(|tick| *tick > after));
+    let (locker, (started, mut starts)) =
+        (Locker::new(MemoryStore::new(), "p:").unwrap(), unbounded_channel());
+    set_clock(AHEAD);
+    let _job = Running::start(locker.run_on_schedule("bills", schedule, move |run: Run| {
+        set_clock(CORRECT);
+        let sent = started.send(run.due());
+        async move {
+            tokio::time::sleep(secs(4)).await;
+            sent
+        }
+    }));
+    assert_eq!(starts.recv().await, Some(ticks[1]));
+    assert_eq!(within("today's run", secs(30), starts.recv()).await, Some(today));
+}
