@@ -111,6 +111,8 @@ events! {
         "job started twice with one key: only one of them runs each tick, so give each its own key with run_on_schedule_for";
     RecordInFuture: WARN, OneInAMinute,
         "job's record is ignored, because its tick is in the future: the clock of an instance is or was wrong";
+    SuccessInFuture: WARN, FiveInAMinute,
+        "job succeeded for a tick in the future, so earlier ticks are skipped: the clock of an instance is or was wrong";
     RecordUnusable: ERROR, OneIn10s, "job's record cannot be read, so the job does not run: delete its key";
     TicksMissed: WARN, FiveInAMinute, "job missed a tick";
     ClockSet: WARN, FiveInAMinute, "job's clock was set: ticks can be missed, and none runs a second time";

@@ -12,7 +12,7 @@ use super::labels::RunOutcome;
 use super::lock_names::LockNames;
 use super::names::*;
 use super::series_key::counter;
-use super::throttle::contain_panic;
+use super::throttle::{Throttle, contain_panic};
 use super::{Details, Event, LockMetrics};
 use crate::clock::WallTime;
 use crate::key::LockKey;
@@ -53,6 +53,8 @@ pub(crate) struct JobMetrics {
     /// The key of the job, with its prefix.
     key: LockKey,
     gauges: Arc<Mutex<JobGauges>>,
+    /// The throttles of [`write_lost_tick`](Self::write_lost_tick). Most jobs never need one.
+    throttles: Arc<Mutex<Vec<(Event, Throttle)>>>,
 }
 
 impl JobMetrics {
@@ -65,7 +67,7 @@ impl JobMetrics {
     ) -> Self {
         names.has_schedule(metrics.name());
         let gauges = Arc::new(Mutex::new(JobGauges::new(metrics.name(), shutdown)));
-        Self { metrics: metrics.clone(), key, gauges }
+        Self { metrics: metrics.clone(), key, gauges, throttles: Arc::default() }
     }
 
     pub(crate) fn run_started(&self) -> CountedRun {
@@ -110,7 +112,10 @@ impl JobMetrics {
         let labels = [("lock", self.metrics.name())];
         contain_panic(|| counter(JOB_MISSED_TICKS, &labels).increment(ticks as u64));
         let reason = format_args!("{ticks} missed: {reason}");
-        self.write(Event::TicksMissed, Details { reason: Some(&reason), ..Details::of_tick(first) });
+        self.write_lost_tick(
+            Event::TicksMissed,
+            Details { reason: Some(&reason), ..Details::of_tick(first) },
+        );
     }
 
     pub(crate) fn log(&self, event: Event, reason: &dyn Display) {
@@ -120,6 +125,17 @@ impl JobMetrics {
     /// Logs an event with the key of the job, which tells apart the jobs that share a name.
     pub(crate) fn write(&self, event: Event, details: Details<'_>) {
         self.metrics.log().write(event, Details { key: Some(&self.key), ..details });
+    }
+
+    /// Logs an event that costs the job a tick. The rate is limited for each job instead of each name,
+    /// because only the log shows which tenants need a manual run.
+    pub(crate) fn write_lost_tick(&self, event: Event, details: Details<'_>) {
+        let (log, mut throttles) = (self.metrics.log(), self.throttles.lock());
+        let index = throttles.iter().position(|(known, _)| *known == event).unwrap_or(throttles.len());
+        if index == throttles.len() {
+            throttles.push((event, log.throttle(event).with_same_rate()));
+        }
+        log.write_with(&throttles[index].1, event, Details { key: Some(&self.key), ..details });
     }
 
     fn change(&self, change: impl FnOnce(&mut JobGauges)) {

@@ -107,9 +107,18 @@ impl LockLog {
 
     #[cold]
     pub(crate) fn write(&self, event: Event, details: Details<'_>) {
+        self.write_with(self.throttle(event), event, details);
+    }
+
+    /// The throttle that all keys of this name share for `event`.
+    pub(super) fn throttle(&self, event: Event) -> &Throttle {
+        &self.throttles[event as usize]
+    }
+
+    pub(super) fn write_with(&self, throttle: &Throttle, event: Event, details: Details<'_>) {
         let row = &EVENTS[event as usize];
         let line = |level, suppressed| self.line(level, row.text, details, suppressed);
-        let is_logged = self.throttles[event as usize].log(|suppressed| line(row.level, suppressed));
+        let is_logged = throttle.log(|suppressed| line(row.level, suppressed));
         if !is_logged && row.rate == Rate::OneInAMinute {
             contain_panic(|| line(Level::DEBUG, None));
         }

@@ -29,6 +29,11 @@ impl Throttle {
         Self { burst, period, clock: clock.clone(), window }
     }
 
+    /// A new throttle with the same rate.
+    pub(super) fn with_same_rate(&self) -> Self {
+        Self::new(self.burst, self.period, &self.clock)
+    }
+
     /// Calls `log` unless this period has had too many events, and returns whether it did. `log`
     /// gets the number of events that were suppressed since the last line, or `None` if none were.
     pub(crate) fn log(&self, log: impl FnOnce(Option<u64>)) -> bool {

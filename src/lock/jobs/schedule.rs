@@ -47,6 +47,7 @@ pub struct Schedule {
     offset: Duration,
     pub(super) start_within: Duration,
     pub(super) max_tries: u32,
+    pub(super) max_concurrent: Option<u32>,
     not_before: Option<WallTime>,
 }
 
@@ -115,6 +116,7 @@ impl Schedule {
             offset: Duration::ZERO,
             start_within: DEFAULT_START_WITHIN,
             max_tries: DEFAULT_MAX_TRIES,
+            max_concurrent: None,
             not_before: None,
         }
     }
@@ -157,14 +159,30 @@ impl Schedule {
         Self { max_tries, ..self }
     }
 
+    /// Starts a run only while fewer than `max_concurrent` runs of the job's
+    /// [name](crate::Locker::with_name) are in progress in this process. Default: no limit.
+    ///
+    /// Use it if [many jobs](crate::guide::jobs#a-job-for-each-tenant) share a tick and a resource, such
+    /// as a connection pool. A waiting job holds no lock and uses no try, so another instance can run it.
+    ///
+    /// A tick that is still waiting at the end of [`start_within`](Self::start_within) is missed, and the
+    /// log names this limit. The jobs that were last tried longest ago start first.
+    ///
+    /// Give all jobs of a name the same limit: otherwise, those with a higher one start first. Lockers
+    /// share the count if they derive from one `Locker::new`. Zero is logged as an error, and counts as 1.
+    #[must_use]
+    pub fn max_concurrent(self, max_concurrent: u32) -> Self {
+        Self { max_concurrent: Some(max_concurrent), ..self }
+    }
+
     /// Leaves out the ticks before `time`: they neither run nor count as missed. Default: none.
     ///
     /// Without it, a new job runs at once if its last tick was less than
     /// [`start_within`](Self::start_within) ago. Give all instances the same time, such as that at
-    /// which a tenant was created. With `SystemTime::now()`, a restart would drop a tick that is due.
+    /// which a tenant was last activated. With `SystemTime::now()`, a restart would drop a tick that is due.
     ///
     /// A second call replaces the time. To [change the schedule](crate::guide::jobs#change-a-schedule)
-    /// of a tenant's job, pass the later of the two times, as in `created_at.max(midnight)`.
+    /// of a tenant's job, pass the later of the two times, as in `activated_at.max(midnight)`.
     #[must_use]
     pub fn not_before(self, time: WallTime) -> Self {
         Self { not_before: Some(time), ..self }
@@ -275,6 +293,7 @@ impl fmt::Debug for Schedule {
             .field("offset", &self.offset)
             .field("start_within", &self.start_within)
             .field("max_tries", &self.max_tries)
+            .field("max_concurrent", &self.max_concurrent)
             .field("not_before", &self.not_before)
             .finish_non_exhaustive()
     }

@@ -69,6 +69,8 @@ pub(super) struct Ledger {
     overrun: Option<u64>,
     /// The last tick that this instance has counted as missed, so that it counts none twice.
     missed: Option<u64>,
+    /// The last success in the future that this instance has logged, so that it logs none twice.
+    future_success: Option<u64>,
 }
 
 impl Ledger {
@@ -83,6 +85,7 @@ impl Ledger {
             success: None,
             overrun: None,
             missed: None,
+            future_success: None,
         }
     }
 
@@ -99,6 +102,24 @@ impl Ledger {
     pub(super) fn settled(&self) -> Option<&Version> {
         let known = self.known.as_ref().filter(|_| self.news.is_none() && self.overrun.is_none())?;
         known.record.is_none_or(|record| record.state != State::Running).then_some(known)
+    }
+
+    /// The newest tick that any instance has tried, or zero if none. `None` if the record is unknown.
+    pub(super) fn last_tried(&self) -> Option<u64> {
+        Some(self.known.as_ref()?.record.map_or(0, |record| record.tick))
+    }
+
+    /// Warns if an instance whose clock was ahead has run a tick early. No earlier tick runs after that.
+    pub(super) fn warn_of_future_success(&mut self) {
+        // Clocks always differ a little. A success after `latest` is ignored, and skips no tick.
+        let future = unix_millis(self.now() + Duration::from_secs(1))..=self.latest();
+        if let Some(success) = self.success
+            && future.contains(&success)
+            && self.future_success != self.success
+        {
+            self.future_success = self.success;
+            self.metrics.write(Event::SuccessInFuture, Details::of_tick(from_unix_millis(success)));
+        }
     }
 
     /// Whether a try was running when this instance last read the record or a mark.
@@ -216,8 +237,10 @@ impl Ledger {
         let mut details = Details { try_number: Some(tries), ..Details::of_tick(from_unix_millis(tick)) };
         if tries >= self.schedule.max_tries {
             details.reason = Some(&"no try is left for this tick");
+            self.metrics.write_lost_tick(Event::RunInterrupted, details);
+        } else {
+            self.metrics.write(Event::RunInterrupted, details);
         }
-        self.metrics.write(Event::RunInterrupted, details);
     }
 
     /// Finds out how the try has ended that was running when its window closed. Returns whether

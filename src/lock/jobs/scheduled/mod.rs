@@ -15,7 +15,10 @@
 //! Each instance follows a tick until it has seen how it has ended, so all have the same gauges, and
 //! another one repeats a run that was killed. Version 0.1.3 knows only the key and the marks.
 
+mod admission;
 mod failure;
+mod follow;
+mod followed;
 mod job;
 mod ledger;
 mod record;
@@ -99,7 +102,7 @@ impl Locker {
     ///   unless `max_tries` is 1.
     /// - Redis loses its data during a run or at its end, or cannot be reached then.
     /// - Redis loses its data after a run, and an instance comes to the tick only then, within
-    ///   `start_within`: it has just started, was paused, or its clock is behind.
+    ///   `start_within`: it has just started, was paused, had other jobs to run first, or its clock is behind.
     /// - The clocks of two instances differ by more than 5 minutes.
     ///
     /// If a second run costs money, also record [`Run::due`] in the transaction of the work.
@@ -150,6 +153,9 @@ impl Locker {
     /// The label `lock` in metrics and logs is the [name](Self::with_name) of this locker. Choose one that
     /// no route has. All keys of a name share its series: the gauges show the key with the earliest
     /// deadline, and log lines have the [digest](Self::shown_key) of the key.
+    ///
+    /// Only a few dozen jobs of a name send commands concurrently, so thousands with the same tick start
+    /// a little late, and requests are not refused. [`Schedule::max_concurrent`] limits their work too.
     ///
     /// Two jobs with the same key take each other's ticks. On one locker, that is logged as an error.
     ///

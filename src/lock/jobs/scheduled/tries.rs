@@ -8,6 +8,9 @@ use crate::lock::jobs::schedule::{DEFAULT_MAX_TRIES, Tick};
 
 /// The upper limit of [`Tries::ask_every`].
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(500);
+/// The longest time between two reads of the record while another instance runs the job. The end of
+/// the run usually frees the job's key, but other users of the key can take it immediately.
+pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
 /// However high `max_tries` is, a failing job pauses for this long, or for a tenth of its window.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 /// The instance whose try has failed waits a tenth longer than the others, so that one of them gets
@@ -41,6 +44,12 @@ impl Tries {
     /// The pause between two questions to the store, while it fails or reports no changes.
     pub(super) fn ask_every(&self) -> Duration {
         self.pause.clamp(SHORTEST_HEAD_START, ASK_EVERY)
+    }
+
+    /// [`ask_every`](Self::ask_every) for one of `jobs` jobs that share a name. It grows by 1 ms for each
+    /// job, because their retries would otherwise keep the CPU busy for as long as an outage lasts.
+    pub(super) fn ask_every_among(&self, jobs: usize) -> Duration {
+        Duration::from_millis(jobs as u64).min(self.pause).clamp(self.ask_every(), READ_EVERY)
     }
 
     /// How much longer than the others this instance waits after its own try has failed.

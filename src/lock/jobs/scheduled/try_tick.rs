@@ -1,4 +1,4 @@
-//! One try of a tick: takes the job's key and the mark, counts the try, runs the work, and records its
+//! One try of a tick: takes the mark, counts the try, runs the work, and records its
 //! end.
 //!
 //! Before and after the work, the locks are [`Unreturned`]. If the job's runtime is blocked then, they
@@ -9,17 +9,19 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use tokio::time::sleep;
 
+use super::admission::Admitted;
 use super::failure::describe_panic;
-use super::job::{Followed, Job, READ_EVERY, Status};
+use super::followed::{Followed, Status};
+use super::job::Job;
 use super::ledger::LATE_END;
 use super::record::State;
 use super::{CLOCK_DIFFERENCE, Run};
 use crate::clock::unix_millis;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::lock::claim::Unreturned;
-use crate::lock::hold::{HeldLock, KeptLock, LockGuard};
+use crate::lock::engine::{Permit, Priority};
+use crate::lock::hold::{HeldLock, KeptLock};
 use crate::lock::jobs::schedule::Tick;
 use crate::lock::table::{AcquireOptions, IfHeld};
 use crate::telemetry::{Details, Event, RunOutcome};
@@ -33,38 +35,19 @@ const TO_BEGIN: Duration = Duration::from_secs(1);
 /// The runs of a job with a shorter period are logged at `debug`, because they would fill the log.
 const FREQUENT: Duration = Duration::from_secs(60);
 
-impl Followed {
-    fn standing_by(&self) -> AcquireOptions {
-        AcquireOptions { if_held: IfHeld::StandBy, ..self.locker.context.skipping(Duration::ZERO) }
-    }
-
-    fn unreturned(&self) -> Unreturned {
-        Unreturned::new(&self.locker.context, 2, &self.standing_by())
-    }
-
-    /// The status after an error, which is not logged here because the store logs its errors.
-    fn later(&self) -> Status {
-        Status::Paused(self.tries.ask_every())
-    }
-}
-
 impl Job {
     /// Runs the work, if no other instance does or has done so.
     pub(super) async fn try_tick<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
-        status: Status,
+        Admitted { key, run_permit: _run_permit, store_permit }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
-        let signalled = self.signalled.clone();
-        let key = match signalled.run_until_cancelled(self.acquire_key(followed, status)).await {
-            Some(Ok(guard)) => guard.into_kept(),
-            Some(Err(status)) => return status,
-            None => return followed.later(),
-        };
         let (held, locks) = (key.held().clone(), followed.unreturned());
-        locks.put(KEY, key);
-        let number = match locks.while_polled(self.begin(followed, &held, &locks)).await {
+        locks.put(KEY, key.into_kept());
+        let begun = locks.while_polled(self.begin(followed, &held, &locks)).await;
+        drop(store_permit);
+        let number = match begun {
             Ok(Ok(number)) => number,
             Ok(Err(status)) => {
                 self.finish(&locks).await;
@@ -91,38 +74,8 @@ impl Job {
         status
     }
 
-    /// Returns the job's key, or what the job has to wait for.
-    async fn acquire_key(&mut self, followed: &Followed, status: Status) -> Result<LockGuard, Status> {
-        let result = if status == Status::HeldByOthers {
-            // Requests for the key hand it from one to the next, so only a waiter gets a turn. The job
-            // is one waiter, and must not be refused because requests have used up `max_waiters`.
-            let time_left = self.time_left(&followed.tick).unwrap_or_default();
-            let options =
-                AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(time_left) };
-            tokio::select! {
-                biased;
-                result = followed.standby.acquire(options) => result,
-                status = self.until_tried_elsewhere(followed) => return Err(status),
-            }
-        } else {
-            followed.standby.acquire(followed.standing_by()).await
-        };
-        result.map_err(|error| if error.is_busy() { Status::Busy } else { followed.later() })
-    }
-
-    /// Returns when another instance has got the key first, so that this one leaves the queue.
-    async fn until_tried_elsewhere(&mut self, followed: &Followed) -> Status {
-        loop {
-            sleep(READ_EVERY).await;
-            match self.read_status(followed).await {
-                Ok(Status::Open) | Err(_) => {}
-                Ok(status) => return status,
-            }
-        }
-    }
-
     /// Returns a function that tells whether the run of a try that began in its window may start now.
-    fn may_start(&self, tick: &Tick) -> impl Fn() -> bool + use<> {
+    pub(super) fn may_start(&self, tick: &Tick) -> impl Fn() -> bool + use<> {
         let tick = Tick { window: tick.window.max(TO_BEGIN), ..*tick };
         let (clock, signalled) = (self.locker.context.engine.clock.clone(), self.signalled.clone());
         move || (tick.due..tick.due + tick.window).contains(&clock.wall_time()) && !signalled.is_cancelled()
@@ -224,7 +177,8 @@ impl Job {
                 .write(if is_frequent { Event::FrequentRunSucceeded } else { Event::RunSucceeded }, details);
             return Status::Succeeded;
         };
-        let (state, event) = match (outcome, followed.tries.is_last(number) || time_left.is_none()) {
+        let is_last = followed.tries.is_last(number) || time_left.is_none();
+        let (state, event) = match (outcome, is_last) {
             (RunOutcome::Stopped, false) => (State::Stopped, Event::RunStopped),
             (RunOutcome::Stopped, true) => (State::Stopped, Event::LastRunStopped),
             (_, false) => (State::Failed, Event::RunFailed),
@@ -232,7 +186,12 @@ impl Job {
         };
         self.ledger.ended(tick.due, number, state);
         followed.tries.ended(number, state, now);
-        self.metrics.write(event, Details { reason: Some(&reason), ..details });
+        let details = Details { reason: Some(&reason), ..details };
+        if is_last {
+            self.metrics.write_lost_tick(event, details);
+        } else {
+            self.metrics.write(event, details);
+        }
         // Count the miss now, because during a shutdown the job ends before it reads the status again.
         if time_left.is_none() {
             self.ledger.miss(tick.due, LATE_END);
@@ -240,11 +199,19 @@ impl Job {
         followed.later()
     }
 
+    /// Thousands of runs can end together, so their last commands need a permit too. The wait ends with
+    /// the drain, or a store that hangs would keep the process alive for minutes.
+    async fn permit_to_finish(&self) -> Option<Permit> {
+        let closed = &self.locker.context.engine.shutdown.closed;
+        closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
+    }
+
     /// Writes the record, and then releases the mark and the key. In this order, no instance finds a
     /// running try without its mark, or a free key before the result. Returns whether the store had
     /// lost the mark.
     async fn finish(&mut self, locks: &Unreturned) -> bool {
         let finish = async {
+            let _permit = self.permit_to_finish().await;
             self.ledger.flush().await;
             let mut has_lost_mark = false;
             if let Some(mark) = locks.take([MARK]).pop() {
@@ -261,6 +228,7 @@ impl Job {
 
     /// Writes the mark of a tick that has succeeded again, or instances of version 0.1.3 would repeat it.
     async fn mark_again(&mut self, followed: &Followed) {
+        let _permit = self.permit_to_finish().await;
         let context = &followed.locker.context;
         let options =
             AcquireOptions { if_held: IfHeld::StandBy, ..context.skipping(context.settings.max_wait()) };

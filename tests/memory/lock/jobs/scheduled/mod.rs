@@ -3,6 +3,8 @@
 
 mod crashes;
 mod keys;
+mod many;
+mod overloaded_store;
 mod random;
 mod record;
 mod telemetry;

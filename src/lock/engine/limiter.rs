@@ -1,0 +1,222 @@
+//! A semaphore with priorities, for the scheduled jobs of one name.
+//!
+//! Tokio's semaphore assigns a permit to a waiter before that waiter is polled, so the jobs of one
+//! blocked runtime would collect all permits. Here, a waiter is only woken, and then takes the permit
+//! itself. If a permit stays free, the background task wakes the next waiter.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::oneshot;
+
+use super::Engine;
+use crate::clock::Moment;
+use crate::lock::background::{ScheduleSlot, Scheduled};
+use crate::lock::outage::MeteredStore;
+
+/// How soon the background task looks for permits that are free or have expired, while jobs wait.
+const SWEEP_AFTER: Duration = Duration::from_millis(20);
+/// With [`Expiry::WhenStuck`], no permit counts for longer than this. A shorter time would admit more
+/// and more jobs to a store that is slow because it is overloaded.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
+/// A permit expires as early as this if a later job was `OVERTAKEN_BY` times faster. The store is then
+/// not overloaded: the slow job waits for a dead cluster node, or for the delay after a failover.
+const OVERTAKEN_AFTER: Duration = Duration::from_millis(100);
+const OVERTAKEN_BY: u32 = 10;
+
+/// The order in which waiters get a permit. Equal ones get it in order of arrival.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Priority {
+    /// The job holds locks or a permit to run, so other jobs wait for it.
+    Urgent,
+    /// The job has a tick to run. Jobs that were last tried longest ago come first, so that a limit
+    /// which is too small does not leave out the same tenants every night.
+    Due { last_tried: u64, tiebreak: u64 },
+    /// The job reads its record at startup, polls, or retries after an error.
+    Routine,
+}
+
+/// Whether a permit can stop counting before it is dropped.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Expiry {
+    Never,
+    WhenStuck,
+}
+
+pub(crate) struct Limiter {
+    engine: Arc<Engine>,
+    expiry: Expiry,
+    slot: ScheduleSlot,
+    state: Mutex<State>,
+}
+
+/// A waiter's position in the queue. The highest limit sorts first, so if the first waiter cannot have
+/// a permit, none can.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    limit: Reverse<usize>,
+    priority: Priority,
+    id: u64,
+}
+
+#[derive(Default)]
+struct State {
+    /// When each permit that counts was taken, by its id. Later permits have higher ids.
+    permits: BTreeMap<u64, Moment>,
+    /// Dropping a sender wakes its waiter.
+    queue: BTreeMap<Position, oneshot::Sender<()>>,
+    last_id: u64,
+    /// The id of the permit that was returned last, and for how long it was held.
+    last_returned: Option<(u64, Duration)>,
+    sweep_at: Option<Moment>,
+}
+
+impl State {
+    fn next_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    /// How many permits are free for the first waiter. Zero if no job waits.
+    fn free_for_waiters(&self) -> usize {
+        self.queue.first_key_value().map_or(0, |(first, _)| first.limit.0.saturating_sub(self.permits.len()))
+    }
+
+    fn expire_stuck_permits(&mut self, now: Moment) {
+        self.permits.retain(|id, taken_at| {
+            let lifetime = match self.last_returned {
+                Some((later, took)) if later > *id => {
+                    (took * OVERTAKEN_BY).clamp(OVERTAKEN_AFTER, STUCK_AFTER)
+                }
+                _ => STUCK_AFTER,
+            };
+            now < *taken_at + lifetime
+        });
+    }
+}
+
+impl Limiter {
+    pub(super) fn new(engine: &Arc<Engine>, expiry: Expiry) -> Arc<Self> {
+        Arc::new(Self {
+            engine: Arc::clone(engine),
+            expiry,
+            slot: ScheduleSlot::default(),
+            state: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.state.lock().queue.is_empty()
+    }
+
+    /// Returns a permit if fewer than `limit` are in use, even if other jobs wait.
+    pub(crate) fn try_acquire(self: &Arc<Self>, limit: usize) -> Option<Permit> {
+        let mut state = self.state.lock();
+        if state.permits.len() >= limit {
+            return None;
+        }
+        let id = state.next_id();
+        state.permits.insert(id, self.engine.clock.now());
+        Some(Permit { limiter: Arc::clone(self), id })
+    }
+
+    /// Waits until fewer than `limit` permits are in use, and no waiter comes first. Cancel safe.
+    pub(crate) async fn acquire(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
+        let last = Position { limit: Reverse(limit), priority, id: u64::MAX };
+        let is_first = self.state.lock().queue.first_key_value().is_none_or(|(first, _)| last < *first);
+        if is_first && let Some(permit) = self.try_acquire(limit) {
+            return permit;
+        }
+        self.queue(limit, priority).await
+    }
+
+    /// As [`acquire`](Self::acquire), but queues for up to [`SWEEP_AFTER`] even if a permit is free.
+    /// Jobs that are due together then start by priority, and not in the order of their timers.
+    pub(crate) async fn queue(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
+        let position = Position { limit: Reverse(limit), priority, id: self.state.lock().next_id() };
+        let _waiter = Waiter { limiter: self, position };
+        loop {
+            let _woken = self.enqueue(position).await;
+            if let Some(permit) = self.try_acquire(limit) {
+                return permit;
+            }
+        }
+    }
+
+    fn enqueue(self: &Arc<Self>, position: Position) -> oneshot::Receiver<()> {
+        let (wake, woken) = oneshot::channel();
+        let mut state = self.state.lock();
+        state.queue.insert(position, wake);
+        self.wake_and_unlock(state, 0);
+        woken
+    }
+
+    /// Wakes up to `count` waiters for which a permit is free. Schedules a sweep if the other waiters
+    /// may need one, because a woken waiter may be dropped or never be polled.
+    fn wake_and_unlock(self: &Arc<Self>, mut state: MutexGuard<'_, State>, count: usize) {
+        let count = count.min(state.free_for_waiters());
+        let woken: Vec<_> = std::iter::from_fn(|| state.queue.pop_first()).take(count).collect();
+        let awaits_expiry = self.expiry == Expiry::WhenStuck && !state.queue.is_empty();
+        let schedules_sweep = state.sweep_at.is_none() && (awaits_expiry || state.free_for_waiters() > 0);
+        if schedules_sweep {
+            state.sweep_at = Some(self.engine.clock.now() + SWEEP_AFTER);
+        }
+        drop(state);
+        drop(woken);
+        if schedules_sweep {
+            self.engine.background.schedule(self);
+        }
+    }
+}
+
+impl Scheduled for Limiter {
+    fn slot(&self) -> &ScheduleSlot {
+        &self.slot
+    }
+
+    fn due_at(&self) -> Option<Moment> {
+        self.state.lock().sweep_at
+    }
+
+    fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
+        let mut state = self.state.lock();
+        state.sweep_at = None;
+        if self.expiry == Expiry::WhenStuck {
+            state.expire_stuck_permits(now);
+        }
+        self.wake_and_unlock(state, usize::MAX);
+        None
+    }
+}
+
+/// Removes a waiter from the queue when its future is dropped.
+struct Waiter<'a> {
+    limiter: &'a Limiter,
+    position: Position,
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        let _sender = self.limiter.state.lock().queue.remove(&self.position);
+    }
+}
+
+#[must_use]
+pub(crate) struct Permit {
+    limiter: Arc<Limiter>,
+    id: u64,
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        let mut state = self.limiter.state.lock();
+        if let Some(taken_at) = state.permits.remove(&self.id) {
+            state.last_returned = Some((self.id, self.limiter.engine.clock.now().since(taken_at)));
+            self.limiter.wake_and_unlock(state, 1);
+        }
+    }
+}

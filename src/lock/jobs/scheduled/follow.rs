@@ -1,0 +1,220 @@
+//! Follows one tick until it has succeeded on some instance, or its window has closed.
+//!
+//! Thousands of jobs can wait here. So the futures that send commands, which are large, are boxed, and
+//! are created only when the job has its permit.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use tokio::time::{sleep, timeout};
+
+use super::Run;
+use super::failure::describe_panic;
+use super::followed::{Followed, Status};
+use super::job::Job;
+use super::ledger::Mark;
+use super::record::State;
+use super::stored::Version;
+use super::tries::{ASK_EVERY, READ_EVERY, Tries};
+use crate::clock::unix_millis;
+use crate::lock::engine::{Permit, Priority};
+use crate::lock::jobs::schedule::Tick;
+use crate::lock::jobs::standby::Standby;
+use crate::lock::locker::Locker;
+use crate::store::StoreError;
+use crate::telemetry::{Details, Event};
+
+/// A job with a short window gets a shorter ttl than its locker, but not less than this. With the
+/// default `command_timeout`, two renewals can time out in each third of this ttl. With a shorter
+/// ttl, a brief stall of Redis would make runs lose their lock.
+const SHORTEST_TTL: Duration = Duration::from_secs(3);
+const AT_LIMIT: &str = "the job waited for max_concurrent until start_within had passed: raise one of them";
+
+impl Job {
+    pub(super) async fn follow<F: Future<Output = Result<(), String>>>(
+        &mut self,
+        tick: Tick,
+        work: &mut impl FnMut(Run) -> F,
+    ) {
+        let locker = self.locker_for(&tick);
+        let standby = Standby::new(&locker, &self.key);
+        if self.ledger.knows_of_a_run() {
+            standby.found_held();
+        }
+        let tries = Tries::new(&tick, self.max_tries);
+        let retry_after = tries.ask_every_among(self.group.size());
+        let priority = self.priority_for(&tick);
+        let mut followed =
+            Followed { tick, standby, locker, tries, priority, retry_after, was_at_limit: false };
+        // A job that competes for `max_concurrent` reads its record first. If its cluster node is down,
+        // it would otherwise keep other jobs from running while its commands time out.
+        let mut status = if self.competes_to_run() { Status::Unread } else { Status::Open };
+        if self.has_failed {
+            let time_left = self.time_left(&tick).unwrap_or_default();
+            let head_start = followed.tries.head_start().min(time_left / 4);
+            self.signalled.run_until_cancelled(sleep(head_start)).await;
+        }
+        while status != Status::Succeeded && !self.signalled.is_cancelled() {
+            if self.ticker.now() < tick.due {
+                return self.ticker.put_back(&tick);
+            }
+            // The work's destructor or a metrics recorder can panic too, and must not end the job.
+            let step = AssertUnwindSafe(self.step(&mut followed, status, work)).catch_unwind().await;
+            let next = step.unwrap_or_else(|panic| {
+                let reason = describe_panic(&*panic);
+                self.metrics
+                    .write(Event::RunFailed, Details { reason: Some(&reason), ..Details::of_tick(tick.due) });
+                self.time_left(&tick).map(|_| Status::Paused(followed.tries.pause))
+            });
+            let Some(next) = next else { return };
+            // A job keeps its priority only until it has tried once and knows the result. Jobs that poll
+            // would otherwise keep passing those that have not tried yet.
+            if !matches!((status, next), (Status::Unread, Status::Open) | (Status::Open, Status::Busy)) {
+                followed.priority = Priority::Routine;
+            }
+            status = next;
+        }
+    }
+
+    /// Tries the tick, or waits and then reads its status. Returns `None` if the job has done all that
+    /// it can for the tick.
+    async fn step<F: Future<Output = Result<(), String>>>(
+        &mut self,
+        followed: &mut Followed,
+        status: Status,
+        work: &mut impl FnMut(Run) -> F,
+    ) -> Option<Status> {
+        let signalled = self.signalled.clone();
+        if matches!(status, Status::Open | Status::HeldByOthers) {
+            let admitted = signalled.run_until_cancelled(pin!(self.admit(followed, status))).await?;
+            return Some(match admitted {
+                Ok(admitted) => Box::pin(self.try_tick(followed, admitted, work)).await,
+                Err(status) => status,
+            });
+        }
+        let next = signalled.run_until_cancelled(pin!(self.wait_and_read(followed, status))).await?;
+        let tick = followed.tick;
+        if next == Status::Succeeded || self.time_left(&tick).is_some() {
+            return Some(next);
+        }
+        if next == Status::Running {
+            self.ledger.overruns(tick.due);
+        } else if followed.was_at_limit {
+            self.ledger.miss(tick.due, AT_LIMIT);
+        } else {
+            self.ledger.miss(tick.due, "no run has succeeded within start_within");
+        }
+        None
+    }
+
+    /// Waits until the status may have changed. Returns whether the job saw its key become free.
+    async fn wait(&mut self, followed: &Followed, status: Status) -> bool {
+        let time_left = self.time_left(&followed.tick).unwrap_or_default();
+        let limit = match status {
+            Status::Unread => return false,
+            Status::Paused(pause) => {
+                sleep(pause.min(time_left)).await;
+                return false;
+            }
+            Status::Busy if followed.priority == Priority::Routine => followed.retry_after,
+            Status::Busy => followed.tries.ask_every(),
+            _ => followed.tries.pause.clamp(ASK_EVERY, READ_EVERY),
+        };
+        if let Ok(_watching) = self.group.watching.try_acquire() {
+            let vacant = Box::pin(followed.standby.until_vacant(followed.tries.ask_every()));
+            return timeout(limit.min(time_left), vacant).await.is_ok();
+        }
+        followed.standby.found_held();
+        // Read again before the window closes, or a run that fails elsewhere would not be retried here.
+        sleep(limit.min(followed.tries.pause.max(followed.retry_after)).min(time_left)).await;
+        false
+    }
+
+    async fn wait_and_read(&mut self, followed: &Followed, status: Status) -> Status {
+        let is_vacant = self.wait(followed, status).await;
+        let permit = match status {
+            Status::Unread => self.group.queue_for_store(followed.priority).await,
+            _ => self.group.store_permit(followed.priority).await,
+        };
+        match Box::pin(self.read_status(followed, permit)).await {
+            // The key can be free for a moment and be taken again before the job asks, so the job
+            // queues for it after any refusal.
+            Ok(Status::Open) if status == Status::Busy => Status::HeldByOthers,
+            // The instance of that try was killed, and its mark expires a little later than its key.
+            // Without a pause, the job would find the key vacant again and again.
+            Ok(next @ (Status::Running | Status::Blocked)) if is_vacant => {
+                sleep(followed.tries.ask_every().min(self.time_left(&followed.tick).unwrap_or_default()))
+                    .await;
+                next
+            }
+            Ok(next) => next,
+            // The window may close during the outage, but the running try can still succeed.
+            Err(_) if status == Status::Running && self.time_left(&followed.tick).is_none() => status,
+            // The job must not take a permit from others, only to find its cluster node down.
+            Err(_) if self.group.runs.has_waiters() => followed.later(),
+            // The next attempt to acquire the key finds out whether the store is down, and logs it.
+            Err(_) => Status::Open,
+        }
+    }
+
+    pub(super) async fn read_status(
+        &mut self,
+        followed: &Followed,
+        _permit: Permit,
+    ) -> Result<Status, StoreError> {
+        let due = followed.tick.due;
+        let version = self.ledger.read(Some(due)).await?;
+        let status = self.status_by(&version, followed);
+        if !matches!(status, Status::Open | Status::Paused(_)) {
+            return Ok(status);
+        }
+        // Instances of version 0.1.3 write only the mark.
+        Ok(match self.ledger.mark(unix_millis(due)).await? {
+            Mark::Free => status,
+            Mark::Held => Status::Running,
+            Mark::Finished => {
+                self.ledger.succeeded(due);
+                Status::Succeeded
+            }
+        })
+    }
+
+    pub(super) fn status_by(&self, version: &Version, followed: &Followed) -> Status {
+        let tick = unix_millis(followed.tick.due);
+        match version.record {
+            Some(record) if record.has_succeeded(tick) => Status::Succeeded,
+            Some(record) if record.state == State::Running && record.tick == tick => Status::Running,
+            Some(record) if record.state == State::Running => Status::Blocked,
+            record => match followed.tries.wait(record, version.age, &self.locker.context.engine.clock) {
+                Duration::ZERO => Status::Open,
+                pause => Status::Paused(pause),
+            },
+        }
+    }
+
+    /// For how long a run of `tick` may still start. `None` if its window has closed.
+    pub(super) fn time_left(&mut self, tick: &Tick) -> Option<Duration> {
+        Some(tick.time_left(self.ticker.now())).filter(|left| !left.is_zero())
+    }
+
+    /// Returns a copy of the locker whose ttl is half the window, so that the locks of a killed
+    /// instance expire in time for another try. The ttl is at least `SHORTEST_TTL` and three
+    /// `command_timeout`s, but never longer than the locker's own.
+    fn locker_for(&self, tick: &Tick) -> Locker {
+        let settings = self.locker.settings();
+        let shortest = SHORTEST_TTL.max(settings.command_timeout() * 3);
+        // If even the shortest ttl outlasts the window, the locks only have to expire before they
+        // block further ticks.
+        let span = if tick.window > shortest { tick.window } else { tick.period.unwrap_or(Duration::MAX) };
+        let ttl = (span / 2).max(shortest);
+        if ttl >= settings.ttl() {
+            return self.locker.clone();
+        }
+        // The builder rounds the ttl down to whole milliseconds. The ttl can then be less than
+        // three `command_timeout`s, which the builder refuses. In that case the job uses the
+        // locker's settings unchanged.
+        self.locker.with_settings(settings.to_builder().ttl(ttl).build().unwrap_or_else(|_| settings.clone()))
+    }
+}
