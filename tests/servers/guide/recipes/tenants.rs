@@ -5,26 +5,48 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use test_support::doubles::logged::Logged;
+use test_support::doubles::recorded::Recorded;
+use test_support::running::Running;
 use tokio::task::JoinHandle;
+use tower_redis_lock::telemetry::names::JOB_DEADLINE;
 use tower_redis_lock::{Locker, Schedule, lock_key};
 
-use super::{End, JOBS, Service, Work, at, check_recipe};
+use super::{End, JOBS, MINUTE, Service, Work, at, check_recipe};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
-type Jobs = HashMap<u64, JoinHandle<()>>;
+type Jobs = HashMap<u64, (Plan, JoinHandle<()>)>;
 
-// Call this on every instance: at start-up, and then once a minute.
-async fn update_reports(locker: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
-    let tenants = load_tenants(db).await?;
-    for (_, job) in jobs.extract_if(|id, _| !tenants.contains_key(id)) {
-        job.abort();
+#[derive(PartialEq)]
+struct Plan {
+    time_of_day: Duration,
+    since: SystemTime, // the last activation or change: earlier ticks are not owed
+}
+
+// Spawn this on every instance.
+async fn run_reports(locker: Locker, db: Pool) {
+    let reports = locker.with_name("reports"); // once, so that all jobs share one limit for log lines
+    let mut jobs = Jobs::new();
+    loop {
+        if let Err(error) = update_reports(&reports, &db, &mut jobs).await {
+            eprintln!("reports not updated: {error}");
+        }
+        tokio::time::sleep(Duration::from_secs(60)).await;
     }
-    for (id, created_at) in tenants {
+}
+
+async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
+    let tenants = load_tenants(db).await?;
+    for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
+        job.abort(); // removed or changed
+    }
+    let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
+    for (id, plan) in tenants {
         let Entry::Vacant(entry) = jobs.entry(id) else { continue };
-        let daily = Schedule::every(Duration::from_secs(24 * 3600))?.not_before(created_at);
+        let schedule = daily.clone().offset(plan.time_of_day).not_before(plan.since);
         let (key, db) = (lock_key!("report", id)?, db.clone());
         let work = move |_run| send_report(db.clone(), id);
-        entry.insert(tokio::spawn(locker.with_name("reports").run_on_schedule_for(&key, daily, work)));
+        entry.insert((plan, tokio::spawn(reports.run_on_schedule_for(&key, schedule, work))));
     }
     Ok(())
 }
@@ -32,6 +54,7 @@ async fn update_reports(locker: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(
 #[derive(Clone, Default)]
 struct Pool {
     tenants: Arc<Mutex<HashMap<u64, SystemTime>>>,
+    time_of_day: Arc<Mutex<Duration>>,
     /// The tenant of each try.
     reports: Arc<Mutex<Vec<u64>>>,
 }
@@ -44,8 +67,9 @@ impl Pool {
     }
 }
 
-async fn load_tenants(db: &Pool) -> Result<HashMap<u64, SystemTime>, Error> {
-    Ok(db.tenants.lock().clone())
+async fn load_tenants(db: &Pool) -> Result<HashMap<u64, Plan>, Error> {
+    let time_of_day = *db.time_of_day.lock();
+    Ok(db.tenants.lock().iter().map(|(&id, &since)| (id, Plan { time_of_day, since })).collect())
 }
 
 async fn send_report(db: Pool, tenant: u64) -> Result<(), Error> {
@@ -102,4 +126,46 @@ async fn aborted_run_is_repeated_by_an_instance_that_still_has_the_job() {
     service.sleep_until(at(60, 0)).await;
     assert_eq!(db.take_reports(), [7, 7]);
     assert!(instances[0].0.holder(&lock_key!("report", 7).unwrap()).await.unwrap().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn changed_time_replaces_the_job_on_an_instance_that_did_not_restart() {
+    let (service, db, logged) = (Service::starting_at(at(12, 0)), Pool::default(), Logged::start());
+    (0..5).for_each(|_| Work::end(End::Success));
+    db.tenants.lock().insert(7, at(12, 0));
+    let _old = Running::start(run_reports(service.instance(), db.clone()));
+    service.sleep_until(at(13, 0)).await;
+    *db.time_of_day.lock() = 240 * MINUTE;
+    let _restarted = Running::start(run_reports(service.instance(), db.clone()));
+    service.sleep_until(at(27, 0)).await;
+    assert_eq!(db.take_reports(), [0; 0]);
+    service.sleep_until(at(47, 0)).await;
+    assert_eq!(db.take_reports(), [7]);
+    assert_eq!(logged.lines_with("ERROR"), [""; 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tenant_that_is_activated_again_is_not_overdue() {
+    let (service, db, recorded) = (Service::starting_at(at(0, 0)), Pool::default(), Recorded::start());
+    Work::end(End::Success);
+    db.tenants.lock().insert(7, at(0, 0));
+    let _reports = Running::start(run_reports(service.instance(), db.clone()));
+    service.sleep_until(at(10, 0)).await;
+    db.tenants.lock().clear();
+    service.sleep_until(at(58, 0)).await;
+    db.tenants.lock().insert(7, at(58, 0));
+    service.sleep_until(at(58, 5)).await;
+    assert_eq!(SystemTime::UNIX_EPOCH + Duration::from_secs_f64(recorded.sum(JOB_DEADLINE, &[])), at(73, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ten_reports_run_concurrently_and_their_failures_share_the_limit_of_the_log() {
+    let (service, db, logged) = (Service::starting_at(at(0, 0)), Pool::default(), Logged::start());
+    db.tenants.lock().extend((0..50).map(|id| (id, at(0, 0))));
+    let _reports = Running::start(run_reports(service.instance(), db.clone()));
+    service.sleep_until(at(0, 1)).await;
+    assert_eq!(Work::started(), 10);
+    (0..50).for_each(|_| Work::end(End::Error));
+    service.sleep_until(at(0, 2)).await;
+    assert_eq!((Work::started(), logged.lines_with("job failed").len()), (50, 5));
 }
