@@ -78,6 +78,10 @@ events! {
         "lock requested by the work that already holds it: acquire it once, with one Locker";
     Forked: ERROR, FiveInAMinute,
         "locker was built before a fork, so its locks are not renewed or cleaned up: build it after the fork";
+    HandlerCancelled: WARN, Unlimited,
+        "handler cancelled by a disconnect or an outer timeout: its lock is released, but a write that it has sent can \
+         still complete. Call on_disconnect with OnDisconnect::RunToEnd to let handlers finish, or with \
+         OnDisconnect::Stop to accept this";
     KeyNotDerived: ERROR, FiveIn10s, "lock key cannot be derived";
 
     // A request is refused. The level is `WARN` if the cause may be a limit that is set too low.

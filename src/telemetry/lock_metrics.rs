@@ -292,6 +292,11 @@ impl LockMetrics {
         counter(REJECTIONS, &[("lock", self.name()), ("status", status.as_str())]).increment(1);
     }
 
+    /// This runs in a `Drop`, where a panic of the recorder could abort the process.
+    pub(crate) fn handler_cancelled(&self) {
+        contain_panic(|| counter(HANDLERS_CANCELLED, &[("lock", self.name())]).increment(1));
+    }
+
     pub(crate) fn handler_aborted(&self) {
         counter(HANDLERS_ABORTED, &[("lock", self.name())]).increment(1);
     }

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::events::Event;
+use super::lock_log::LockLog;
 use super::names::{JOB_MISSED_TICKS, JOB_RUNS};
 use super::recorder::OncePerRecorder;
 use super::registration::{register_job_counter, register_leader, register_lock};
@@ -15,6 +17,7 @@ use super::store_metrics::StoreMetrics;
 use super::throttle::contain_panic;
 #[cfg(feature = "prometheus")]
 use super::versions::later;
+use crate::key::LockKey;
 
 /// The lock names of one locker and of all lockers that are derived from it.
 pub(crate) struct LockNames {
@@ -34,6 +37,7 @@ struct Name {
     elects_leader: bool,
     runs_jobs: bool,
     has_schedule: bool,
+    has_warned_of_cancelled_handler: bool,
 }
 
 impl Name {
@@ -87,6 +91,16 @@ impl LockNames {
 
     pub(super) fn has_schedule(&self, lock: &'static str) {
         self.change(lock, |name| Name { runs_jobs: true, has_schedule: true, ..name });
+    }
+
+    /// Warns once for each lock name. A throttle of `log` could not ensure that, because each layer
+    /// that sets the name has a log of its own.
+    pub(crate) fn warn_of_cancelled_handler(&self, log: &LockLog, key: &LockKey) {
+        let (before, _) =
+            self.replace(log.lock, |name| Name { has_warned_of_cancelled_handler: true, ..name });
+        if !before.has_warned_of_cancelled_handler {
+            log.of_key(Event::HandlerCancelled, key);
+        }
     }
 
     fn change(&self, lock: &'static str, change: impl FnOnce(Name) -> Name) {

@@ -79,6 +79,8 @@ catalogue! {
         "Locks lost while they were held.";
     HANDLERS_ABORTED = "tower_lock_handlers_aborted_total", Counter(lock),
         "Handlers stopped because their lock was lost.";
+    HANDLERS_CANCELLED = "tower_lock_handlers_cancelled_total", Counter(lock),
+        "Handlers dropped while they held a lock, by a disconnect or an outer timeout.";
     RELEASES = "tower_lock_releases_total", Counter(lock, outcome: ReleaseOutcome),
         "Locks that are not held any more, each counted once. skipped: the lock was lost before.";
     CLEANUPS = "tower_lock_cleanups_total", Counter(lock, outcome: CleanupOutcome),

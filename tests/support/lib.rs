@@ -23,6 +23,7 @@ pub mod instances;
 pub mod lockers;
 pub mod log_lines;
 pub mod metrics_text;
+pub mod nginx;
 pub mod orders_process;
 pub mod process;
 pub mod proxy;

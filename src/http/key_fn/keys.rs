@@ -80,10 +80,11 @@ impl Keys {
         Self { may_be_empty: true, ..Self::of(Ok(Vec::new())) }
     }
 
-    /// Puts `value` into the extensions of the request, so that the handler need not look it up
-    /// again. An axum handler takes it as `Extension<T>`.
+    /// Puts `value` into the extensions of the request, such as the id of the authenticated user.
+    /// An axum handler takes it as `Extension<T>`.
     ///
-    /// The value was read before the lock. Let the handler read the data that the lock protects.
+    /// The value was read before the lock, so another request may have changed it since. Pass an
+    /// identity, and let the handler read what the lock protects, such as a balance.
     pub fn with<T: Clone + Send + Sync + 'static>(mut self, value: T) -> Self {
         self.values.insert(value);
         self

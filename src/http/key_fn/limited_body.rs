@@ -16,6 +16,7 @@ use tokio::time::{Sleep, sleep};
 
 use crate::http::BoxBody;
 use crate::http::rejection::Rejection;
+use crate::http::unread::discard::Discarder;
 use crate::telemetry::{Event, LockMetrics};
 
 /// The largest size that a request body may have.
@@ -45,14 +46,33 @@ pub(super) struct LimitedBody {
     /// that the handler gets the whole body.
     pub(super) put_back: Option<Bytes>,
     pub(super) failure: Failure,
+    /// `None` after the end of the body or an error, when it must not be polled again.
+    discarder: Option<Discarder>,
     metrics: LockMetrics,
 }
 
 impl LimitedBody {
-    pub(super) fn new(body: BoxBody, limit: SizeLimit, timeout: Duration, metrics: LockMetrics) -> Self {
+    pub(super) fn new(
+        body: BoxBody,
+        limit: SizeLimit,
+        timeout: Duration,
+        discarder: Option<Discarder>,
+        metrics: LockMetrics,
+    ) -> Self {
         let failure = Failure::default();
         let (time_left, timer, put_back) = (timeout, None, None);
-        Self { body, limit, received: 0, timeout, time_left, timer, put_back, failure, metrics }
+        Self { body, limit, received: 0, timeout, time_left, timer, put_back, failure, discarder, metrics }
+    }
+
+    pub(super) fn into_inner(self) -> BoxBody {
+        self.body
+    }
+
+    /// Discards the rest of the body, because the request is refused in the middle of its upload.
+    pub(super) fn discard(&mut self) {
+        if let Some(discarder) = self.discarder.take() {
+            discarder.discard(std::mem::take(&mut self.body));
+        }
     }
 
     /// Fails if a body of `length` bytes is too long.
@@ -77,6 +97,9 @@ impl LimitedBody {
             #[allow(clippy::disallowed_methods, reason = "the deadline is a time of tokio's clock")]
             let now = tokio::time::Instant::now();
             self.time_left = timer.deadline().saturating_duration_since(now);
+        }
+        if !matches!(frame, Some(Ok(_))) {
+            self.discarder = None;
         }
         let frame = frame.transpose().map_err(|error| self.unreadable(&*error))?;
         self.received += frame.as_ref().and_then(Frame::data_ref).map_or(0, |bytes| bytes.len() as u64);
@@ -112,6 +135,9 @@ impl Body for LimitedBody {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
         let frame = ready!(self.poll_within_limits(cx));
+        if frame.is_err() {
+            self.discard();
+        }
         Poll::Ready(frame.map_err(|rejection| self.failure.get_or_init(|| rejection).clone()).transpose())
     }
 
@@ -120,6 +146,10 @@ impl Body for LimitedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
+        // A discarded body is replaced by an empty one, but the upload must not look complete.
+        if self.failure.get().is_some() {
+            return SizeHint::new();
+        }
         with_more(&self.body.size_hint(), self.put_back.as_ref().map_or(0, Bytes::len))
     }
 }

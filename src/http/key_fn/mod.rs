@@ -50,7 +50,7 @@ type Condition = dyn Fn(&Parts) -> bool + Send + Sync;
 /// [`from_body_fn`](crate::LockLayer::from_body_fn).
 pub struct FromFn<B> {
     function: Arc<Function>,
-    into_body: fn(RequestBody) -> B,
+    pub(crate) into_body: fn(RequestBody) -> B,
     limit_of: LimitOf,
     pub(crate) limits: Limits,
 }
@@ -101,16 +101,20 @@ impl<B> FromFn<B> {
         config: &Config,
         head: &mut Parts,
         body: RequestBody,
-    ) -> Result<(Derived, B, Option<Failure>), Refusal> {
+    ) -> Result<(Derived, RequestBody, Option<Failure>), Refusal> {
         config.locker.register_metrics();
         if !config.applies_to(&head.method) {
-            return Ok((Derived::Unlocked(BypassReason::Disabled), (self.into_body)(body), None));
+            return Ok((Derived::Unlocked(BypassReason::Disabled), body, None));
         }
         let (clock, metrics) = (&config.locker.context.engine.clock, config.locker.metrics());
         let started = clock.now();
-        let mut upload = self.upload(head, body, metrics);
+        let mut upload = self.upload(head, body, config);
         let keys = self.call(head, &mut upload).await;
-        let derived = match keys.inspect_err(|refusal| self.log(refusal, metrics))? {
+        if let Err(refusal) = &keys {
+            self.log(refusal, metrics);
+            upload.discard(head);
+        }
+        let derived = match keys? {
             Some(mut keys) => {
                 if let Some(listed) = &mut keys.listed {
                     listed.spent = clock.now().since(started);
@@ -120,7 +124,7 @@ impl<B> FromFn<B> {
             None => Derived::Unlocked(BypassReason::NoKey),
         };
         let (body, streamed) = upload.into_body();
-        Ok((derived, (self.into_body)(body), streamed))
+        Ok((derived, body, streamed))
     }
 
     async fn call(&self, head: &mut Parts, upload: &mut Upload) -> Result<Option<DistinctKeys>, Refusal> {
@@ -164,7 +168,7 @@ impl<B> FromFn<B> {
         }
     }
 
-    fn upload(&self, head: &mut Parts, body: RequestBody, metrics: &LockMetrics) -> Upload {
+    fn upload(&self, head: &mut Parts, body: RequestBody, config: &Config) -> Upload {
         let Limits { body_limit, body_timeout, read_body_if, max_buffered, memory, .. } = &self.limits;
         let size = (self.limit_of)(head, *body_limit);
         let twice = size.map_or(0, |size| size.bytes.saturating_mul(2));
@@ -174,7 +178,8 @@ impl<B> FromFn<B> {
             max_buffered: max_buffered.unwrap_or(MAX_BUFFERED.max(twice)),
         };
         let is_wanted = read_body_if.as_ref().is_none_or(|condition| condition(head));
-        Upload::new(body, is_wanted, limits, memory, metrics.clone())
+        let discarder = config.discarder.for_request(head);
+        Upload::new(body, is_wanted, limits, memory, discarder, config.locker.metrics().clone())
     }
 }
 

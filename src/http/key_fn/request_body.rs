@@ -16,6 +16,10 @@ use crate::http::BoxBody;
 
 /// The body of a request behind [`LockLayer::from_body_fn`](crate::LockLayer::from_body_fn): the
 /// bytes and trailers that the client has sent.
+///
+/// With hyper or tonic, you can also wrap a body in this type before it reaches
+/// [`LockLayer::new`](crate::LockLayer::new), so that the layer
+/// [can read it](crate::LockLayer#request-bodies) while the request waits.
 #[derive(Default)]
 pub struct RequestBody {
     pub(super) data: Bytes,
@@ -30,6 +34,10 @@ impl RequestBody {
     /// Wraps another body, for example to call a handler without the layer.
     pub fn new(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Self {
         Self { unread: Some(body.map_err(Into::into).boxed_unsync()), ..Self::default() }
+    }
+
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.unread.is_none()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use http::request::Parts;
 use http_body::Body;
 use http_body_util::BodyExt;
 
@@ -10,6 +11,8 @@ use super::limited_body::{Failure, LimitedBody, SizeLimit};
 use super::memory::{Memory, Reservation};
 use super::request_body::RequestBody;
 use crate::http::rejection::Rejection;
+use crate::http::unread::awaits_continue;
+use crate::http::unread::discard::Discarder;
 use crate::telemetry::{Event, LockMetrics};
 
 /// A body that the layer may read, and its limits.
@@ -23,6 +26,7 @@ pub struct Upload {
     reservation: Reservation,
     /// Set if the body did not fit into memory, so that the handler reads the rest from the client.
     streamed: Option<Failure>,
+    discarder: Option<Discarder>,
     metrics: LockMetrics,
 }
 
@@ -38,10 +42,11 @@ impl Upload {
         is_wanted: bool,
         limits: UploadLimits,
         memory: &Memory,
+        discarder: Option<Discarder>,
         metrics: LockMetrics,
     ) -> Self {
         let reservation = memory.reserve(limits.max_buffered);
-        Self { body, is_pending: is_wanted, limits, reservation, streamed: None, metrics }
+        Self { body, is_pending: is_wanted, limits, reservation, streamed: None, discarder, metrics }
     }
 
     /// The bytes of the body, for a key function. The first call reads them.
@@ -53,6 +58,7 @@ impl Upload {
         if let Some(mut body) = self.start(size)?
             && !self.buffer(&mut body, true).await?
         {
+            body.discard();
             return Err(self.overloaded());
         }
         Ok(self.body.data.clone())
@@ -89,13 +95,27 @@ impl Upload {
         (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
     }
 
+    /// Discards what is still unread of a refused request.
+    pub(super) fn discard(&mut self, head: &Parts) {
+        if let (Some(body), Some(discarder)) = (self.body.unread.take(), &self.discarder)
+            && !awaits_continue(head)
+        {
+            discarder.discard(body);
+        }
+    }
+
     /// Takes the unread body and applies the limits to it. Returns `None` if the layer has nothing
     /// to read, and fails at once if the announced length is too large.
     fn start(&mut self, size: SizeLimit) -> Result<Option<LimitedBody>, Rejection> {
         let is_pending = std::mem::take(&mut self.is_pending);
         let Some(body) = self.body.unread.take_if(|_| is_pending) else { return Ok(None) };
-        let body = LimitedBody::new(body, size, self.limits.timeout, self.metrics.clone());
-        body.check_size(body.size_hint().lower()).map(|()| Some(body))
+        let body =
+            LimitedBody::new(body, size, self.limits.timeout, self.discarder.clone(), self.metrics.clone());
+        if let Err(rejection) = body.check_size(body.size_hint().lower()) {
+            self.body.unread = Some(body.into_inner());
+            return Err(rejection);
+        }
+        Ok(Some(body))
     }
 
     /// Reads `body` into memory as far as it fits, and returns whether all of it did. With
@@ -106,6 +126,7 @@ impl Upload {
         let mut data = Vec::new();
         let is_whole = loop {
             let Some(frame) = self.reservation.cancellation.run_until_cancelled(body.frame()).await else {
+                body.discard();
                 return Err(self.overloaded());
             };
             let Some(frame) = frame.transpose()? else { break true };
@@ -131,7 +152,11 @@ impl Upload {
         };
         data.shrink_to_fit();
         self.body.data = data.into();
-        if self.reservation.finish() { Ok(is_whole) } else { Err(self.overloaded()) }
+        if self.reservation.finish() {
+            return Ok(is_whole);
+        }
+        body.discard();
+        Err(self.overloaded())
     }
 
     fn overloaded(&self) -> Rejection {

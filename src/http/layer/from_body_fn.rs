@@ -27,7 +27,7 @@ impl LockLayer<FromFn<RequestBody>> {
     /// use http::{Request, Response};
     /// use http_body_util::BodyExt;
     /// use tower::{BoxError, ServiceBuilder};
-    /// use tower_redis_lock::{KeyError, LockLayer, RequestBody, lock_key};
+    /// use tower_redis_lock::{KeyError, LockLayer, OnDisconnect, RequestBody, lock_key};
     ///
     /// fn order(body: &[u8]) -> Result<u64, KeyError> {
     ///     serde_json::from_slice(body).map_err(|_| KeyError::Invalid("not a number".into()))
@@ -41,7 +41,8 @@ impl LockLayer<FromFn<RequestBody>> {
     /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
     /// let locks = LockLayer::from_body_fn(locker, async |_head, body| {
     ///     lock_key!("order", order(&body)?)
-    /// });
+    /// })
+    /// .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not cut off a write
     /// let service = ServiceBuilder::new().layer(locks).service_fn(ship);
     /// # fn check(_: impl tower::Service<Request<hyper::body::Incoming>>) {}
     /// # check(service);

@@ -26,7 +26,8 @@ impl<B> LockLayer<FromFn<B>> {
         self.change_keys(|source| source.limits.max_keys = keys)
     }
 
-    /// The longest body. A longer one gets 413, and is not read further. Default 2 MiB.
+    /// The longest body. A longer one gets 413, and its rest is
+    /// [discarded](LockLayer#request-bodies). Default 2 MiB.
     ///
     /// With [`from_fn`](LockLayer::from_fn), the default is that of a `DefaultBodyLimit` outside of
     /// this layer, and a limit that is set here also applies to axum's extractors.
@@ -65,7 +66,8 @@ impl<B> LockLayer<FromFn<B>> {
     ///
     /// Use it for large uploads and streams from gRPC clients, whose key is not in the body. The
     /// key function then sees an empty body, and the handler reads the real one while it holds the
-    /// lock. The layer applies no limit of size or time to such a body.
+    /// lock. The layer applies no limit of size or time to such a body, and does not read it while
+    /// the request waits, which can [delay other requests](LockLayer#request-bodies) over HTTP/2.
     #[must_use]
     pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
         self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))

@@ -50,7 +50,7 @@ use crate::lock::Locker;
 ///
 /// ```
 /// use axum::{Router, extract::Path, routing::{get, post}};
-/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, RouteKey};
+/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, OnDisconnect, RouteKey};
 ///
 /// async fn show(Path(id): Path<u64>) -> String {
 ///     format!("order {id}")
@@ -62,7 +62,8 @@ use crate::lock::Locker;
 ///
 /// // In production: RedisStore::new("redis://127.0.0.1/")?
 /// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-/// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+/// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?)
+///     .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not cut off a write
 /// let app: Router = Router::new()
 ///     .route("/orders/{id}", get(show).merge(post(ship).route_layer(locks)));
 /// # drop(app);
@@ -74,6 +75,50 @@ use crate::lock::Locker;
 ///
 /// If two layers around a handler have the same key, only the outer one acquires the lock. Its
 /// settings apply, including `on_lost`.
+///
+/// # Request bodies
+///
+/// An unread body blocks other uploads on its HTTP/2 connection, and makes a proxy such as nginx
+/// answer 502 instead of the layer's 409 or 503. So the layer reads it, within these limits:
+///
+/// | if the request … | its body is | for one request | for a layer and its clones |
+/// |---|---|---|---|
+/// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory |
+/// | is refused | discarded in the background | 64 MiB and 2 s | 1,024 bodies at a time |
+///
+/// At a limit, the rest stays unread: no request is refused for it, and no response is delayed. The
+/// handler gets the same frames, trailers and errors as without the layer. The server's own memory
+/// for each connection comes on top, so limit connections too.
+///
+/// - A body that announces up to 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not buffered.
+/// - The layer does not ask an HTTP/1.1 client that sends `Expect: 100-continue` for its body.
+/// - The stream of a refused gRPC call is reset instead of discarded.
+/// - When the locker shuts down, discarding ends after 0.25 s. A drain does not wait for it.
+/// - The timer of a `RequestBodyTimeoutLayer` outside of this layer starts with the buffering.
+/// - A layer with a key function reads the body before it waits, within
+///   [`max_buffered`](Self::max_buffered). Only the limits for discarding apply to it.
+///
+/// [`new`](Self::new) accepts any type of body, but reads only `axum::body::Body` and
+/// [`RequestBody`](crate::RequestBody). With hyper or tonic, or after a layer in the same
+/// `ServiceBuilder` that changes the type, convert the body first:
+///
+/// ```
+/// use http::{Request, Response};
+/// use hyper::body::Incoming; // with tonic: tonic::body::Body
+/// use tower::{BoxError, ServiceBuilder};
+/// use tower_redis_lock::RequestBody;
+/// # use tower_redis_lock::{LockLayer, Locker, MemoryStore, lock_key};
+/// # let locks = LockLayer::new(Locker::new(MemoryStore::new(), "shop:")?, lock_key!("stock")?);
+/// # async fn handler(_: Request<RequestBody>) -> Result<Response<String>, BoxError> { Ok(Response::default()) }
+///
+/// let service = ServiceBuilder::new()
+///     .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
+///     .layer(locks)
+///     .service_fn(handler);
+/// # fn check(_: impl tower::Service<Request<Incoming>>) {}
+/// # check(service);
+/// # Ok::<_, BoxError>(())
+/// ```
 #[derive(Clone)]
 pub struct LockLayer<K = FromHead> {
     setup: Arc<Setup<K>>,

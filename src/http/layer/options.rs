@@ -50,9 +50,13 @@ impl<K: Clone> LockLayer<K> {
     }
 
     /// What happens to a running handler when its client disconnects. Default [`OnDisconnect::Stop`].
+    /// Choose [`OnDisconnect::RunToEnd`] if the handler writes.
+    ///
+    /// Without this call, the layer warns once for each lock name when it drops the handler of a
+    /// method other than `GET` and `HEAD`.
     #[must_use]
     pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
-        self.change(|config| config.on_disconnect = policy)
+        self.change(|config| config.on_disconnect = Some(policy))
     }
 
     /// Lets up to `limit` requests with the same key run at a time, over all instances, as

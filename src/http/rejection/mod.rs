@@ -44,6 +44,7 @@ pub enum Rejection {
     /// `Retry-After` than necessary.
     Contended {
         /// When to try again, in whole seconds: when this lock expires, or earlier if locks of this name are usually held for less.
+        /// Until this process has held such a lock, it assumes one second.
         /// A lock that `hold_at_least` keeps is free only when it expires.
         retry_after: Duration,
     },
@@ -92,8 +93,8 @@ pub enum Rejection {
     BodyUnreadable,
 }
 
-/// The hold time that `Retry-After` assumes if the locker, and so its usual hold time, is not
-/// known. The time until the lock expires would be too long: most requests release it far earlier.
+/// The hold time that `Retry-After` assumes if the usual one is not known, as in a new process.
+/// The time until the lock expires would be too long: most requests release it far earlier.
 const TYPICAL_HOLD: Duration = Duration::from_secs(1);
 
 /// What a client sees of a rejection.
@@ -106,7 +107,7 @@ struct Answer {
 
 impl Rejection {
     /// Converts the error of an acquisition. `typical_hold` is how long locks of this name were
-    /// held recently, if that is known; it can shorten `Retry-After`.
+    /// held recently, if that is known.
     pub(crate) fn from_acquire(
         error: &AcquireError,
         settings: &LockSettings,
@@ -117,7 +118,7 @@ impl Rejection {
             let bounds = match holder {
                 // The holder has finished and keeps the lock on purpose, until it expires.
                 Some(holder) if holder.is_finished() => [remaining, None, None],
-                _ => [remaining, typical_hold, Some(settings.ttl())],
+                _ => [remaining, typical_hold.or(Some(TYPICAL_HOLD)), Some(settings.ttl())],
             };
             Duration::from_secs(bounds.into_iter().flatten().map(whole_seconds).min().unwrap_or(1))
         };
@@ -305,7 +306,7 @@ impl From<KeyError> for Rejection {
 
 impl From<AcquireError> for Rejection {
     fn from(error: AcquireError) -> Self {
-        Self::from_acquire(&error, &LockSettings::default(), Some(TYPICAL_HOLD))
+        Self::from_acquire(&error, &LockSettings::default(), None)
     }
 }
 
@@ -382,10 +383,12 @@ mod tests {
             assert_eq!(rejection.to_response().headers()[RETRY_AFTER], seconds);
         };
         check(Some(0), None, "1");
-        check(Some(1000), None, "1");
-        check(Some(1001), None, "2");
-        check(Some(9000), None, "3");
-        check(None, None, "3");
+        check(Some(1000), Some(60_000), "1");
+        check(Some(1001), Some(60_000), "2");
+        check(Some(9000), Some(60_000), "3");
+        check(None, Some(60_000), "3");
+        check(Some(9000), None, "1");
+        check(None, None, "1");
         check(Some(2400), Some(40), "1");
         check(Some(400), Some(60_000), "1");
     }

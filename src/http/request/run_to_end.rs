@@ -16,6 +16,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::Service;
 use tracing::Instrument;
 
+use super::cancelled::{poll_handler, settle_for_outer_layers};
 use super::disconnect::Client;
 use super::locks::{RequestLocks, locks_of, stops_on_loss};
 use crate::clock::Clock;
@@ -31,19 +32,29 @@ static PANICS: LazyLock<Throttle> =
 pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
     handler: Option<Pin<Box<F>>>,
     locks: Vec<HeldLock>,
+    /// Whether outer layers hold some of the locks.
+    is_nested: bool,
     client: Client,
     config: &'a Config,
 }
 
 impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
-    pub(crate) fn call<S, B>(inner: &mut S, mut head: Parts, body: B, config: &'a Config) -> Self
+    /// `own` has the locks of this layer, or is `None` if the store is down.
+    pub(crate) fn call<S, B>(
+        inner: &mut S,
+        mut head: Parts,
+        body: B,
+        own: Option<&RequestLocks>,
+        config: &'a Config,
+    ) -> Self
     where
         S: Service<Request<B>, Future = F>,
     {
-        let (locks, client) =
-            (locks_of(&head.extensions).cloned().collect(), Client::add(&mut head.extensions));
+        let locks: Vec<_> = locks_of(&head.extensions).cloned().collect();
+        let is_nested = own.map_or(!locks.is_empty(), |own| own.is_nested);
+        let client = Client::add(&mut head.extensions);
         let handler = Box::pin(inner.call(Request::from_parts(head, body)));
-        Self { handler: Some(handler), locks, client, config }
+        Self { handler: Some(handler), locks, is_nested, client, config }
     }
 }
 
@@ -51,19 +62,23 @@ impl<F: Future + Send + 'static> Future for RunToEnd<'_, F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        // Taken out while it is polled, so that a handler that panics is not polled again.
-        let Some(mut handler) = self.handler.take() else { return Poll::Pending };
-        let polled = handler.as_mut().poll(cx);
-        if polled.is_pending() {
-            self.handler = Some(handler);
-        }
-        polled
+        poll_handler(&mut self.handler, cx)
     }
 }
 
 impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
     fn drop(&mut self) {
-        let (Some(handler), Ok(runtime)) = (self.handler.take(), Handle::try_current()) else { return };
+        let Some(handler) = self.handler.take() else { return };
+        if self.is_nested {
+            settle_for_outer_layers();
+        }
+        let Ok(runtime) = Handle::try_current() else {
+            // The handler cannot continue without a runtime.
+            if let Some(held) = self.locks.first() {
+                held.hold().context().metrics.handler_cancelled();
+            }
+            return;
+        };
         let mut shares = Locks::new();
         for held in &self.locks {
             if held.lost_reason().is_some() && stops_on_loss(held) {
@@ -78,7 +93,7 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
         // other handler can outlive its locks, so register it as a task that a shutdown waits for.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
         let task = outlives_locks.then(|| self.config.locker.context.engine.shutdown.tasks.token());
-        let share = RequestLocks { locks: shares, is_own: false };
+        let share = RequestLocks { locks: shares, is_own: false, is_nested: false };
         let finish = finish(handler, share, task).in_current_span();
         runtime.spawn(self.config.detached.track_future(finish));
     }

@@ -6,3 +6,4 @@ mod layer;
 mod rejection;
 mod request;
 mod serve_until;
+mod unread;

@@ -76,6 +76,7 @@ const CATALOGUE: &[Entry] = &[
         &[LOCK, ("status", &["400", "408", "409", "413", "429", "500", "503"])],
     ),
     (HANDLERS_ABORTED, MetricKind::Counter, &[LOCK]),
+    (HANDLERS_CANCELLED, MetricKind::Counter, &[LOCK]),
     (STORE_ERRORS, MetricKind::Counter, &[STORE, ("operation", OPERATIONS), ("kind", KINDS)]),
     (
         STORE_OPERATION_DURATION,

@@ -2,3 +2,4 @@
 
 mod layer;
 mod request;
+mod unread;

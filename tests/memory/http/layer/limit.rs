@@ -48,7 +48,7 @@ async fn request_beyond_the_limit_gets_429_and_other_keys_are_not_limited() {
         let refused = send(&service, post("/k")).await;
         assert_eq!(refused.status, StatusCode::TOO_MANY_REQUESTS);
         assert!(matches!(refused.rejection, Some(Rejection::LimitReached { .. })), "{refused:?}");
-        assert_eq!(refused.headers[RETRY_AFTER], "3");
+        assert_eq!(refused.headers[RETRY_AFTER], "1");
         gate.open_for(3);
         assert_eq!(send(&service, post("/other")).await.status, StatusCode::OK);
     };

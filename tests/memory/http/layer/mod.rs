@@ -1,6 +1,7 @@
 //! The layer, its options, and its place among other layers.
 
 mod axum_routers;
+mod inner_service;
 mod limit;
 mod mistakes;
 mod nested;

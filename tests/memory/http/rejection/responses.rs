@@ -62,7 +62,7 @@ async fn refusals_are_uncacheable_problem_documents_without_secrets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_is_the_remaining_time_of_the_lock_but_at_least_1_s_and_at_most_the_ttl() {
+async fn retry_after_of_long_holds_is_the_remaining_time_but_at_least_1_s_and_at_most_the_ttl() {
     // The lock is held for 60 s.
     for (ttl_secs, passed, expected) in [
         (120, ms(0), "60"),
@@ -73,10 +73,11 @@ async fn retry_after_is_the_remaining_time_of_the_lock_but_at_least_1_s_and_at_m
         (3, ms(59_999), "1"),
     ] {
         let store = ScriptedStore::new();
+        let locker = locker(store.clone(), quick().ttl(secs(ttl_secs)));
+        locker.with_lock(&key("earlier"), |_| tokio::time::sleep(secs(100))).await.unwrap();
         held(&store);
         tokio::time::sleep(passed).await;
-        let settings = quick().ttl(secs(ttl_secs));
-        let layer = LockLayer::new(locker(store, settings), by_path);
+        let layer = LockLayer::new(locker, by_path);
         let service = layer.layer(service_fn(|_: Request<TestBody>| async { done() }));
         let answer = send(&service, post(PATH)).await;
         assert_eq!(answer.headers[RETRY_AFTER], expected, "ttl {ttl_secs} s, after {passed:?}");
@@ -84,9 +85,15 @@ async fn retry_after_is_the_remaining_time_of_the_lock_but_at_least_1_s_and_at_m
 }
 
 #[tokio::test(start_paused = true)]
+async fn retry_after_is_1_s_in_a_process_that_has_held_no_lock() {
+    let answer = answer_of(held, quick().ttl(secs(30)), post(PATH)).await;
+    assert_eq!(answer.headers[RETRY_AFTER], "1");
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejection_is_in_the_extensions_of_the_response() {
     let answer = answer_of(held, quick(), post(PATH)).await;
-    assert!(matches!(answer.rejection, Some(Rejection::Contended { retry_after }) if retry_after == secs(3)));
+    assert!(matches!(answer.rejection, Some(Rejection::Contended { retry_after }) if retry_after == secs(1)));
     let answer = answer_of(down, quick(), post(PATH)).await;
     assert!(matches!(answer.rejection, Some(Rejection::StoreUnavailable { kind: StoreErrorKind::Connect })));
     let answer = answer_of(|_| (), quick(), post(PATH)).await;

@@ -2,6 +2,7 @@
 
 mod background_release;
 mod cancellation;
+mod cancelled_handlers;
 mod disconnect;
 mod kept_lock;
 mod life_cycle;

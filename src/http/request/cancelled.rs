@@ -1,0 +1,83 @@
+//! Counts the handlers that are dropped with their request, after a disconnect or an outer timeout.
+//!
+//! The lock is then released, although a database may still execute what the handler has sent.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use super::locks::RequestLocks;
+use crate::lock::is_being_stopped;
+
+thread_local! {
+    /// Lets an inner layer tell the outer layers of its request that they have nothing to report.
+    /// All of them are dropped in one call. A value in the extensions would cost every request an
+    /// allocation.
+    static IS_SETTLED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Call this while an inner layer is dropped, if it has counted the handler or lets it continue.
+pub(super) fn settle_for_outer_layers() {
+    IS_SETTLED.set(true);
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Report {
+    Count,
+    CountAndWarn,
+}
+
+/// Runs a handler, and reports if it is dropped before its end.
+pub(super) struct Cancellable<'a, F> {
+    handler: Option<Pin<Box<F>>>,
+    locks: &'a RequestLocks,
+    report: Report,
+}
+
+impl<'a, F> Cancellable<'a, F> {
+    /// Boxes the handler, so that the size of the request's future does not depend on it.
+    pub(super) fn new(handler: F, locks: &'a RequestLocks, report: Report) -> Self {
+        Self { handler: Some(Box::pin(handler)), locks, report }
+    }
+}
+
+impl<F: Future> Future for Cancellable<'_, F> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        poll_handler(&mut self.handler, cx)
+    }
+}
+
+/// Polls the handler in `slot`. The slot is empty after the handler has returned or panicked.
+pub(super) fn poll_handler<F: Future>(
+    slot: &mut Option<Pin<Box<F>>>,
+    cx: &mut Context<'_>,
+) -> Poll<F::Output> {
+    let Some(mut handler) = slot.take() else { return Poll::Pending };
+    let polled = handler.as_mut().poll(cx);
+    if polled.is_pending() {
+        *slot = Some(handler);
+    }
+    polled
+}
+
+impl<F> Drop for Cancellable<'_, F> {
+    fn drop(&mut self) {
+        let Some(handler) = self.handler.take() else { return };
+        let was_settled = IS_SETTLED.replace(false);
+        drop(handler);
+        let is_settled = IS_SETTLED.replace(was_settled || self.locks.is_nested);
+        // A handler that is stopped because its lock was lost has a metric of its own.
+        if is_settled || is_being_stopped() {
+            return;
+        }
+        let Some(lock) = self.locks.locks.first() else { return };
+        let context = lock.hold().context();
+        context.metrics.handler_cancelled();
+        if self.report == Report::CountAndWarn {
+            context.engine.names.warn_of_cancelled_handler(context.metrics.log(), lock.held().key());
+        }
+    }
+}

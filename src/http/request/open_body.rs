@@ -1,0 +1,199 @@
+//! Decides when the body of a request is [read ahead or discarded](crate::http::unread).
+//!
+//! `LockService` accepts a body of any type, without a bound, and has to pass the same type on. So
+//! this works only for the types that can wrap another body, which are recognized through `Any`.
+
+use std::any::Any;
+use std::future::Future;
+use std::mem::take;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Version;
+use http::request::Parts;
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::runtime::Handle;
+use tokio::time::sleep;
+use tower::BoxError;
+
+use crate::http::BoxBody;
+use crate::http::key_fn::request_body::RequestBody;
+use crate::http::options::Config;
+use crate::http::unread::awaits_continue;
+use crate::http::unread::discard::Discarder;
+use crate::http::unread::read_ahead::{Budget, MAX_BODY, ReadAhead};
+use crate::lock::is_being_stopped;
+
+/// An acquisition that takes longer than this counts as waiting. A free lock needs one round trip
+/// to the store, and its request should not pay for a copy of the body.
+const READ_AFTER: Duration = Duration::from_millis(5);
+/// A body up to this length gets no timer and no wrapper. Even on all 200 streams that hyper allows
+/// for a connection, such bodies fill only a fifth of its window.
+const SMALL_BODY: u64 = 1024;
+/// The same over HTTP/1, where such a body fits into the socket's buffer and blocks no other one.
+const SMALL_HTTP1_BODY: u64 = 32 * 1024;
+
+/// What the layer may do with the body of a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BodyAccess {
+    ReadAheadOrDiscard,
+    /// A layer with a key function has left the body to the handler on purpose.
+    Discard,
+    /// A layer with a key function has the whole body in memory.
+    None,
+}
+
+/// A body that has not ended, and whose type the layer can rebuild.
+pub(crate) enum OpenBody<'a> {
+    #[cfg(feature = "axum")]
+    Axum(&'a mut ::axum::body::Body),
+    Own(&'a mut RequestBody),
+}
+
+impl<'a> OpenBody<'a> {
+    #[inline]
+    pub(super) fn of<B: 'static>(body: &'a mut B, access: BodyAccess) -> Option<Self> {
+        if access == BodyAccess::None {
+            return None;
+        }
+        let body: &mut dyn Any = body;
+        #[cfg(feature = "axum")]
+        if body.is::<::axum::body::Body>() {
+            return body
+                .downcast_mut::<::axum::body::Body>()
+                .filter(|body| !body.is_end_stream())
+                .map(Self::Axum);
+        }
+        body.downcast_mut::<RequestBody>().filter(|body| !body.is_end_stream()).map(Self::Own)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            #[cfg(feature = "axum")]
+            Self::Axum(body) => body.size_hint(),
+            Self::Own(body) => body.size_hint(),
+        }
+    }
+
+    fn take(&mut self) -> BoxBody {
+        match self {
+            // `put` wraps each error in an `axum::Error` again. axum's extractors look through only
+            // two of these, and with a third would answer 400 instead of 413 at an outer limit.
+            #[cfg(feature = "axum")]
+            Self::Axum(body) => take(*body).map_err(::axum::Error::into_inner).boxed_unsync(),
+            Self::Own(body) => take(*body).boxed_unsync(),
+        }
+    }
+
+    fn put(self, new: impl Body<Data = Bytes, Error = BoxError> + Send + 'static) {
+        match self {
+            #[cfg(feature = "axum")]
+            Self::Axum(body) => *body = ::axum::body::Body::new(new),
+            Self::Own(body) => *body = RequestBody::new(new),
+        }
+    }
+
+    fn is_small(&self, head: &Parts) -> bool {
+        let small = if head.version < Version::HTTP_2 { SMALL_HTTP1_BODY } else { SMALL_BODY };
+        self.size_hint().exact().is_some_and(|length| length <= small)
+    }
+
+    /// A part of a body that cannot fit is not worth its memory: the rest fills the window anyway.
+    pub(super) fn is_worth_reading_ahead(&self, head: &Parts) -> bool {
+        !self.is_small(head) && self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
+    }
+
+    /// Runs `acquiring`, and reads ahead if that takes a while.
+    pub(super) async fn read_during<F: Future + Unpin>(
+        mut self,
+        mut acquiring: F,
+        budget: &Budget,
+    ) -> F::Output {
+        let mut buffer = None;
+        let reading = async {
+            // `sleep` panics without a runtime.
+            if Handle::try_current().is_ok() {
+                sleep(READ_AFTER).await;
+                buffer.insert(ReadAhead::new(self.take())).fill(budget).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = &mut acquiring => result,
+            () = reading => acquiring.await,
+        };
+        if let Some(buffer) = buffer {
+            self.put(buffer);
+        }
+        result
+    }
+
+    /// For a request that is refused before its handler is called.
+    #[cold]
+    pub(super) fn discard(mut self, head: &Parts, config: &Config) {
+        if let Some(discarder) = config.discarder.for_request(head).filter(|_| !awaits_continue(head)) {
+            discarder.discard(self.take());
+        }
+    }
+
+    /// For a request that can still be refused while its handler has the body.
+    pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, config: &Config) {
+        if self.is_small(head) {
+            return;
+        }
+        if let Some(discarder) = config.discarder.for_request(head) {
+            let body = self.take();
+            self.put(DiscardOnDrop { body, is_arriving: !awaits_continue(head), when, discarder });
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DiscardWhen {
+    /// The handler is stopped because a lock was lost. If the handler itself drops the body, the
+    /// upload ends as it does without the layer.
+    LockLost,
+    /// The request runs without its lock during an outage, so the `HeldLock` extractor refuses it.
+    Dropped,
+}
+
+struct DiscardOnDrop {
+    body: BoxBody,
+    /// `false` while the client waits for `100 Continue`, and after the end or an error.
+    is_arriving: bool,
+    when: DiscardWhen,
+    discarder: Discarder,
+}
+
+impl Body for DiscardOnDrop {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        self.is_arriving = !matches!(polled, Poll::Ready(None | Some(Err(_))));
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for DiscardOnDrop {
+    fn drop(&mut self) {
+        if self.is_arriving && (self.when == DiscardWhen::Dropped || is_being_stopped()) {
+            self.discarder.discard(take(&mut self.body));
+        }
+    }
+}

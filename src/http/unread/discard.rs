@@ -1,0 +1,94 @@
+//! Reads the body of a refused request in a task, and throws it away.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::Version;
+use http::header::CONTENT_TYPE;
+use http::request::Parts;
+use http_body::Body;
+use http_body_util::BodyExt;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::task::coop::consume_budget;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use crate::http::BoxBody;
+
+/// The most bodies that one layer discards concurrently. Each keeps a connection or a stream open.
+const MAX_BODIES: usize = 1024;
+/// The most bytes that are read of one body.
+const MAX_BYTES: usize = 64 * 1024 * 1024;
+/// A frame counts as at least this many bytes, because tiny frames cost CPU time too.
+const MIN_FRAME: usize = 256;
+/// How long a client may continue to send. A proxy stops as soon as it has read the response.
+const MAX_TIME: Duration = Duration::from_secs(2);
+/// The same during a shutdown, in which the server waits for the connection. Zero would turn the
+/// 503 of a drain into a proxy's 502.
+const MAX_TIME_IN_SHUTDOWN: Duration = Duration::from_millis(250);
+
+/// Discards bodies for one layer and its clones.
+#[derive(Clone)]
+pub(crate) struct Discarder(Arc<Shared>);
+
+struct Shared {
+    bodies: Arc<Semaphore>,
+    shutdown: CancellationToken,
+}
+
+impl Discarder {
+    pub(crate) fn new(shutdown: CancellationToken) -> Self {
+        Self(Arc::new(Shared { bodies: Arc::new(Semaphore::new(MAX_BODIES)), shutdown }))
+    }
+
+    /// Returns `None` for a gRPC call. Its client expects a refusal to reset the stream, and may
+    /// otherwise continue to send messages.
+    pub(crate) fn for_request(&self, head: &Parts) -> Option<Self> {
+        let is_grpc = head.version == Version::HTTP_2
+            && head
+                .headers
+                .get(CONTENT_TYPE)
+                .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
+        (!is_grpc).then(|| self.clone())
+    }
+
+    /// Returns immediately. The task runs on the caller's runtime, as the connection does, and a
+    /// drain does not wait for it. Without a runtime, the body is only dropped.
+    pub(crate) fn discard(&self, body: BoxBody) {
+        if body.is_end_stream() {
+            return;
+        }
+        let Ok(runtime) = Handle::try_current() else { return };
+        let Ok(permit) = Arc::clone(&self.0.bodies).try_acquire_owned() else { return };
+        let shutdown = self.0.shutdown.clone();
+        runtime.spawn(async move {
+            let shutdown = async {
+                shutdown.cancelled().await;
+                sleep(MAX_TIME_IN_SHUTDOWN).await;
+            };
+            // The timers come first: a fast body uses up tokio's budget for this poll, and a timer
+            // that is polled after that never fires.
+            tokio::select! {
+                biased;
+                () = sleep(MAX_TIME) => {}
+                () = shutdown => {}
+                () = read_to_end(body) => {}
+            }
+            drop(permit);
+        });
+    }
+}
+
+async fn read_to_end(mut body: BoxBody) {
+    let mut bytes = 0;
+    while bytes < MAX_BYTES {
+        match body.frame().await {
+            Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len).max(MIN_FRAME),
+            Some(Err(_)) | None => return,
+        }
+        // A body that is always ready would otherwise keep the server from sending the response.
+        consume_budget().await;
+    }
+}

@@ -1,0 +1,137 @@
+//! Buffers the body of a request that waits for its lock, and replays it to the handler.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tower::BoxError;
+
+use crate::http::BoxBody;
+
+/// The memory for all waiting requests of a layer, the same as the default of `max_buffered`.
+const MAX_MEMORY: usize = 64 * 1024 * 1024;
+/// The memory for the frames of one request, so that one endless stream leaves room for others.
+pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
+/// What a frame needs in addition to its bytes: its entry in the queue, and the allocator's header.
+const FRAME_OVERHEAD: usize = 96;
+
+/// Estimates the memory that the server needs for a body that is read in frames of this length.
+/// hyper doubles its buffer with each full read, from 8 KiB to about 400 KiB, and reads one frame
+/// in advance. If that were not counted, many uploads would need a multiple of [`MAX_MEMORY`].
+fn server_buffers(frame: usize) -> usize {
+    frame.clamp(8 * 1024, 256 * 1024) * 4
+}
+
+/// The memory of one layer and its clones. A permit is a byte.
+#[derive(Clone)]
+pub(crate) struct Budget(Arc<Semaphore>);
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(MAX_MEMORY)))
+    }
+}
+
+/// A body that returns the same frames, errors and size hints as the one that it wraps.
+pub(crate) struct ReadAhead {
+    /// Copies of the data frames. A short frame can point into a large buffer of the server, which
+    /// would stay allocated without being counted.
+    copies: VecDeque<Bytes>,
+    /// What has stopped the reading: trailers, an error, or data for which there was no memory.
+    last: Option<Result<Frame<Bytes>, BoxError>>,
+    rest: BoxBody,
+    /// The size hint of the original body, minus what the handler has read. An exact size for a
+    /// body that had none would make a handler that forwards it over HTTP/1 lose the trailers.
+    size: SizeHint,
+    memory: Option<OwnedSemaphorePermit>,
+}
+
+impl ReadAhead {
+    pub(crate) fn new(body: BoxBody) -> Self {
+        Self { copies: VecDeque::new(), last: None, size: body.size_hint(), rest: body, memory: None }
+    }
+
+    /// Reads until the body ends or reaches its limit, and pauses while the budget is spent. The
+    /// caller drops this future when its acquisition ends, which loses no frame.
+    ///
+    /// A pause never follows a pending poll of the body. Such a poll starts the timer of an outer
+    /// `RequestBodyTimeoutLayer`, which would then blame the client for the pause.
+    pub(crate) async fn fill(&mut self, budget: &Budget) {
+        let (mut buffered, mut longest_frame) = (0, 0);
+        self.reserve(server_buffers(longest_frame), budget).await;
+        loop {
+            self.last = self.rest.frame().await;
+            let data = match &self.last {
+                Some(Ok(frame)) => frame.data_ref().cloned(),
+                Some(Err(_)) => None,
+                None => {
+                    // Some bodies panic if they are polled after their end.
+                    self.rest = BoxBody::default();
+                    None
+                }
+            };
+            let Some(data) = data else { return };
+            buffered += data.len() + FRAME_OVERHEAD;
+            if buffered > MAX_BODY {
+                return;
+            }
+            longest_frame = longest_frame.max(data.len());
+            self.reserve(buffered + server_buffers(longest_frame), budget).await;
+            self.copies.push_back(Bytes::copy_from_slice(&data));
+            self.last = None;
+        }
+    }
+
+    /// Waits until this body has `total` bytes of the budget. The semaphore also yields the thread
+    /// from time to time, so a body that is always ready does not block the acquisition.
+    async fn reserve(&mut self, total: usize, budget: &Budget) {
+        let reserved = self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let missing = u32::try_from(total - reserved).unwrap_or(u32::MAX);
+        let Ok(more) = Arc::clone(&budget.0).acquire_many_owned(missing).await else { return };
+        match &mut self.memory {
+            Some(memory) => memory.merge(more),
+            None => self.memory = Some(more),
+        }
+    }
+
+    fn has_buffered(&self) -> bool {
+        !self.copies.is_empty() || self.last.is_some()
+    }
+}
+
+impl Body for ReadAhead {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let next = self.copies.pop_front().map(|data| Ok(Frame::data(data))).or_else(|| self.last.take());
+        if self.copies.is_empty() {
+            // A stream can stay open for hours, so return the memory before the body is dropped.
+            (self.copies, self.memory) = (VecDeque::new(), None);
+        }
+        let Some(next) = next else { return Pin::new(&mut self.rest).poll_frame(cx) };
+        let length = next.as_ref().ok().and_then(Frame::data_ref).map_or(0, |data| data.len() as u64);
+        let size = &mut self.size;
+        size.set_lower(size.lower().saturating_sub(length));
+        if let Some(upper) = size.upper() {
+            size.set_upper(upper.saturating_sub(length));
+        }
+        Poll::Ready(Some(next))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        !self.has_buffered() && self.rest.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        if self.has_buffered() { self.size } else { self.rest.size_hint() }
+    }
+}

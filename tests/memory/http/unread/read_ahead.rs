@@ -1,0 +1,156 @@
+//! The body of a waiting request is buffered within limits, and its handler sees no difference.
+
+use axum::extract::DefaultBodyLimit;
+use http::{HeaderMap, Response};
+use http_body::{Body as _, Frame};
+use http_body_util::{BodyExt, Limited, StreamBody};
+use test_support::eventually::{ms, secs};
+use test_support::running::{Running, ends};
+use tokio::time::sleep;
+use tower::{BoxError, Layer, service_fn};
+use tower_http::timeout::RequestBodyTimeoutLayer;
+use tower_redis_lock::RequestBody;
+
+use super::*;
+
+async fn release_rival(store: &ScriptedStore) {
+    let holder = locker(store.clone(), quick()).holder(&key("k")).await.unwrap().unwrap();
+    store.free_as(&key("k"), holder.token().unwrap());
+}
+
+/// Returns the body that the handler gets after its request has waited for a second.
+async fn after_wait<B>(body: B) -> B
+where
+    B: Send + 'static,
+{
+    let (store, locks) = busy();
+    let (sender, receiver) = std::sync::mpsc::channel();
+    let service = locks.max_wait(secs(9)).layer(service_fn(move |request: Request<B>| {
+        sender.send(request.into_body()).unwrap();
+        async { Ok::<_, BoxError>(Response::new(Body::empty())) }
+    }));
+    let (response, ()) = tokio::join!(service.oneshot(Request::new(body)), async {
+        sleep(secs(1)).await;
+        release_rival(&store).await;
+    });
+    assert_eq!(response.unwrap().status(), 200);
+    receiver.try_recv().unwrap()
+}
+
+/// All that a handler can observe of a body.
+async fn observe(mut body: Body) -> Vec<String> {
+    let mut seen = Vec::new();
+    loop {
+        let before = (body.size_hint(), body.is_end_stream());
+        let Some(frame) = body.frame().await else { return seen };
+        seen.push(format!("{before:?} {frame:?}"));
+    }
+}
+
+/// Data, trailers and errors at random times. Panics if it is polled after its end.
+fn random_body(seed: u64) -> Body {
+    Body::new(StreamBody::new(stream::unfold(fastrand::Rng::with_seed(seed), async |mut random| {
+        sleep(ms(random.u64(..400))).await;
+        let frame = match random.u8(..12) {
+            0 | 1 => return None,
+            2 => Err(io::Error::other("reset")),
+            3 => Ok(Frame::trailers(HeaderMap::from_iter([("sum".parse().unwrap(), 7.into())]))),
+            _ => Ok(Frame::data(Bytes::from(vec![random.u8(..); random.usize(..5)]))),
+        };
+        Some((frame, random))
+    })))
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_sees_the_same_frames_trailers_errors_and_sizes_after_a_wait() {
+    for seed in 0..200 {
+        let waited = after_wait(random_body(seed)).await;
+        assert_eq!(observe(waited).await, observe(random_body(seed)).await, "seed {seed}");
+    }
+    let sized = || Body::from("a".repeat(100 * KIB));
+    assert_eq!(observe(after_wait(sized()).await).await, observe(sized()).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_of_20_mib_is_read_ahead_up_to_8_mib_and_arrives_whole() {
+    let uploads = Uploads::default();
+    let body = after_wait(RequestBody::new(uploads.body(20 * MIB))).await;
+    assert!((7 * MIB..=8 * MIB).contains(&uploads.bytes_read()), "{}", uploads.bytes_read());
+    assert_eq!(body.collect().await.unwrap().to_bytes().len(), 20 * MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_of_another_type_stays_unread() {
+    let uploads = Uploads::default();
+    let _body = after_wait(uploads.body(MIB).boxed_unsync()).await;
+    assert_eq!((uploads.bytes_read(), uploads.open()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn tiny_frames_pin_no_buffer_and_count_with_their_overhead() {
+    let (uploads, buffer) = (Uploads::default(), Bytes::from(vec![0; MIB]));
+    let _body = after_wait(uploads.of(stream::iter([buffer.slice(..1)]).chain(stream::pending()))).await;
+    assert!(buffer.is_unique());
+    let _body = after_wait(uploads.of(stream::repeat(Bytes::from("a")))).await;
+    assert!((50_000..100_000).contains(&uploads.bytes_read()), "{}", uploads.bytes_read());
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_above_an_outer_limit_gets_413_after_a_wait() {
+    let body = after_wait(Body::new(Limited::new(Uploads::default().body(MIB), 100 * KIB))).await;
+    assert_eq!(status(&app(), upload(body)).await, 413);
+}
+
+#[tokio::test(start_paused = true)]
+async fn free_lock_leaves_the_body_to_the_handler() {
+    let locks = LockLayer::new(locker(ScriptedStore::distant(ms(1)), quick()), key("k"));
+    let (uploads, app) = (Uploads::default(), Router::new().route("/", post(())).layer(locks));
+    assert_eq!(status(&app, upload(uploads.body(MIB))).await, 200);
+    assert_eq!((uploads.bytes_read(), uploads.open()), (0, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn spent_budget_pauses_reading_refuses_nothing_and_is_returned() {
+    let (store, locks) = busy();
+    let app = app().layer(locks.max_wait(secs(9))).layer(DefaultBodyLimit::disable());
+    // The pause must not count as the client's.
+    let app = app.layer(RequestBodyTimeoutLayer::new(ms(100)));
+    for end in [Some(409), None, Some(200), None] {
+        let uploads = Uploads::default();
+        let waiting =
+            Vec::from_iter((0..30).map(|_| Running::start(status(&app, upload(uploads.body(3 * MIB))))));
+        sleep(secs(1)).await;
+        assert!((60 * MIB..=64 * MIB).contains(&uploads.bytes_read()), "{}", uploads.bytes_read());
+        if end == Some(200) {
+            release_rival(&store).await;
+        }
+        match end {
+            Some(status) => assert_eq!(ends(waiting).await, [status; 30]),
+            None => drop(waiting),
+        }
+        sleep(secs(1)).await;
+        assert_eq!(uploads.open(), 0);
+        if end == Some(200) {
+            store.rival_takes(&key("k"));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn open_grpc_stream_gets_each_answer_before_it_sends_its_next_message() {
+    let (store, locks) = busy();
+    let locks = locks.max_wait(secs(9));
+    let echo = Router::new().route("/", post(async |body: Body| body)).layer(locks);
+    let (uploads, (sender, mut receiver)) = (Uploads::default(), tokio::sync::mpsc::unbounded_channel());
+    let messages = uploads.of(stream::poll_fn(move |cx| receiver.poll_recv(cx)));
+    let call = Request::post("/").version(http::Version::HTTP_2).header("content-type", "application/grpc");
+    let call = Running::start(echo.oneshot(call.body(messages).unwrap()));
+    sender.send(Bytes::from("first")).unwrap();
+    sleep(secs(1)).await;
+    assert_eq!(uploads.bytes_read(), 5);
+    release_rival(&store).await;
+    let mut answers = call.end().await.unwrap().into_body().into_data_stream();
+    assert_eq!(answers.next().await.unwrap().unwrap(), "first");
+    sender.send(Bytes::from("second")).unwrap();
+    assert_eq!(answers.next().await.unwrap().unwrap(), "second");
+}
