@@ -71,7 +71,7 @@ boards=("$here/tower-lock-overview.json" "$here/tower-lock-detail.json")
 
 check "dashboards are generated" python3 "$here/generate.py" --check
 check "promtool check rules" promtool check rules --lint=all --lint-fatal "$here"/tower-lock.{rules,alerts,latency-slo}.yml
-check "promtool test rules" promtool test rules "$here"/tower-lock*.test.yml
+check "promtool test rules" promtool test rules "$here"/tests/*.yml
 check "Grafana's types" node "$tools/typecheck.mjs" "${boards[@]}"
 check "compose stack" node "$tools/compose.mjs" "$root/examples/observability" "$work"
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 FOLDER = pathlib.Path(sys.argv[1])
 RULE_FILES = ["tower-lock.rules.yml", "tower-lock.alerts.yml", "tower-lock.latency-slo.yml"]
-TEST_FILES = ["tower-lock.test.yml", "tower-lock.slow.test.yml", "tower-lock.jobs.test.yml", "tower-lock.disruptions.test.yml"]
+TEST_FILES = ["tests/alerts.yml", "tests/slow.yml", "tests/jobs.yml", "tests/disruptions.yml"]
 
 
 def read_rules():

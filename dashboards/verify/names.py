@@ -63,7 +63,7 @@ queries = "\n".join(target["expr"] for path in here.glob("tower-lock-*.json")
 same("the set of panels", plain(set(re.findall(r"(tower_lock_\w+)\{", queries))), catalogue)
 
 # Rules, alerts, runbook.
-rule_texts = {path.name: path.read_text() for path in here.glob("tower-lock.*.yml") if "test" not in path.name}
+rule_texts = {path.name: path.read_text() for path in here.glob("tower-lock.*.yml")}
 recorded = set(re.findall(r"record: (\S+)", "\n".join(rule_texts.values())))
 alerts = set(re.findall(r"alert: (\S+)", "\n".join(rule_texts.values())))
 for file, text in rule_texts.items():
@@ -87,13 +87,13 @@ same("the table of reasons in RUNBOOK.md",
      scraped["tower_lock_lost_total"]["reason"])
 same("the table of alerts in README.md",
      set(re.findall(r"^\| `(TowerLock\w+)` ", (here / "README.md").read_text(), re.M)), alerts)
-tests = "\n".join((here / name).read_text() for name in ("tower-lock.test.yml", "tower-lock.slow.test.yml", "tower-lock.jobs.test.yml"))
+tests = "\n".join((here / name).read_text() for name in ("tests/alerts.yml", "tests/slow.yml", "tests/jobs.yml"))
 tested = {a for a in alerts if re.search(rf"alertname: {a}\n +exp_alerts", tests)}
 silent = {a for a in alerts if re.search(rf"alertname: {a}(\}}|\n(?! +exp_alerts))", tests)}
 same("the set of tests that fire", tested, alerts)
 same("the set of tests that stay silent", silent, alerts)
 same("the set of tests with two namespaces",
-     set(re.findall(r'alertname="(\w+)"', (here / "tower-lock.namespaces.test.yml").read_text())), alerts)
+     set(re.findall(r'alertname="(\w+)"', (here / "tests/namespaces.yml").read_text())), alerts)
 
 # Conventions of the alerts.
 for file, text in rule_texts.items():

@@ -1,8 +1,8 @@
-# promtool test rules tower-lock.disruptions.test.yml
+# promtool test rules disruptions.yml
 # The alerts in a first deployment, a gap in the scrapes, a crash loop, with instances that vanish, and with little traffic.
 # Each label `job` is a scenario. An expectation is the number of minutes for which the alert has fired so far; a scenario that is
 # not listed has raised no alert. Unless a case says otherwise, a job has its ticks at 10 and 70 minutes, and may start 5 minutes late.
-rule_files: [tower-lock.rules.yml, tower-lock.alerts.yml, tower-lock.latency-slo.yml]
+rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml, ../tower-lock.latency-slo.yml]
 evaluation_interval: 1m
 group_eval_order:
   - tower-lock.rules
