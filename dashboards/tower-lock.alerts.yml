@@ -114,13 +114,12 @@ groups:
           group by (cluster, namespace, job, lock) (
             tower_lock_leader
             or
-            # For an hour, also if all instances of the service are gone. A gap in the scrapes looks
-            # the same, so they must have been gone for half of the last 20 minutes.
-            last_over_time(tower_lock_leader[1h])
-            unless on (cluster, namespace, job) job:tower_lock_scraped:group
-            unless on (cluster, namespace, job) (
-              count_over_time(job:tower_lock_scraped:group[20m:1m]) > 10
-              unless on (cluster, namespace, job) ALERTS{alertname="TowerLockNoLeader",alertstate="firing"}
+            # The leader's instances are down or gone. A gap in the scrapes looks the same, so they
+            # must have been missing for half of the last 20 minutes.
+            job_lock:tower_lock_leader_unscraped:group
+            and on (cluster, namespace, job, lock) (
+              count_over_time(job_lock:tower_lock_leader_unscraped:group[20m:1m]) > 10
+              or ALERTS{alertname="TowerLockNoLeader",alertstate="firing"}
             )
           )
           unless on (cluster, namespace, job, lock)
@@ -145,8 +144,9 @@ groups:
           sum without (outcome) (job_lock_outcome:tower_lock_job_runs:increase15m{outcome!="stopped"})
           > 0.6
           # The alert of an overdue job stays between its ticks, instead of returning with each one.
+          # The value 0 selects the second text of the description.
           or
-          group by (cluster, namespace, job, lock) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
+          0 * group by (cluster, namespace, job, lock) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
           and job_lock:tower_lock_job_delay_seconds:max > 180
         for: 10m
         keep_firing_for: 15m
@@ -155,7 +155,11 @@ groups:
         annotations:
           summary: A job fails.
           description: >-
+            {{ if gt $value 0.0 -}}
             {{ $value | humanizePercentage }} of the recent runs of {{ $labels.lock }} in {{ $labels.job }} have returned an error or panicked.
+            {{- else -}}
+            Earlier runs of {{ $labels.lock }} in {{ $labels.job }} returned an error or panicked, and the job became overdue.
+            {{- end }}
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
       # One alert covers a missed tick, a run that hangs and instances that are gone. With several, a job
       # in a crash loop would switch between them, and reach the `for` of none.

@@ -70,6 +70,27 @@ groups:
           group by (cluster, namespace, job) (
             up == 1 or tower_lock_build_info or tower_lock_leader or tower_lock_job_deadline_timestamp_seconds
           )
+      # The leaders of the last hour that no instance exports, although no deployment removed them:
+      # the whole service is gone, or an instance that had the leader is down.
+      - record: job_lock:tower_lock_leader_unscraped:group
+        expr: |
+          group by (cluster, namespace, job, lock) (
+            (last_over_time(tower_lock_leader[1h]) unless on (cluster, namespace, job) job:tower_lock_scraped:group)
+            or
+            (last_over_time(tower_lock_leader[1h]) and on (cluster, namespace, job, instance) up == 0)
+          )
+          unless on (cluster, namespace, job, lock)
+          tower_lock_leader
+      # The instances that had a scheduled job and are down. The rule reads its own result, because
+      # the job's deadline can be days after the instance's last scrape.
+      - record: instance_lock:tower_lock_job_down:group
+        expr: |
+          group by (cluster, namespace, job, instance, lock) (
+            last_over_time(tower_lock_job_deadline_timestamp_seconds[1d])
+            or
+            last_over_time(instance_lock:tower_lock_job_down:group[1d])
+          )
+          and on (cluster, namespace, job, instance) up == 0
       # The names of scheduled jobs and leaders, unless the store has also failed requests of that name.
       - record: job_lock:tower_lock_background:group
         expr: |
@@ -147,10 +168,12 @@ groups:
           min by (cluster, namespace, job, lock) (tower_lock_job_deadline_timestamp_seconds) == +Inf
           or
           # Never, if the job was removed: its service runs, and has not had the job for 10 minutes.
+          # A worker that is down still has its job, even if web instances of the service answer.
           (
             job_lock:tower_lock_job_previous_deadline_timestamp_seconds:max + Inf
             and on (cluster, namespace, job) job:tower_lock_scraped:group
             unless on (cluster, namespace, job, lock) last_over_time(tower_lock_job_deadline_timestamp_seconds[10m])
+            unless on (cluster, namespace, job, lock) instance_lock:tower_lock_job_down:group
           )
           or
           # The usual case: the deadline of the instances that know the newest success.

@@ -149,6 +149,16 @@ tests:
         exp_samples:
           - {labels: '{job="near"}', value: 20}
           - {labels: '{job="late"}', value: 35}
+    # The job has no recent run, so the text must not state a share.
+    alert_rule_test:
+      - eval_time: 45m
+        alertname: TowerLockJobFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: late, lock: bills}
+            exp_annotations:
+              summary: A job fails.
+              description: Earlier runs of bills in late returned an error or panicked, and the job became overdue.
+              runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
   # older: the next key has an older success. first: it has none. added: a new key with an earlier deadline never succeeds.
   # left: the only key is dropped. one: only one of two instances has dropped it. stuck: a restart after the success hides nothing.
   # often: a nightly job gets a period of seconds, and never succeeds. again: a dropped job returns, and is behind.

@@ -473,6 +473,22 @@ tests:
       - expr: sum(count_over_time(ALERTS{alertname="TowerLockJobOverdue",alertstate="firing"}[3d])) / 4
         eval_time: 56h
         exp_samples: [{labels: '{}', value: 23.5}]
+  # The deadline is after 30 hours. The instance "moved" gave up the job over a day before it goes down.
+  - name: weekly job whose worker is down pages at its deadline, although a web instance answers
+    interval: 15m
+    input_series:
+      - {series: 'up{job="shop",instance="web"}', values: '1x124'}
+      - {series: 'up{job="shop",instance="worker"}', values: '1 0x123'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{job="shop",instance="worker",lock="bills"}', values: '108000 stale'}
+      - {series: 'up{job="shop",instance="moved"}', values: '1x110 0x13'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{job="shop",instance="moved",lock="bills"}', values: '108000 stale'}
+    promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="TowerLockJobOverdue",alertstate="firing"})
+        eval_time: 31h
+        exp_samples: [{labels: '{lock="bills"}', value: 1}]
+      - expr: count by (instance) (instance_lock:tower_lock_job_down:group)
+        eval_time: 31h
+        exp_samples: [{labels: '{instance="worker"}', value: 1}]
   # Both jobs have failed before the gap.
   - name: old failure is remembered for a day without scrapes
     interval: 15m

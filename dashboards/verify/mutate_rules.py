@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 FOLDER = pathlib.Path(sys.argv[1])
 RULE_FILES = ["tower-lock.rules.yml", "tower-lock.alerts.yml", "tower-lock.latency-slo.yml"]
-TEST_FILES = ["tests/alerts.yml", "tests/slow.yml", "tests/jobs.yml", "tests/disruptions.yml"]
+TEST_FILES = ["tests/alerts.yml", "tests/slow.yml", "tests/jobs.yml", "tests/disruptions.yml", "tests/workers.yml"]
 
 
 def read_rules():
@@ -88,7 +88,9 @@ def mutants(text):
         ("series after a gap is new", r"\n +or\n +\(last_over_time\(tower_lock_job_runs_total.*", ""),
         ("series after a restart is old", r" unless on \([^)]*\) tower_lock_build_info offset 15m", ""),
         ("alert forgets that it fires", r'alertstate="firing"', 'alertstate="never"'),
-        ("no memory", r"\n +or\n +last_over_time\(job_lock:.*", ""),
+        ("no memory", r"\n +or\n +last_over_time\((job|instance)_lock:.*", ""),
+        ("any instance counts as down", r"job, instance\) up == 0(?=\)|$)", "job) up == 0"),
+        ("job of a worker that is down counts as removed", r"\n +unless on .*tower_lock_job_down:group", ""),
         ("everything remembered", r" (<= time\(\)|< \+Inf)", ""),
         ("end of the schedule ignored", r"\n.* == \+Inf\n +or", ""),
         ("removed job recorded", r"\n +and on \(.*\)\n +tower_lock_job_deadline.*", ""),
