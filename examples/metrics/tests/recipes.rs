@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 
 use opentelemetry::metrics::MeterProvider;
+use opentelemetry_sdk::metrics::InMemoryMetricExporter;
 use opentelemetry_sdk::metrics::data::{AggregatedMetrics, MetricData};
-use opentelemetry_sdk::metrics::{InMemoryMetricExporter, SdkMeterProvider};
 use tower_redis_lock::telemetry::names::{ACQUIRE_BUCKETS, ACQUIRE_DURATION, ACQUISITIONS};
 use tower_redis_lock::{LockKey, Locker, MemoryStore};
 
@@ -64,7 +64,7 @@ fn each_prometheus_recipe_exports_the_buckets_of_a_named_layer_before_its_first_
 #[tokio::test]
 async fn open_telemetry_gets_counters_and_buckets_and_a_second_recorder_is_refused() {
     let exporter = InMemoryMetricExporter::default();
-    let provider = SdkMeterProvider::builder().with_periodic_exporter(exporter.clone()).build();
+    let provider = metrics_recipes::open_telemetry::provider(exporter.clone(), "shop-1".into());
     let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
     metrics_recipes::open_telemetry::export_to(provider.meter("shop"), &locker).unwrap();
 
@@ -74,6 +74,8 @@ async fn open_telemetry_gets_counters_and_buckets_and_a_second_recorder_is_refus
     locker.with_lock(&LockKey::new("42").unwrap(), async |_| ()).await.unwrap();
     provider.force_flush().unwrap();
     let exported = exporter.get_finished_metrics().unwrap().pop().unwrap();
+    assert_eq!(exported.resource().get(&"service.name".into()), Some("shop".into()));
+    assert_eq!(exported.resource().get(&"service.instance.id".into()), Some("shop-1".into()));
     let metrics: Vec<_> = exported.scope_metrics().flat_map(|scope| scope.metrics()).collect();
     let data = |name| metrics.iter().find(|metric| metric.name() == name).unwrap().data();
     let AggregatedMetrics::U64(MetricData::Sum(sum)) = data(ACQUISITIONS) else { panic!("no counter") };
