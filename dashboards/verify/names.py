@@ -52,8 +52,8 @@ same("src/telemetry", set(re.findall(r'"(tower_lock_\w+)"', code)), exposed)
 
 # The documents. A test in src/telemetry/names.rs compares the catalogue of the guide.
 for path in (root / "README.md", root / "guide/jobs.md", here / "RUNBOOK.md"):
-    # A name with a star, as in tower_lock_store_*, matches several.
-    mentioned = plain(set(NAME.findall(re.sub(r"tower_lock_\w*\*", "", path.read_text()))))
+    # A name with a star, as in tower_lock_store_*, matches several. Recorded series are checked below.
+    mentioned = plain(set(NAME.findall(re.sub(r"tower_lock_\w*[*:]", "", path.read_text()))))
     if extra := mentioned - catalogue:
         problems.append(f"{path.relative_to(root)} names what the product does not expose: {sorted(extra)}")
 
@@ -81,6 +81,8 @@ for file, text in [*rule_texts.items(), ("the panels", queries)]:
                 problems.append(f"{file}: {name} never has {label} {sorted(values - known[label])}")
             elif label not in known and label not in ("le", "cluster", "namespace", "job", "instance"):
                 problems.append(f"{file}: {name} has no label {label}")
+if unknown := set(re.findall(r"\w+:tower_lock_\w+:\w+", (here / "RUNBOOK.md").read_text())) - recorded:
+    problems.append(f"RUNBOOK.md names a series that no rule records: {sorted(unknown)}")
 same("RUNBOOK.md", set(re.findall(r"^## (TowerLock\w+)$", (here / "RUNBOOK.md").read_text(), re.M)), alerts)
 same("the table of reasons in RUNBOOK.md",
      set(re.findall(r"^\| `(\w+)` ", (here / "RUNBOOK.md").read_text().split("\n## TowerLockLost\n")[1].split("\n## ")[0], re.M)),
