@@ -207,7 +207,7 @@ LABEL_VALUES = {
     "rejections_total": ["409", "429", "503", "400", "408", "413", "500"],
     "renewals_total": ["renewed", "not_owned", "error"],
     "forced_releases_total": ["released", "missing", "not_owned", "error"],
-    "releases_total": ["late", "not_owned", "error", "skipped"],
+    "releases_total": ["late", "not_owned", "error"],
     "cleanups_total": ["removed", "not_owned", "error", "dropped"],
     "lost_total": ["expired", "deleted", "taken_over", "unconfirmed", "max_hold"],
     "bypassed_total": ["fail_open", "no_key", "disabled"],
@@ -349,6 +349,8 @@ DETAIL_LINK = [{
            "&${namespace:queryparam}&${job:queryparam}&${instance:queryparam}&var-lock=${__field.labels.lock}",
 }]
 DURATION = "store_operation_duration_seconds"
+# As in TowerLockReleasesFailing. A release is "skipped" after a loss, which has its own panels.
+FAILED_RELEASE = 'outcome=~"error|late|not_owned"'
 
 
 def contention_ratio(by=""):
@@ -385,9 +387,9 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
     success = f"max by ({job}) ({last_success}) > 0 or max by ({job}) (max_over_time({last_success}[7d])) > 0"
     deadline = f"max by ({job}) ({metric('job_deadline_timestamp_seconds')} < +Inf)"
     to_deadline = lines("Time to a job's deadline", "Time until the next run has to start. Minutes below 0: the run is still under way, "
-                        "or the job is overdue. Below minus one period, a run counts as hanging. No line: no instance has the job.",
+                        "or the job is overdue. Red: minus one period, below which a run counts as hung. No line: no instance has the job.",
                         [by_job(f"{deadline} - time()"),
-                         by_job(f"-max by ({job}) ({metric('job_period_seconds')}) and ({deadline} < time())", " hangs below")],
+                         by_job(f"-max by ({job}) ({metric('job_period_seconds')}) and ({deadline} < time())", " (limit for a run)")],
                         "s", legend="list", red="B")
     del to_deadline["fieldConfig"]["defaults"]["min"]
     return [
@@ -423,7 +425,7 @@ def overview():
         (4, stat("Locks lost", "Locks lost while their handler ran, in the selected time. Two handlers may have run at once.",
                  increase("lost_total"), "short", [("green", None), ("red", 0.5)], 0)),
         (4, stat("Failed releases", "Releases that failed, came late or found another owner, in the selected time. The next "
-                 "request may wait until the lock expires.", increase("releases_total", more='outcome=~"error|late|not_owned"'),
+                 "request may wait until the lock expires.", increase("releases_total", more=FAILED_RELEASE),
                  "short", [("green", None), ("red", 0.5)], 0)),
     )
     grid.row("Since when?")
@@ -456,8 +458,8 @@ def overview():
                   parts(increase, "lost_total", "reason", window=WINDOW), "short", stack=True, bars=True, total="all",
                   legend="list")),
         (8, lines("Failed releases", "Per second. late: after the deadline. not_owned: the key was gone or held another value. "
-                  "error: the store failed. skipped: the loss was known already.",
-                  [(rate("releases_total", "outcome", 'outcome!="released"'), "{{outcome}}")], "ops",
+                  "error: the store failed.",
+                  [(rate("releases_total", "outcome", FAILED_RELEASE), "{{outcome}}")], "ops",
                   stack=True, legend="list")),
     )
     grid.row("Which lock, instance or store?")
@@ -671,7 +673,7 @@ def detail():
                   bars=True, total="handlers stopped", legend="list")),
         (6, lines("Failed renewals and releases", "Renewals and releases per second that did not succeed.",
                   [(rate("renewals_total", "outcome", 'outcome!="renewed"'), "renewal {{outcome}}"),
-                   (rate("releases_total", "outcome", 'outcome!="released"'), "release {{outcome}}")], "ops",
+                   (rate("releases_total", "outcome", FAILED_RELEASE), "release {{outcome}}")], "ops",
                   stack=True, bars=True, legend="list")),
         (6, lines("Bypasses and clean-ups", "Requests that ran without a lock, and tokens of unknown "
                   "acquisitions that were cleaned up, per second.",
