@@ -23,7 +23,7 @@ COLORS = {
     "acquired": "green", "contended": "orange", "queue_full": "yellow", "error": "red", "cancelled": "purple",
     # responses
     "409": "orange", "429": "yellow", "503": "red", "400": "blue", "408": "light-blue", "413": "dark-blue", "500": "dark-red",
-    # renewals, releases, clean-ups
+    # renewals, releases, cleanups
     "renewed": "green", "not_owned": "orange", "late": "yellow", "skipped": "blue", "removed": "green",
     "dropped": "dark-red", "release error": "dark-red", "release not_owned": "dark-orange",
     # releases by force
@@ -32,7 +32,7 @@ COLORS = {
     "expired": "yellow", "deleted": "orange", "taken_over": "red", "unconfirmed": "purple", "max_hold": "blue",
     # bypasses
     "fail_open": "red", "no_key": "blue", "disabled": "text",
-    # wake-ups
+    # wakeups
     "push": "green", "ttl": "yellow", "poll": "orange", "local": "blue",
     # runs of jobs
     "succeeded": "green", "failed": "red", "panicked": "dark-red", "stopped": "blue",
@@ -386,7 +386,7 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
     last_success = metric("job_last_success_timestamp_seconds")
     success = f"max by ({job}) ({last_success}) > 0 or max by ({job}) (max_over_time({last_success}[7d])) > 0"
     deadline = f"max by ({job}) ({metric('job_deadline_timestamp_seconds')} < +Inf)"
-    to_deadline = lines("Time to a job's deadline", "Time until the next run has to start. Minutes below 0: the run is still under way, "
+    to_deadline = lines("Time to a job's deadline", "Time until the next run has to start. Minutes below 0: the run is still in progress, "
                         "or the job is overdue. Red: minus one period, below which a run counts as hung. No line: no instance has the job.",
                         [by_job(f"{deadline} - time()"),
                          by_job(f"-max by ({job}) ({metric('job_period_seconds')}) and ({deadline} < time())", " (limit for a run)")],
@@ -422,7 +422,7 @@ def overview():
         (4, stat("Failed (5xx)", "Share of requests that get 500 or 503 instead of the handler's response. "
                  "'Refused and failed requests' shows which.", failed_ratio(), "percentunit",
                  [("green", None), ("yellow", 0.001), ("red", 0.01)], 1)),
-        (4, stat("Locks lost", "Locks lost while their handler ran, in the selected time. Two handlers may have run at once.",
+        (4, stat("Locks lost", "Locks lost while their handler ran, in the selected time. Two handlers may have run concurrently.",
                  increase("lost_total"), "short", [("green", None), ("red", 0.5)], 0)),
         (4, stat("Failed releases", "Releases that failed, came late or found another owner, in the selected time. The next "
                  "request may wait until the lock expires.", increase("releases_total", more=FAILED_RELEASE),
@@ -453,7 +453,7 @@ def overview():
                   [(f"{rate('rejections_total')} + {gave_up()}", "all"),
                    (rate("rejections_total", "status") + " > 0", "{{status}}"), (gave_up() + " > 0", "gave up")], "reqps",
                   stack=True, bars=True, total="all", legend="list")),
-        (8, lines("Lost locks by reason", "expired: the ttl has passed. deleted: the key disappeared earlier. taken_over: the key holds "
+        (8, lines("Lost locks by reason", "expired: the TTL has passed. deleted: the key disappeared earlier. taken_over: the key holds "
                   "another value. unconfirmed: no renewal was confirmed in time. max_hold: the handler ran too long.",
                   parts(increase, "lost_total", "reason", window=WINDOW), "short", stack=True, bars=True, total="all",
                   legend="list")),
@@ -466,7 +466,7 @@ def overview():
     grid.line(
         3,
         (5, stat("Instances cut off from the store", "Instances that got no answer from the lock store for a second. They refuse "
-                 "requests at once until it answers again.",
+                 "requests immediately until it answers again.",
                  f"sum (1 - min by (cluster, namespace, job, instance) ({metric('store_up', INSTANCE)}))", "short", [("green", None), ("red", 0.5)], 0)),
         (5, stat("Requests failed by the store", "Share of requests that fail because the lock store does. The client gets a 503, unless "
                  "the layer proceeds without a lock.",
@@ -476,7 +476,7 @@ def overview():
                  "their method is not locked. The panel 'Requests without a lock' shows which.",
                  ratio(rate("bypassed_total"), requests), "percentunit",
                  [("green", None), ("yellow", 0.0001), ("red", 0.5)], 1)),
-        (4, stat("Oldest held lock", "How long the oldest lock has been held. 0 if all are younger than a third of the ttl. "
+        (4, stat("Oldest held lock", "How long the oldest lock has been held. 0 if all are younger than a third of the TTL. "
                  "Scheduled jobs are left out.",
                  f"max ({metric('oldest_hold_seconds')} unless {metric('job_period_seconds')})", "s",
                  [("green", None), ("yellow", 120), ("red", 600)])),
@@ -490,14 +490,14 @@ def overview():
                   parts(rate, "store_errors_total", "kind", selector=INSTANCE), "ops", stack=True, bars=True, total="all",
                   legend="list")),
         (5, lines("Store round trip by instance", "99th percentile of the store operations. All instances slow: the store. "
-                  "One: its network or its processor.",
+                  "One: its network or its CPU.",
                   [(quantile("0.99", DURATION, "instance, store", outcome("ok"), INSTANCE), "{{store}} {{instance}}")], "s",
                   legend="list")),
         (5, lines("Refused and failed by lock", "Share of requests. busy: 409, 429, or the client gave up. 5xx: 500 or 503. "
                   "A click opens the lock.",
                   [(busy_ratio("lock"), "{{lock}} busy"), (failed_ratio("lock"), "{{lock}} 5xx")], "percentunit",
                   links=DETAIL_LINK, legend="list", red="B")),
-        (4, lines("Lost locks by instance", "All instances at once: the store or another program. One: that instance.",
+        (4, lines("Lost locks by instance", "All instances together: the store or another program. One: that instance.",
                   parts(increase, "lost_total", "instance", window=WINDOW), "short", stack=True, bars=True, total="all",
                   legend="list")),
         (5, lines("Instances that do not answer", "Scrapes without an answer. Without a restart: a handler blocks the runtime.",
@@ -507,7 +507,7 @@ def overview():
     grid.row("Requests and waiting", collapsed=True)
     grid.line(
         9,
-        (8, lines("Waiting and held", "Acquisitions under way, and held locks.",
+        (8, lines("Waiting and held", "Acquisitions in progress, and held locks.",
                   [(f"sum ({metric('waiting')})", "waiting"), (f"sum ({metric('held')})", "held")], "short",
                   fill=10)),
         (8, lines("Requests without a lock", "Per second, by reason. fail_open: the store failed. no_key: the key extractor "
@@ -522,7 +522,7 @@ def overview():
         9,
         (8, lines("Oldest hold by instance", "Age of the oldest held lock. A line that keeps rising: a handler does not finish.",
                   [(f"max by (instance, lock) ({metric('oldest_hold_seconds')})", "{{instance}} {{lock}}")], "s")),
-        (8, lines("Hold time", "How long locks are held. Dashed: the ttl. Longer holds are renewed.",
+        (8, lines("Hold time", "How long locks are held. Dashed: the TTL. Longer holds are renewed.",
                   [(quantile("0.5", "hold_duration_seconds"), "p50"),
                    (quantile("0.99", "hold_duration_seconds"), "p99"),
                    (limit_of("lease_ttl_seconds", "hold_duration_seconds"), "ttl")], "s", limit="ttl")),
@@ -534,7 +534,7 @@ def overview():
         9,
         (6, lines("Renewals by outcome", "Renewals per second.",
                   [(rate("renewals_total", "outcome"), "{{outcome}}")], "ops", stack=True)),
-        (6, lines("Renewal margin", "Share of the ttl that was left when a renewal succeeded. Normal is about 0.65. Below 0.2, "
+        (6, lines("Renewal margin", "Share of the TTL that was left when a renewal succeeded. Normal is about 0.65. Below 0.2, "
                   "locks are about to be lost.",
                   [(quantile("0.05", "renewal_margin_ratio"), "p5"),
                    (quantile("0.5", "renewal_margin_ratio"), "p50")], "percentunit", top=1,
@@ -542,8 +542,8 @@ def overview():
         (6, lines("Leaders", "1: the instance runs the work of run_as_leader. 0: it does not. Empty: the service has no leader.",
                   [(f"sum by (lock, instance) ({metric('leader')})", "{{lock}} {{instance}}")], "short", step=True, fill=10,
                   legend="list")),
-        (6, lines("Clean-ups by outcome", "After an unanswered command. removed: the lock was released. not_owned: there "
-                  "was none. error, dropped: a lock may stay until its ttl has passed.",
+        (6, lines("Cleanups by outcome", "After an unanswered command. removed: the lock was released. not_owned: there "
+                  "was none. error, dropped: a lock may stay until its TTL has passed.",
                   [(rate("cleanups_total", "outcome"), "{{outcome}}")], "ops", stack=True, legend="list")),
     )
     grid.row("Jobs", collapsed=True)
@@ -565,11 +565,11 @@ def overview():
     )
     grid.line(
         9,
-        (8, lines("Store reconnects", "Connections that replaced a broken one, or one to a former master. All instances at once: "
-                  "the store restarted, or a fail-over.",
+        (8, lines("Store reconnects", "Connections that replaced a broken one, or one to a former master. All instances together: "
+                  "the store restarted, or a failover.",
                   [(increase("store_reconnects_total", "store, instance", selector=INSTANCE, window=WINDOW),
                     "{{store}} {{instance}}")], "short", stack=True, bars=True)),
-        (8, lines("Delayed acquisitions", "Acquisitions whose work waited up to 0.5 s after a restart or fail-over of the store, "
+        (8, lines("Delayed acquisitions", "Acquisitions whose work waited up to 0.5 s after a restart or failover of the store, "
                   "so that former holders could stop first.",
                   [(increase("store_delayed_acquisitions_total", "store, instance", selector=INSTANCE, window=WINDOW),
                     "{{store}} {{instance}}")], "short", stack=True, bars=True)),
@@ -635,7 +635,7 @@ def detail():
                   [(rate("acquisitions_total", "instance"), "{{instance}}")], "reqps", fill=10)),
         (8, lines("Contention by instance", "Share of acquisitions that found the lock held.",
                   [(contention_ratio("instance"), "{{instance}}")], "percentunit", top=1)),
-        (8, lines("Held and waiting by instance", "Locks held and acquisitions under way. A held line that never "
+        (8, lines("Held and waiting by instance", "Locks held and acquisitions in progress. A held line that never "
                   "comes back to zero without traffic is a leak.",
                   [(f"sum by (instance) ({metric('held')})", "held {{instance}}"),
                    (f"sum by (instance) ({metric('waiting')})", "waiting {{instance}}")], "short", legend="list")),
@@ -659,7 +659,7 @@ def detail():
                    [(ratio(rate("handovers_total", "instance"),
                            rate("acquisitions_total", "instance", outcome("acquired"))), "{{instance}}")],
                    "percentunit", top=1)),
-        (12, lines("Wake-ups per wait", "What ends a wait between two attempts. push: the store reported a change. local: the "
+        (12, lines("Wakeups per wait", "What ends a wait between two attempts. push: the store reported a change. local: the "
                    "lock was passed on in this process. Many of poll: changes are not pushed, or the store fails.",
                    [(f"{rate('wakeups_total', 'cause')} / ignoring (cause) group_left () "
                      f"({rate('contention_total')} > 0)", "{{cause}}")], "short", stack=True, legend="list")),
@@ -675,10 +675,10 @@ def detail():
                   [(rate("renewals_total", "outcome", 'outcome!="renewed"'), "renewal {{outcome}}"),
                    (rate("releases_total", "outcome", FAILED_RELEASE), "release {{outcome}}")], "ops",
                   stack=True, bars=True, legend="list")),
-        (6, lines("Bypasses and clean-ups", "Requests that ran without a lock, and tokens of unknown "
+        (6, lines("Bypasses and cleanups", "Requests that ran without a lock, and tokens of unknown "
                   "acquisitions that were cleaned up, per second.",
                   [(rate("bypassed_total", "reason"), "bypassed {{reason}}"),
-                   (rate("cleanups_total", "outcome"), "clean-up {{outcome}}")], "ops", stack=True, bars=True,
+                   (rate("cleanups_total", "outcome"), "cleanup {{outcome}}")], "ops", stack=True, bars=True,
                   legend="list")),
         (6, lines("Releases by force", "Locks that an operator released. released: the holder may have been running. "
                   "missing: the lock was free. not_owned: it was held under another token.",
