@@ -551,8 +551,9 @@ tests:
       - {eval_time: 80m, alertname: TowerLockNotLocking}
   # quiet: never any contention. bursts: only now and then. few: not enough requests to tell. one: one request found it taken.
   # down: the store fails.
+  # The extra millisecond gives the same value in Prometheus 2 and 3: see disruptions.yml.
   - name: contention that stops while requests go on warns after half an hour
-    interval: 1m
+    interval: 1m1ms
     input_series:
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+1000x500'}
       - {series: 'tower_lock_contention_total{job="shop",instance="a",lock="orders"}', values: '0+10x120 1200x380'}
@@ -579,12 +580,12 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Requests no longer compete for a lock.
-              description: At the rate of the last day, about 468 acquisitions of lock orders in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
+              description: At the rate of the last day, about 480 acquisitions of lock orders in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
           - exp_labels: {severity: warning, job: shop, lock: some}
             exp_annotations:
               summary: Requests no longer compete for a lock.
-              description: At the rate of the last day, about 23.4 acquisitions of lock some in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
+              description: At the rate of the last day, about 24 acquisitions of lock some in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       - {eval_time: 8h, alertname: TowerLockContentionGone}
   # some: other requests get their lock. clients: they send no key.
@@ -760,8 +761,9 @@ tests:
       - {eval_time: 32m, alertname: TowerLockKeyWithoutExpiry}
   # hanging: it does not come back. restarted: its counters begin again. long ago: restarted before. removed: it is no target any more.
   # other: it has no lock metrics.
+  # The extra millisecond gives the same value in Prometheus 2 and 3: see disruptions.yml.
   - name: instance that does not answer, or misses scrapes without a restart, warns
-    interval: 30s
+    interval: 30s1ms
     input_series:
       - {series: 'up{job="shop",instance="a"}', values: '1x40 0 1 0 1 1 0 1 0 1 1 0 1 0 1 1 0 1 0 1 1 1x60'}
       - {series: 'tower_lock_build_info{job="shop",instance="a",version="0.1.0"}', values: '1x120'}
@@ -787,12 +789,12 @@ tests:
           - exp_labels: {severity: warning, job: shop, instance: a}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: a of shop answered 63.64% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: a of shop answered 60% of the scrapes in 5 minutes without a restart. It may hang or be gone.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
           - exp_labels: {severity: warning, job: shop, instance: long ago}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: long ago of shop answered 63.64% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: long ago of shop answered 60% of the scrapes in 5 minutes without a restart. It may hang or be gone.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
           - exp_labels: {severity: warning, job: shop, instance: hanging}
             exp_annotations:

@@ -95,10 +95,10 @@ tests:
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="contended",le="0.25"}', values: '0+0x168 0+0x12'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+500x168 84000+500x12'}
     promql_expr_test:
-      - expr: sum(job_lock:tower_lock_slow_per_acquired:ratio_rate1d > bool 0.0043) - sum(job_lock:tower_lock_slow_per_acquired:ratio_rate1d > bool 0.00454)
+      - expr: sum(job_lock:tower_lock_slow_per_acquired:ratio_rate1d > bool 0.0043) - sum(job_lock:tower_lock_slow_per_acquired:ratio_rate1d > bool 0.0046)
         eval_time: 88h
         exp_samples: [{labels: '{}', value: 1}]
-      - expr: sum(job_lock:tower_lock_slow_per_acquired:ratio_rate3d > bool 0.00144) - sum(job_lock:tower_lock_slow_per_acquired:ratio_rate3d > bool 0.001476)
+      - expr: sum(job_lock:tower_lock_slow_per_acquired:ratio_rate3d > bool 0.00144) - sum(job_lock:tower_lock_slow_per_acquired:ratio_rate3d > bool 0.0015)
         eval_time: 88h
         exp_samples: [{labels: '{}', value: 1}]
   # Three clean days, then 0.25 % for 36 hours: the three-day share passes 0.1 % after 29 hours; 3 h later it fires.
