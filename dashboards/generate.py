@@ -520,14 +520,18 @@ def overview():
     grid.row("Held locks", collapsed=True)
     grid.line(
         9,
-        (8, lines("Oldest hold by instance", "Age of the oldest held lock. A line that keeps rising: a handler does not finish.",
+        (6, lines("Oldest hold by instance", "Age of the oldest held lock. A line that keeps rising: a handler does not finish.",
                   [(f"max by (instance, lock) ({metric('oldest_hold_seconds')})", "{{instance}} {{lock}}")], "s")),
-        (8, lines("Hold time", "How long locks are held. Dashed: the TTL. Longer holds are renewed.",
+        (6, lines("Hold time", "How long locks are held. Dashed: the TTL. Longer holds are renewed.",
                   [(quantile("0.5", "hold_duration_seconds"), "p50"),
                    (quantile("0.99", "hold_duration_seconds"), "p99"),
                    (limit_of("lease_ttl_seconds", "hold_duration_seconds"), "ttl")], "s", limit="ttl")),
-        (8, lines("Handlers stopped", "Handlers that were stopped because their lock was lost.",
+        (6, lines("Handlers stopped", "Handlers that were stopped because their lock was lost.",
                   parts(increase, "handlers_aborted_total", "lock", window=WINDOW), "short", stack=True, bars=True,
+                  total="all")),
+        (6, lines("Handlers cancelled", "Handlers dropped while they held a lock, by a client disconnect or an outer timeout. "
+                  "A write that was already sent can complete after the release, so handlers that write need OnDisconnect::RunToEnd.",
+                  parts(increase, "handlers_cancelled_total", "lock", window=WINDOW), "short", stack=True, bars=True,
                   total="all")),
     )
     grid.line(

@@ -179,6 +179,7 @@ def hot_order(service):
     """Many requests are sent for the same order. Some clients give up, and some name no order."""
     service.repeat(lambda: service.ship("hot", 300), 0.1, 12)
     service.repeat(lambda: service.ship("hot", 300, timeout=0.3), 2)
+    service.repeat(lambda: service.ship("abandoned", 5000, timeout=1), 5)  # cancels a running handler
     service.repeat(lambda: service.ship(""), 5)
 
 
