@@ -375,6 +375,14 @@ def job_gone(service: SingleJob) -> None:
     service.remove_instance(0)
 
 
+@cause("TowerLockJobOverdue", 17, ("panel", "Instances that do not answer", {}), watched=60, service=Jobs,
+       also={"TowerLockInstanceSilent"})
+def worker_down(service: Jobs) -> None:
+    """The only instance with a job is killed, while another instance of the service answers."""
+    service.replace_instance(0, "--name", "invoices")
+    service.instances[1].kill()
+
+
 @cause(watched=60, service=SingleJob, quick=True)
 def job_renamed(service: SingleJob) -> None:
     """A deployment renames a job."""
