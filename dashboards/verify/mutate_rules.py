@@ -119,26 +119,33 @@ def related(name):
     return names
 
 
+def write_rules(file: pathlib.Path, wanted: set[str], position: int, mutant: str) -> list[str]:
+    """Writes the wanted rules, with the mutant at `position`. Returns the names of their groups."""
+    lines, groups = ["groups:"], []
+    for i, (group, name, text) in enumerate(RULES):
+        if name in wanted:
+            if group not in groups:
+                groups.append(group)
+                lines += [f"  - name: {group}", "    rules:"]
+            lines.append(mutant if i == position else text)
+    file.write_text("\n".join(lines) + "\n")
+    return groups
+
+
 def survives(position, mutant):
     _, name, _ = RULES[position]
     wanted = related(name)
     with tempfile.TemporaryDirectory() as folder:
         folder = pathlib.Path(folder)
-        lines, group = ["groups:"], None
-        for i, (its_group, its_name, text) in enumerate(RULES):
-            if its_name in wanted:
-                if its_group != group:
-                    group = its_group
-                    lines += [f"  - name: {group}", "    rules:"]
-                lines.append(mutant if i == position else text)
-        (folder / "rules.yml").write_text("\n".join(lines) + "\n")
-        groups = list(dict.fromkeys(g for g, n, _ in RULES if n in wanted))
         # An alert shows in the cases that name it, a recording also in those of the alerts that read it.
         names = wanted if ":" in name else {name}
         chosen = [(interval, case) for interval, case in CASES if any(n in case for n in names)]
         window = re.search(r"long: (\w+)", RULES[position][2])
         likely = rf'long(: |=\\?"){window[1]}\b' if window else re.escape(name)
         for interval, case in sorted(chosen, key=lambda c: not re.search(likely, c[1])):
+            # A case can also expect other alerts than the mutated one.
+            needed = wanted.union(*map(related, set(re.findall(r"TowerLock\w+", case))))
+            groups = write_rules(folder / "rules.yml", needed, position, mutant)
             (folder / "test.yml").write_text("\n".join(
                 ["rule_files: [rules.yml]", interval, f"group_eval_order: [{', '.join(groups)}]", "tests:", case]))
             if subprocess.run(["promtool", "test", "rules", folder / "test.yml"], capture_output=True).returncode:
