@@ -134,3 +134,16 @@ tests:
       - expr: count_over_time(ALERTS{alertname=~"TowerLockJobOverdue|TowerLockNoLeader",alertstate="firing"}[1h])
         eval_time: 25m
         exp_samples: []
+  - name: two gaps of 8 minutes, 20 minutes apart, do not page for the leader
+    interval: 1m
+    input_series:
+      - {series: 'up{job="shop",instance="web"}', values: '1x42'}
+      - {series: 'up{job="shop",instance="a"}', values: '1x4 0x7 1x19 0x7 1 1'}
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="outbox"}', values: '1x4 stale _x7 1x19 stale _x7 1 1'}
+    promql_expr_test:
+      - expr: job_lock:tower_lock_leader_unscraped:group + 0
+        eval_time: 40m
+        exp_samples: [{labels: '{job="shop",lock="outbox"}', value: 1}]
+      - expr: count_over_time(ALERTS{alertname="TowerLockNoLeader",alertstate="firing"}[1h])
+        eval_time: 42m
+        exp_samples: []
