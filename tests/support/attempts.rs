@@ -13,9 +13,18 @@ pub const LIMIT: Duration = Duration::from_millis(1500);
 
 /// Acquires and releases the lock. Returns the connections that may still deliver an attempt.
 pub async fn lock_once(store: &RedisStore, key: &LockKey) -> Result<Unanswered, StoreError> {
+    lock_once_within(store, key, LIMIT).await
+}
+
+/// Like [`lock_once`], with another time limit for each call.
+pub async fn lock_once_within(
+    store: &RedisStore,
+    key: &LockKey,
+    limit: Duration,
+) -> Result<Unanswered, StoreError> {
     let (token, unanswered) = (OwnerToken::random(), Unanswered::new());
-    let acquired = store.acquire(Attempt::new(key, &token, secs(10), LIMIT, &unanswered)).await?;
+    let acquired = store.acquire(Attempt::new(key, &token, secs(10), limit, &unanswered)).await?;
     assert_eq!(acquired, Acquire::Acquired);
-    assert_eq!(store.release(Owned::new(key, &token, LIMIT)).await?, Release::Released);
+    assert_eq!(store.release(Owned::new(key, &token, limit)).await?, Release::Released);
     Ok(unanswered)
 }

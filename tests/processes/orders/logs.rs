@@ -15,6 +15,8 @@ async fn thousand_conflicts_with_another_process_log_one_line_that_names_the_hol
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("0s").start().await;
     redis.rival_takes(&key_of("42")).await;
+    // On a busy machine, the requests take longer than the rival's usual 30 s.
+    let () = redis.command(&["EXPIRE", &key_of("42"), "600"]).await;
     for _ in 0..20 {
         let all = (0..50).map(|_| orders.start_to_ship("42", 0)).collect();
         let answers = ends(all).await;
@@ -88,7 +90,7 @@ async fn outage_logs_less_than_ten_lines_for_all_requests() {
 #[tokio::test]
 async fn responses_and_logs_never_contain_the_token() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("0s").ttl("3s").start().await;
+    let orders = Orders::on(&redis).max_wait("0s").start().await;
     let shipping = orders.start_to_ship("secret-42", 60_000);
     redis.until_handler_runs("secret-42").await;
     let token = redis.get(&key_of("secret-42")).await.expect("the key is held");

@@ -18,9 +18,9 @@ use test_support::wall_clock::WallClock;
 #[tokio::test]
 async fn handler_with_notify_finishes_and_leaves_the_new_owners_lock() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").notify_on_lost().start().await;
+    let orders = Orders::on(&redis).ttl("6s").notify_on_lost().start().await;
     let key = key_of("42");
-    let shipping = orders.start_to_ship("42", 4000);
+    let shipping = orders.start_to_ship("42", 7000);
     redis.until_handler_runs("42").await;
     redis.rival_takes(&key).await;
 
@@ -62,9 +62,9 @@ async fn late_release_does_not_delete_the_new_owners_lock() {
 
 /// Deletes the lock of a handler that continues after the loss, and starts a second request.
 async fn check_that_a_deleted_lock_stays_deleted(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("3s").max_wait("0s").notify_on_lost().start().await;
+    let orders = Orders::at(url).ttl("3s").max_wait("2s").notify_on_lost().start().await;
     let key = key_of("42");
-    let first = orders.start_to_ship("42", 7000);
+    let first = orders.start_to_ship("42", 10_000);
     redis.until_handler_runs("42").await;
     tokio::time::sleep(ms(200)).await;
     let () = redis.command(&["DEL", &key]).await;

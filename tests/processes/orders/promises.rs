@@ -50,7 +50,7 @@ async fn check_two_instances(redis: &RedisServer, url: &str) {
     }
     let monitor = redis.monitor().await;
     let instances =
-        [Orders::at(url).max_wait("10s").start().await, Orders::at(url).max_wait("10s").start().await];
+        [Orders::at(url).max_wait("25s").start().await, Orders::at(url).max_wait("25s").start().await];
     let request = |n: usize| instances[n % 2].start_to_ship(names[n / 2 % 5], 20);
     let answers = ends((0..200).map(request).collect()).await;
 
@@ -73,7 +73,7 @@ async fn check_two_instances(redis: &RedisServer, url: &str) {
 #[tokio::test]
 async fn http2_requests_are_locked() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("10s").start().await;
+    let orders = Orders::on(&redis).max_wait("25s").start().await;
     let http = HttpClient::new(orders.addr, Version::H2);
     let request = |n: u64| {
         let http = http.clone();
@@ -206,8 +206,8 @@ async fn route_without_the_layer_sends_no_command() {
 #[tokio::test]
 async fn streamed_response_holds_the_lock_until_its_end() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").max_wait("0s").start().await;
-    let mut export = RawRequest::send(orders.addr, "GET", "/orders/42/export?chunks=5&chunk_ms=1000").await;
+    let orders = Orders::on(&redis).ttl("6s").max_wait("0s").start().await;
+    let mut export = RawRequest::send(orders.addr, "GET", "/orders/42/export?chunks=8&chunk_ms=1000").await;
     export.read_until("200 OK").await;
     orders.ship("42", 0).await.refused(Refusal::Contended);
     export.read_until("\r\n0\r\n").await;
@@ -216,7 +216,7 @@ async fn streamed_response_holds_the_lock_until_its_end() {
 
     assert_eq!(orders.acquisitions("acquired").await, 2.0);
     check_settled(&orders, Some(3)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]

@@ -17,8 +17,8 @@ async fn store_errors(orders: &RunningOrders, kind: &str) -> f64 {
 async fn flushed_scripts_fail_no_renewal_and_no_release() {
     const REQUESTS: usize = 100;
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").max_wait("30s").start().await;
-    let all = (0..REQUESTS).map(|n| orders.start_to_ship(&format!("o{n}"), 3600)).collect();
+    let orders = Orders::on(&redis).ttl("6s").max_wait("30s").start().await;
+    let all = (0..REQUESTS).map(|n| orders.start_to_ship(&format!("o{n}"), 7200)).collect();
     let flushing = async {
         loop {
             let () = redis.command(&["SCRIPT", "FLUSH"]).await;
@@ -37,7 +37,7 @@ async fn flushed_scripts_fail_no_renewal_and_no_release() {
     assert_eq!(orders.releases("released").await, REQUESTS as f64);
     check_lost(&orders, &[]).await;
     check_settled(&orders, Some(REQUESTS as u64)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]

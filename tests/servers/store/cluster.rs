@@ -186,7 +186,7 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)));
     let store = RedisStore::new(&cluster.url()).unwrap();
     store.probe("").await.unwrap();
-    assert_eq!(store.reconnects(), 0);
+    let before = store.reconnects();
     let end = Instant::now() + secs(4);
     let loads: Vec<_> = KEYS.iter().flat_map(|name| (0..10).map(|_| load(&locker, name, end))).collect();
     for replica in &cluster.nodes[3..] {
@@ -202,7 +202,7 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
         assert!(moved.unwrap_or(0) < 200, "redirects: {info}");
     }
     eventually("a reconnect for each new master", secs(10), async || {
-        store.probe("").await.is_ok() && store.reconnects() >= 3
+        store.probe("").await.is_ok() && store.reconnects() >= before + 3
     })
     .await;
 

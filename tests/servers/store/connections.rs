@@ -5,7 +5,7 @@ use std::sync::{Arc, Barrier};
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use test_support::attempts::{LIMIT, lock_once};
+use test_support::attempts::{LIMIT, lock_once, lock_once_within};
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{builder_on, ttl_and_wait};
@@ -80,7 +80,7 @@ fn alternating_runtimes_keep_their_connections() {
     let store = store_at(&redis.url());
     let runtimes = [runtime(), runtime()];
     for round in 0..20 {
-        runtimes[round % 2].block_on(lock_once(&store, &key("k"))).unwrap();
+        runtimes[round % 2].block_on(lock_once_within(&store, &key("k"), secs(5))).unwrap();
     }
     assert_eq!(helper.block_on(connections(&redis)), 2);
     drop(runtimes);

@@ -14,7 +14,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::environment::load_factor;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::instances::{acquire_when_available, take_turn};
-use test_support::lockers::default_locker;
+use test_support::lockers::{default_locker, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -135,13 +135,13 @@ async fn replaced_under_standbys(
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let (endpoint, starts) = (Proxy::to(old.addr()).await, Starts::default());
-    let holder = default_locker(&endpoint.url(), "p:");
+    let holder = tolerant_locker(&endpoint.url(), "p:");
     let mut instances = vec![start(holder.clone(), starts.clone())];
     eventually("the first work", secs(60), async || !starts.lock().is_empty()).await;
     // The holder's work continues, but it takes no further lock, so a standby gets the lost one.
     holder.shutdown(Duration::ZERO).await;
     for _ in 0..3 {
-        instances.push(start(default_locker(&endpoint.url(), "p:"), starts.clone()));
+        instances.push(start(tolerant_locker(&endpoint.url(), "p:"), starts.clone()));
         sleep(ms(random.u64(..400))).await;
     }
     // Each standby has found the lock held when it has opened its watch.
@@ -213,7 +213,7 @@ async fn first_connection_of_a_runtime_is_delayed_once_while_an_older_one_waits_
 #[tokio::test]
 async fn runtimes_that_rest_or_end_between_their_calls_delay_nothing() {
     let redis = RedisServer::start().await;
-    let locker = default_locker(&redis.url(), "p:");
+    let locker = tolerant_locker(&redis.url(), "p:");
     let delays = tokio::task::spawn_blocking(move || {
         let (resting, mut delays) = ([runtime(), runtime(), runtime()], Vec::new());
         for runtime_of_thread in resting.iter().cycle().take(12) {

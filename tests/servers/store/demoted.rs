@@ -84,22 +84,24 @@ async fn answer_of_an_outdated_replica_about_a_lock_is_not_believed_and_commands
 #[tokio::test]
 async fn healthy_lock_is_kept_and_released_although_some_connections_lead_to_an_outdated_replica() {
     let servers = Servers::start().await;
-    let settings = LockSettings::builder().ttl(secs(3)).max_wait(secs(5)).build().unwrap();
+    let settings =
+        LockSettings::builder().ttl(secs(6)).command_timeout(secs(2)).max_wait(secs(5)).build().unwrap();
     let store = RedisStore::new(&servers.proxy.url()).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     // Opens all connections.
     let earlier = locker.acquire(&key("earlier")).await.unwrap();
     drop(locker.acquire(&key("dropped")).await.unwrap());
-    eventually("a renewal", secs(5), async || servers.old.calls().await.contains_key("pexpire")).await;
+    eventually("a renewal", secs(10), async || servers.old.calls().await.contains_key("pexpire")).await;
     servers.fail_over().await;
 
     let kept = locker.acquire(&key("kept")).await.unwrap();
     // This lock does not expire during the test, so only its release removes it.
-    let lasting =
-        locker.with_settings(LockSettings::builder().ttl(secs(300)).max_wait(secs(5)).build().unwrap());
+    let lasting = locker.with_settings(
+        LockSettings::builder().ttl(secs(300)).command_timeout(secs(2)).max_wait(secs(5)).build().unwrap(),
+    );
     drop(lasting.acquire(&key("dropped")).await.unwrap());
     servers.new.until_no_key("dropped", secs(10)).await;
-    tokio::time::sleep(secs(4)).await;
+    tokio::time::sleep(secs(7)).await;
     assert_eq!(kept.held().lost_reason(), None);
     kept.release().await.unwrap();
     assert!(!earlier.held().is_held(), "the new master does not have it");

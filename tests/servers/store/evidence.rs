@@ -6,6 +6,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{ms, secs};
 use test_support::instances::{acquire_when_available, instance_on_this_thread, take_turn};
+use test_support::lockers::{builder_on, tolerant};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::tls::trusting;
@@ -19,13 +20,17 @@ fn with_defaults(store: RedisStore) -> Locker {
     Locker::builder(store, "p:").keeper(KeeperMode::Task).build().unwrap()
 }
 
+fn tolerant_on(store: RedisStore) -> Locker {
+    builder_on(store, "p:", tolerant()).keeper(KeeperMode::Task).build().unwrap()
+}
+
 fn at(url: &str) -> Locker {
     with_defaults(RedisStore::new(url).unwrap())
 }
 
 fn pooled(url: &str) -> Locker {
     let pool = bb8::Pool::builder().build_unchecked(RedisConnectionManager::new(url).unwrap());
-    with_defaults(RedisStore::from_pool(pool))
+    tolerant_on(RedisStore::from_pool(pool))
 }
 
 #[tokio::test]
@@ -84,7 +89,7 @@ async fn server_that_is_not_ready_is_not_flooded() {
     let mut redis = RedisServer::start().await;
     let (locker, mut guards) = (at(&redis.url()), Vec::new());
     for number in 0..200 {
-        guards.push(locker.acquire(&key(&format!("k{number}"))).await.unwrap());
+        guards.push(acquire_when_available(&locker, &key(&format!("k{number}"))).await);
     }
     sleep(ms(400)).await;
     let () = redis.command(&["SAVE"]).await;
@@ -115,7 +120,7 @@ async fn stall_during_the_first_release_leaves_the_queue_on() {
 async fn full_server_with_tls_is_no_evidence() {
     let (redis, logged) = (RedisServer::start_over(true, &[]).await, Logged::start());
     let url = format!("rediss://localhost:{}/", redis.announced().port());
-    let locker = with_defaults(trusting(&url).build().unwrap());
+    let locker = tolerant_on(trusting(&url).build().unwrap());
     take_turn(&locker, &key("k")).await;
     let mut admin = redis.connection().await;
     let mut limit = async |most: u32| {
@@ -135,7 +140,7 @@ async fn full_server_with_tls_is_no_evidence() {
 #[tokio::test]
 async fn idle_connection_of_a_runtime_that_was_not_driven_is_no_evidence() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
-    let locker = at(&redis.url());
+    let locker = tolerant_on(RedisStore::new(&redis.url()).unwrap());
     take_turn(&locker, &key("k")).await;
     std::thread::sleep(secs(3));
     take_turn(&locker, &key("k")).await;

@@ -42,7 +42,7 @@ async fn waiter_sends_few_scripts_whatever_the_server_reports() {
         let locker = instance(&reporting(&redis, condition));
         let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
         sleep(secs(1)).await;
-        let scripts = async || redis.calls().await["eval"];
+        let scripts = async || redis.calls().await.get("eval").copied().unwrap_or_default();
         let (before, began) = (scripts().await, Instant::now());
         sleep(secs(2)).await;
         let rate = (scripts().await - before) as f64 / began.elapsed().as_secs_f64();
@@ -62,7 +62,7 @@ async fn waiter_sends_few_scripts_for_each_short_turn_whatever_the_server_report
         let locker = instance(&reporting(&redis, condition));
         let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
         sleep(secs(1)).await;
-        let scripts = async || redis.calls().await["eval"];
+        let scripts = async || redis.calls().await.get("eval").copied().unwrap_or_default();
         let (before, began) = (scripts().await, Instant::now());
         for turn in 0..TURNS {
             let () = redis.command(&["SET", "p:k", &format!("rival_{turn}"), "PX", "60000"]).await;

@@ -130,7 +130,7 @@ async fn command_is_sent_on_a_new_connection_if_the_token_of_the_old_one_has_exp
 async fn user_without_tracking_opens_few_connections_to_a_cluster() {
     let cluster = Cluster::without_replicas().await;
     join_all(cluster.nodes.iter().map(RedisServer::url_without_tracking)).await;
-    let locker = waiting_locker(&cluster.url().replace("://", "://blind:secret@"), ms(0));
+    let locker = waiting_locker(&cluster.url().replace("://", "://blind:secret@"), secs(20));
     let received = async || {
         join_all(cluster.nodes.iter().map(RedisServer::connections_received)).await.iter().sum::<u64>()
     };

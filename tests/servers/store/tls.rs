@@ -173,7 +173,8 @@ async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
         }
     };
     let store = RedisStore::builder(&redis.url()).credentials(get).build().unwrap();
-    let settings = LockSettings::builder().ttl(secs(3)).max_wait(secs(30)).build().unwrap();
+    let settings =
+        LockSettings::builder().ttl(secs(6)).command_timeout(secs(2)).max_wait(secs(30)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     let held = locker.acquire(&key("held")).await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));

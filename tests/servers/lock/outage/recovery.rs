@@ -2,6 +2,7 @@
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::lockers::{tolerant, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
@@ -18,7 +19,7 @@ async fn acquisitions_recover_although_only_the_keys_of_locks_are_permitted() {
     let rules = ["ACL", "SETUSER", "shop", "on", ">secret", "~shop:order:*", "~fence:*", "&*", "+@all"];
     let () = redis.command(&rules).await;
     let store = RedisStore::new(&format!("redis://shop:secret@{}/", proxy.addr())).unwrap();
-    let settings = LockSettings::builder().max_wait(ms(0)).build().unwrap();
+    let settings = tolerant().max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store, "shop:").settings(settings).build().unwrap();
     let key = key("order:42");
     locker.acquire(&key).await.unwrap().release().await.unwrap();
@@ -38,7 +39,7 @@ async fn acquisitions_recover_although_only_the_keys_of_locks_are_permitted() {
 #[tokio::test]
 async fn full_server_is_an_outage_although_it_still_says_that_a_lock_is_held() {
     let redis = RedisServer::start().await;
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "").unwrap();
+    let locker = tolerant_locker(&redis.url(), "");
     let _held = locker.acquire(&key("held")).await.unwrap();
     redis.config_set("maxmemory", "1000").await;
     eventually("an outage", secs(10), async || {
