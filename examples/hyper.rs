@@ -22,7 +22,7 @@ use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tower::{ServiceBuilder, service_fn};
-use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, PathKey, StopSignal};
+use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, PathKey, StopSignal};
 
 async fn transfer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     // hyper accepts every method, and the layer does not lock `OPTIONS`.
@@ -41,14 +41,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let locker = Locker::builder(MemoryStore::new(), "accounts:").settings(settings).build()?;
     // Other paths get 500, because this service has only one.
     let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
-    let service = ServiceBuilder::new()
-        .layer(LockLayer::new(locker.clone(), per_account))
-        .service(service_fn(transfer));
+    // A disconnect must not release the lock in the middle of a transfer.
+    let locks = LockLayer::new(locker.clone(), per_account).on_disconnect(OnDisconnect::RunToEnd);
+    let service = ServiceBuilder::new().layer(locks).service(service_fn(transfer));
     let service = TowerToHyperService::new(service);
 
     let mut server = auto::Builder::new(TokioExecutor::new());
     // Some clients close their sending side after the request (`nc -N`). Without this, hyper takes them for disconnected and
-    // drops the handler. With it, hyper notices a disconnected client only when it writes the response.
+    // sends no response. With it, hyper notices a disconnected client only when it writes the response.
     server.http1().half_close(true);
 
     let address = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:3000".to_owned());

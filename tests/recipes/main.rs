@@ -1,5 +1,5 @@
-//! Runs the recipes of the guide that need actix-web or a database. They have a package of their
-//! own, because these dependencies are slow to build.
+//! Runs the recipes of the guide that need actix-web, axum-login or a database. They have a package
+//! of their own, because these dependencies are slow to build.
 
 #![allow(clippy::disallowed_methods, reason = "the rules of the crate's own code")]
 
@@ -7,6 +7,7 @@ mod actix;
 #[allow(dead_code, reason = "the tests of the shop use the rest")]
 #[path = "../../examples/shop/tests/servers/mod.rs"]
 mod servers;
+mod sessions;
 mod transactions;
 
 use std::time::Duration;

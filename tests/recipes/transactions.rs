@@ -6,12 +6,14 @@ use axum::Router;
 use axum::extract::Path;
 use axum::routing::post;
 use sqlx::PgPool;
+use test_support::lockers::waiting_locker;
 use test_support::redis_server::RedisServer;
+use test_support::service::{self, send};
 use tokio::task::JoinSet;
-use tower_redis_lock::{LockLayer, Locker, RedisStore, lock_key};
+use tower_redis_lock::{LockLayer, Locker, OnDisconnect, RedisStore, lock_key};
 
 use crate::eventually;
-use crate::servers::{Postgres, start};
+use crate::servers::{Postgres, SlowCommits, start};
 
 type Tx = axum_sqlx_tx::Tx<sqlx::Postgres>;
 
@@ -84,4 +86,37 @@ async fn deposits_are_lost_only_if_the_transaction_layer_is_outside_the_lock() {
     assert_eq!(balance(&pool).await, 10);
     deposit_ten_times(&address, "/outside/commit").await;
     assert!(balance(&pool).await < 20, "the guide warns of a loss that does not happen");
+}
+
+/// "Cancellation and timeouts" in `guide/guarantees.md`.
+#[tokio::test]
+async fn request_that_is_dropped_during_its_commit_loses_a_deposit_unless_it_runs_to_its_end() {
+    let (database, redis) = (Postgres::start(), RedisServer::start().await);
+    let pool = PgPool::connect(&database.url).await.unwrap();
+    sqlx::raw_sql(SCHEMA).execute(&pool).await.unwrap();
+    for (on_disconnect, deposits) in [(OnDisconnect::Stop, 1), (OnDisconnect::RunToEnd, 2)] {
+        // Each request goes to an instance of its own.
+        let request = |max_wait| {
+            let locker = waiting_locker(&redis.url(), Duration::from_secs(max_wait));
+            let locks = LockLayer::new(locker, lock_key!("account").unwrap()).on_disconnect(on_disconnect);
+            let (state, transactions) = Tx::setup(pool.clone());
+            let route = post(deposit).route_layer(transactions).route_layer(locks);
+            let app: Router = Router::new().route("/{then}", route).with_state(state);
+            tokio::spawn(async move { send(&app, service::post("/commit")).await.status })
+        };
+        let before = balance(&pool).await;
+        let mut commits = SlowCommits::after("UPDATE ON account", &database).await;
+        let first = request(60);
+        commits.until_blocked(1).await;
+        first.abort(); // as a disconnect or an outer timeout does
+        let second = request(60);
+        match on_disconnect {
+            // The second handler has read the old balance, and waits for the row.
+            OnDisconnect::Stop => commits.until_blocked(2).await,
+            _ => assert_eq!(request(1).await.unwrap(), 409),
+        }
+        drop(commits);
+        assert_eq!(second.await.unwrap(), 200);
+        assert_eq!(balance(&pool).await - before, deposits, "{on_disconnect:?}");
+    }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use test_support::redis_server::RedisServer;
 
-use self::servers::{Postgres, Process, redis_reply, send, start};
+use self::servers::{Postgres, Process, SlowCommits, redis_reply, send, start};
 
 #[tokio::test]
 async fn order_is_shipped_once_with_sqlite() {
@@ -24,6 +24,25 @@ async fn order_is_shipped_once_with_sqlite() {
 async fn order_is_shipped_once_with_postgresql() {
     let database = Postgres::start();
     check_shop(&database.url).await;
+}
+
+#[tokio::test]
+async fn retry_on_another_instance_gets_409_until_the_commit_of_a_disconnected_client_ends() {
+    let (database, redis) = (Postgres::start(), RedisServer::start().await);
+    let [first, second] = [(); 2].map(|()| Shop::start(&database.url, &redis.url()));
+    first.create(1);
+    let mut commits = SlowCommits::after("UPDATE OF parcel ON orders", &database).await;
+    let client = start(&first.address, "POST /orders/1/ship");
+    commits.until_blocked(1).await;
+    drop(client);
+
+    // Without `RunToEnd`, this request acquires the lock, and its handler blocks behind the commit.
+    let (status, body) = second.send("POST /orders/1/ship");
+    assert!(status == 409 && body.contains("urn:tower-redis-lock:contended"), "{status} {body}");
+
+    drop(commits);
+    let (status, body) = second.ship(1);
+    assert!(status == 200 && body.starts_with("order 1 was shipped before"), "{status} {body}");
 }
 
 async fn check_shop(database: &str) {

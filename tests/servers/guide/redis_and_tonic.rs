@@ -110,7 +110,7 @@ async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {
 fn tonic_lines_of_the_guide_are_those_of_the_example() {
     let guide = include_str!("../../../guide/layers.md");
     let example = include_str!("../../../examples/grpc/src/main.rs");
-    let block = guide.split("```rs\n").nth(1).unwrap().split("```").next().unwrap();
+    let block = guide.split("```rs\n").last().unwrap().split("```").next().unwrap();
     let indented: String = block.lines().map(|line| format!("    {line}\n")).collect();
     assert!(block.contains("Server::builder()"), "{block}");
     for line in indented.lines() {

@@ -3,6 +3,10 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use sqlx::{Connection, Executor, PgConnection};
+use test_support::eventually::{eventually, secs};
 
 /// Returns the status and the body.
 pub fn send(address: &str, request: &str) -> (u16, String) {
@@ -15,6 +19,7 @@ pub fn send(address: &str, request: &str) -> (u16, String) {
 /// Sends the request and does not wait for the response.
 pub fn start(address: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(secs(60))).unwrap();
     write!(stream, "{request} HTTP/1.1\r\nhost: shop\r\nconnection: close\r\n\r\n").unwrap();
     stream
 }
@@ -62,14 +67,18 @@ impl Drop for Process {
 pub struct Postgres {
     environment: Process,
     pub url: String,
+    _turn: MutexGuard<'static, ()>,
 }
 
 impl Postgres {
     pub fn start() -> Self {
+        // Two runs of `pg_virtualenv` can choose the same port and cluster name.
+        static TURN: Mutex<()> = Mutex::new(());
+        let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let script = r#"echo "url=postgres://$PGUSER:$PGPASSWORD@$PGHOST:$PGPORT/$PGDATABASE"; cat"#;
         let mut environment = Process::start(Command::new("pg_virtualenv").args(["sh", "-c", script]));
         let url = environment.find_line("url=");
-        Self { environment, url }
+        Self { environment, url, _turn }
     }
 }
 
@@ -77,5 +86,34 @@ impl Drop for Postgres {
     fn drop(&mut self) {
         drop(self.environment.0.stdin.take());
         let _ = self.environment.0.wait();
+    }
+}
+
+/// Blocks commits until this is dropped, so that a test can act in the middle of a slow `COMMIT`.
+pub struct SlowCommits(PgConnection);
+
+impl SlowCommits {
+    /// Applies to transactions with this `change`, such as `UPDATE ON orders`.
+    pub async fn after(change: &str, database: &Postgres) -> Self {
+        let mut connection = PgConnection::connect(&database.url).await.unwrap();
+        let script = format!(
+            "DROP FUNCTION IF EXISTS block CASCADE;
+             CREATE FUNCTION block() RETURNS trigger LANGUAGE plpgsql
+                 AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+             CREATE CONSTRAINT TRIGGER block AFTER {change} INITIALLY DEFERRED
+                 FOR EACH ROW EXECUTE FUNCTION block();
+             SELECT pg_advisory_lock(1);"
+        );
+        connection.execute(&*script).await.unwrap();
+        Self(connection)
+    }
+
+    /// Waits until this many transactions are blocked, in their commit or behind one.
+    pub async fn until_blocked(&mut self, transactions: i64) {
+        let are_blocked = async || {
+            let count = sqlx::query_scalar::<_, i64>("SELECT count(*) FROM pg_locks WHERE NOT granted");
+            count.fetch_one(&mut self.0).await.unwrap() == transactions
+        };
+        eventually("blocked transactions", secs(60), are_blocked).await;
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the examples of `guide/keys.md`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Form, Path, Query, State};
@@ -34,6 +34,7 @@ struct Transfer {
 #[derive(Clone, Default)]
 struct Db {
     has_deleted_note: Arc<AtomicBool>,
+    credits: Arc<AtomicU32>,
 }
 
 struct Note {
@@ -43,7 +44,26 @@ struct Note {
 #[derive(Clone)]
 struct NoteId(u64);
 
+type UserId = String;
+
+impl User {
+    fn id(&self) -> UserId {
+        format!("ada@{}", self.tenant)
+    }
+}
+
 impl Db {
+    async fn credits(&self, id: &UserId) -> u32 {
+        assert_eq!(id, "ada@acme");
+        self.credits.load(SeqCst)
+    }
+
+    async fn set_credits(&self, _: &UserId, credits: u32) -> Result<(), StatusCode> {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        self.credits.store(credits, SeqCst);
+        Ok(())
+    }
+
     /// Note 7 may be read once, and note 8 is an ordinary one.
     async fn note(&self, id: u64) -> Option<Note> {
         tokio::task::yield_now().await;
@@ -95,7 +115,8 @@ fn examples_of_the_guide_are_in_this_file_and_have_at_most_ten_lines() {
 #[tokio::test(start_paused = true)]
 async fn path_names_the_order_and_the_held_key_has_the_prefix() -> Result<(), BoxError> {
     let (store, locker) = shop();
-    let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+    let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
+    let locks = LockLayer::new(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
     assert_eq!(
         check_needs("shop:order:42", &store, &app, json("/orders/042/ship", "")).await,
@@ -105,23 +126,31 @@ async fn path_names_the_order_and_the_held_key_has_the_prefix() -> Result<(), Bo
 }
 
 #[tokio::test(start_paused = true)]
-async fn user_is_looked_up_once_and_an_anonymous_request_costs_no_command() {
-    let (store, locker) = shop();
-    let locks = LockLayer::from_fn(locker, async |user: User, Path(id): Path<u64>| {
-        Keys::new(lock_key!(user.tenant, "order", id)).with(user)
-    });
-    let app = Router::new().route("/orders/{id}/cancel", post(cancel).route_layer(locks));
+async fn credit_is_spent_once_and_an_anonymous_request_costs_no_command() {
+    let ((store, locker), db) = (shop(), Db::default());
+    db.credits.store(2, SeqCst);
+    let waiting = locker.settings().to_builder().max_wait(Duration::from_secs(1)).build().unwrap();
+    let locker = locker.with_settings(waiting);
+    let per_user = async |user: User| Keys::new(lock_key!("credits", user.id())).with(user.id());
+    let locks = LockLayer::from_fn(locker, per_user).on_disconnect(OnDisconnect::RunToEnd);
+    let app = Router::new().route("/spend", post(spend).route_layer(locks)).with_state(db);
 
-    async fn cancel(_lock: HeldLock, Extension(user): Extension<User>) -> String {
-        format!("cancelled for {}", user.tenant)
+    async fn spend(_lock: HeldLock, db: State<Db>, id: Extension<UserId>) -> Result<(), StatusCode> {
+        let left = db.credits(&id).await.checked_sub(1).ok_or(StatusCode::PAYMENT_REQUIRED)?;
+        db.set_credits(&id, left).await
     }
 
-    let anonymous = send(&app, test_support::service::post("/orders/42/cancel")).await;
+    let anonymous = send(&app, test_support::service::post("/spend")).await;
     assert_eq!((anonymous.status.as_u16(), &*anonymous.text), (401, "sign in"));
     assert_eq!(anonymous.headers["www-authenticate"], "Bearer");
     assert_eq!(store.commands(), 0);
-    let text = check_needs("shop:acme:order:42", &store, &app, json("/orders/042/cancel", "")).await;
-    assert_eq!(text, "cancelled for acme");
+    check_needs("shop:credits:ada@acme", &store, &app, json("/spend", "")).await;
+
+    // Six requests race for the last credit.
+    let answers = futures_util::future::join_all((0..6).map(|_| send(&app, json("/spend", "")))).await;
+    let mut statuses: Vec<_> = answers.iter().map(|answer| answer.status.as_u16()).collect();
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 402, 402, 402, 402, 402]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,7 +183,7 @@ async fn look_up_names_the_order_or_answers_404() {
         Ok(Keys::new(lock_key!("order", order)))
     }
 
-    let locks = LockLayer::from_fn_with_state(locker, db, order_of);
+    let locks = LockLayer::from_fn_with_state(locker, db, order_of).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/parcels/{id}/ship", post(ship).route_layer(locks));
 
     let request = |parcel| json(&format!("/parcels/{parcel}/ship"), "");
@@ -182,8 +211,8 @@ async fn note_is_read_once_under_all_its_spellings_and_ordinary_notes_need_no_lo
         let keys = if note.is_read_once { Keys::new(lock_key!("note", id)) } else { Keys::unlocked() };
         Ok(keys.with(NoteId(id)))
     }
-
-    let locks = LockLayer::from_fn_with_state(locker, db.clone(), note_key);
+    let locks =
+        LockLayer::from_fn_with_state(locker, db.clone(), note_key).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/notes/{name}", get(read_note).route_layer(locks)).with_state(db);
 
     let race = async |id: u64| {
@@ -203,9 +232,10 @@ async fn note_is_read_once_under_all_its_spellings_and_ordinary_notes_need_no_lo
 #[tokio::test(start_paused = true)]
 async fn transfer_needs_both_accounts_and_has_a_fencing_token_for_each() {
     let (store, locker) = shop();
-    let locks = LockLayer::from_fn(locker, async |_: User, Json(transfer): Json<Transfer>| {
+    let both = async |_: User, Json(transfer): Json<Transfer>| {
         [lock_key!("account", transfer.from), lock_key!("account", transfer.to)]
-    });
+    };
+    let locks = LockLayer::from_fn(locker, both).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/transfers", post(transfer).route_layer(locks));
 
     async fn transfer(locks: HeldLocks) -> Result<Json<[u64; 2]>, Rejection> {
@@ -249,7 +279,7 @@ async fn upload_of_5_mib_needs_its_album() {
     let add_photo = async |_lock: HeldLock, photo: bytes::Bytes| photo.len().to_string();
     let per_album = async |user: User, Path(id): Path<u64>| lock_key!(user.tenant, "album", id);
     let upload = post(add_photo)
-        .route_layer(LockLayer::from_fn(locker, per_album))
+        .route_layer(LockLayer::from_fn(locker, per_album).on_disconnect(OnDisconnect::RunToEnd))
         .layer(DefaultBodyLimit::max(50 * 1024 * 1024));
     let app = Router::new().route("/albums/{id}/photos", upload);
 

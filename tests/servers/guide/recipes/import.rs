@@ -7,7 +7,7 @@ use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::default_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, lock_key};
+use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, OnDisconnect, lock_key};
 
 use super::{End, LAYERS, Server, Work, check_recipe};
 
@@ -24,10 +24,12 @@ fn routes(locker: Locker) -> Router {
     let one = LockLayer::from_fn(locker.clone(), async |Path(ids): Path<(u64, u64)>| {
         let (tenant, seat) = ids;
         [lock_key!("seat", tenant, seat), tenant_key(tenant)]
-    });
+    })
+    .on_disconnect(OnDisconnect::RunToEnd);
     let all = LockLayer::from_fn(locker, async |Path(tenant): Path<u64>| {
         tenant_key(tenant).map(|key| key.places())
-    });
+    })
+    .on_disconnect(OnDisconnect::RunToEnd);
     Router::new()
         .route("/{tenant}/seats/{seat}", post(book).route_layer(one))
         .route("/{tenant}/import", post(import).route_layer(all.max_wait(IMPORT_WAIT)))
@@ -116,10 +118,12 @@ async fn job_waits_for_all_bookings_and_refuses_new_ones() {
 }
 
 #[tokio::test]
-async fn disconnect_panic_and_drain_free_all_places() {
+async fn import_outlasts_a_disconnect_and_its_end_a_panic_and_a_drain_free_all_places() {
     let redis = RedisServer::start().await;
     let (locker, server) = instance(&redis).await;
     server.disconnect_during("/7/import").await;
+    assert_eq!(server.http.post("/7/seats/1").await.status, 429);
+    Work::end(End::Success);
     until_all_places_are_free(&redis).await;
 
     Work::end(End::Panic);

@@ -12,6 +12,8 @@ mod last_scrape;
 mod leader;
 mod nightly;
 mod payment;
+mod stalled_upload;
+mod stream;
 mod tenants;
 mod two_servers;
 

@@ -1,0 +1,65 @@
+//! "Request bodies" in `guide/layers.md`: a client loses its network in the middle of a POST.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::routing::{MethodRouter, post};
+use hyper_util::{rt::TokioIo, service::TowerToHyperService};
+use test_support::eventually::secs;
+use test_support::running::Running;
+use test_support::service::{self, send};
+use tokio::io::AsyncWriteExt;
+use tower_http::timeout::RequestBodyTimeoutLayer;
+use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, lock_key};
+
+use super::{LAYERS, Service, at};
+
+async fn upload(_lock: HeldLock, _body: String) {}
+
+fn upload_route(locks: LockLayer) -> MethodRouter {
+    post(upload).route_layer(RequestBodyTimeoutLayer::new(Duration::from_secs(10))).route_layer(locks)
+}
+
+fn locker() -> Locker {
+    Service::starting_at(at(0, 0)).instance()
+}
+
+fn locks() -> LockLayer {
+    LockLayer::new(locker(), lock_key!("album").unwrap()).on_disconnect(OnDisconnect::RunToEnd)
+}
+
+/// Sends half of a body and leaves the connection open. Returns the status of a retry after `pause`.
+async fn retry_after(pause: Duration, route: MethodRouter) -> u16 {
+    let app = Router::new().route("/", route);
+    let (mut client, server) = tokio::io::duplex(4096);
+    let connection = hyper::server::conn::http1::Builder::new()
+        .serve_connection(TokioIo::new(server), TowerToHyperService::new(app.clone()));
+    let _serving = Running::start(connection);
+    client.write_all(b"POST / HTTP/1.1\r\nhost: shop\r\ncontent-length: 8\r\n\r\nhalf").await.unwrap();
+    tokio::time::sleep(pause).await;
+    send(&app, service::post("/")).await.status.as_u16()
+}
+
+#[test]
+fn recipe_is_that_of_the_guide() {
+    let recipe = LAYERS.split('`').find(|code| code.starts_with("post(upload)")).unwrap();
+    assert!(include_str!("stalled_upload.rs").contains(recipe), "{recipe}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_gets_409_until_max_hold_without_a_body_timeout() {
+    assert_eq!(retry_after(secs(290), post(upload).route_layer(locks())).await, 409);
+    assert_eq!(retry_after(secs(301), post(upload).route_layer(locks())).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_gets_200_after_the_body_timeout() {
+    assert_eq!(retry_after(secs(5), upload_route(locks())).await, 409);
+    assert_eq!(retry_after(secs(11), upload_route(locks())).await, 200);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_gets_200_immediately_with_a_key_function() {
+    let locks = LockLayer::from_fn(locker(), async || lock_key!("album"));
+    assert_eq!(retry_after(secs(1), post(upload).route_layer(locks)).await, 200);
+}
