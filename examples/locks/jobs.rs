@@ -7,8 +7,9 @@ use tower_redis_lock::{Holder, LockKey, Locker, RedisStore};
 
 use crate::job_keys::{name_of, scan};
 use crate::job_state::Job;
+use crate::prefix::Prefix;
 use crate::text::{ago, date, shown};
-use crate::{AT_A_TIME, Result, name_prefix};
+use crate::{AT_A_TIME, Result};
 
 type Row = [String; 8];
 
@@ -16,7 +17,7 @@ const HEADER: [&str; 8] = ["JOB", "BY", "STATE", "TICK", "TRIES", "SINCE", "LAST
 /// A longer cell shifts only the rest of its own row.
 const WIDEST: usize = 40;
 
-pub(crate) async fn jobs(store: &RedisStore, prefix: &str, locker: &Locker) -> Result<()> {
+pub(crate) async fn jobs(store: &RedisStore, prefix: &Prefix, locker: &Locker) -> Result<()> {
     let mut jobs: Vec<_> = scan(store, prefix, "job::").await?.into_iter().collect();
     // The few jobs with a name come first, before thousands of tenants.
     jobs.sort_by_key(|(key, _)| name_of(key.as_bytes()).is_none());
@@ -25,8 +26,8 @@ pub(crate) async fn jobs(store: &RedisStore, prefix: &str, locker: &Locker) -> R
     };
     let mut rows: Vec<_> = stream::iter(jobs).map(read).buffered(AT_A_TIME).try_collect().await?;
     if rows.is_empty() {
-        eprintln!("No job was found. A job appears with its first run.");
-        name_prefix(prefix);
+        eprintln!("{}", prefix.qualify("No job was found. A job appears with its first run."));
+        prefix.print_if_given();
     }
     rows.insert(0, HEADER.map(str::to_owned));
     match print(&rows) {

@@ -9,10 +9,16 @@ use tower_redis_lock::{Holder, LockKey, Locker, RedisStore};
 
 use crate::inspection::{TOKEN_SHOWN, ages_at};
 use crate::job_keys::is_mark_or_record;
+use crate::prefix::Prefix;
 use crate::text::{seconds, shown, time_left};
-use crate::{AT_A_TIME, Result, TIMEOUT, name_prefix};
+use crate::{AT_A_TIME, Result, TIMEOUT};
 
-pub(crate) async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, locker: &Locker) -> Result<()> {
+pub(crate) async fn list(
+    store: &RedisStore,
+    prefix: &Prefix,
+    inspect: Vec<Uri>,
+    locker: &Locker,
+) -> Result<()> {
     let mut ages = HashMap::new();
     for url in inspect {
         ages.extend(ages_at(url).await?);
@@ -48,8 +54,8 @@ pub(crate) async fn list(store: &RedisStore, prefix: &str, inspect: Vec<Uri>, lo
     rows.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.2.cmp(&b.2)));
     println!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
     if rows.is_empty() {
-        eprintln!("No lock was found.");
-        name_prefix(prefix);
+        eprintln!("{}", prefix.qualify("No lock was found."));
+        prefix.print_if_given();
     }
     for (age, digest, key, holder) in rows {
         let held_for = age.map_or_else(|| "-".to_owned(), seconds);

@@ -27,6 +27,7 @@ mod job_record;
 mod job_state;
 mod jobs;
 mod list;
+mod prefix;
 mod release;
 mod show;
 mod spellings;
@@ -44,6 +45,7 @@ use clap::{Parser, Subcommand};
 use hyper::Uri;
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
+use self::prefix::Prefix;
 use self::spellings::{meant, without};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -71,9 +73,9 @@ struct Options {
     #[command(flatten)]
     tls: tls::Tls,
 
-    /// Prefix of all keys of the service
-    #[arg(long, global = true, env = "LOCK_PREFIX", default_value = "orders:")]
-    prefix: String,
+    /// Prefix of all keys of the service; without it, "orders:" is assumed
+    #[arg(long, global = true, env = "LOCK_PREFIX")]
+    prefix: Option<String>,
 
     #[command(subcommand)]
     command: Command,
@@ -145,13 +147,11 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<()> {
-    let Options { redis_url, tls, mut prefix, command } = options;
+    let Options { redis_url, tls, prefix, command } = options;
     let store = tls.store(&redis_url)?;
-    if prefix.ends_with(|last: char| last.is_ascii_alphanumeric()) {
-        prefix.push(':'); // as `Locker` does
-    }
+    let prefix = Prefix::new(prefix);
     let settings = LockSettings::builder().command_timeout(TIMEOUT).build()?;
-    let locker = Locker::builder(store.clone(), &prefix).settings(settings).build()?;
+    let locker = Locker::builder(store.clone(), &*prefix).settings(settings).build()?;
     match command {
         Command::Doctor => doctor::doctor(&store, &prefix).await,
         Command::Jobs => jobs::jobs(&store, &prefix, &locker).await,
@@ -176,8 +176,4 @@ async fn run(options: Options) -> Result<()> {
             release::release(&locker, &prefix, &meant(&locker, &prefix, key).await?, &token, yes).await
         }
     }
-}
-
-fn name_prefix(prefix: &str) {
-    eprintln!("The prefix is {prefix:?}. If the service has another one, set --prefix or LOCK_PREFIX.");
 }

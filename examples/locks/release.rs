@@ -4,11 +4,12 @@ use tower_redis_lock::store::{OwnerToken, Release};
 use tower_redis_lock::{Holder, LockKey, Locker};
 
 use crate::Result;
+use crate::prefix::Prefix;
 use crate::spellings::explain_free;
 
 pub(crate) async fn release(
     locker: &Locker,
-    prefix: &str,
+    prefix: &Prefix,
     key: &LockKey,
     token: &str,
     yes: bool,
@@ -27,15 +28,16 @@ pub(crate) async fn release(
     let token = OwnerToken::stored(token).ok_or("a token has 1 to 128 bytes")?;
     if !yes {
         let held = holder.is_some_and(|holder| holder.token() == Some(&token));
-        println!(
+        let answer = format!(
             "{key} is {}held under this token. Nothing was changed: add --yes",
             if held { "" } else { "not " }
         );
+        println!("{}", if held { answer } else { prefix.qualify(&answer) });
         return Ok(());
     }
     match locker.force_release(key, &token).await? {
         Release::Released => println!("{key} is released. Its handler may still be running"),
-        Release::Missing => println!("{key} was free already"),
+        Release::Missing => println!("{}", prefix.qualify(&format!("{key} was free already"))),
         _ => {
             return Err(format!(
                 "{key} is held under another token, and stays held: `locks show {key}` prints it"

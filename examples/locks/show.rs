@@ -5,11 +5,12 @@ use tower_redis_lock::{LockKey, Locker, RedisStore};
 
 use crate::job_keys::{keys_of_name, name_of, scan};
 use crate::job_state::Job;
+use crate::prefix::Prefix;
 use crate::spellings::{explain_free, has_record, meant};
 use crate::text::{ago, date, shown, time_left};
 use crate::{Result, TIMEOUT};
 
-pub(crate) async fn show(store: &RedisStore, prefix: &str, locker: &Locker, given: LockKey) -> Result<()> {
+pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, given: LockKey) -> Result<()> {
     let mut key = meant(locker, prefix, given.clone()).await?;
     let mut holder = locker.holder(&key).await?;
     let mut marks = marks_of(store, prefix, &key).await;
@@ -34,7 +35,7 @@ pub(crate) async fn show(store: &RedisStore, prefix: &str, locker: &Locker, give
     if let Some(job) = &job {
         holder.clone_from(&job.holder);
     } else if holder.is_none() {
-        println!("{key} is free");
+        println!("{}", prefix.qualify(&format!("{key} is free")));
         explain_free(locker, prefix, &key).await;
         return Ok(());
     }

@@ -4,9 +4,10 @@ use futures_util::future::try_join_all;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{LockKey, Locker};
 
+use crate::Result;
 use crate::job_keys::{keys_of_name, record_key};
+use crate::prefix::Prefix;
 use crate::text::{name_invisible, shown};
-use crate::{Result, name_prefix};
 
 pub(crate) fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
     LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
@@ -40,14 +41,14 @@ pub(crate) async fn meant(locker: &Locker, prefix: &str, key: LockKey) -> Result
 }
 
 /// Prints why a key may be free although the operator expects a lock.
-pub(crate) async fn explain_free(locker: &Locker, prefix: &str, key: &LockKey) {
+pub(crate) async fn explain_free(locker: &Locker, prefix: &Prefix, key: &LockKey) {
     if let Some(visible) = name_invisible(key)
         && let Ok(visible) = meant(locker, prefix, visible).await
         && exists(locker, &visible).await.unwrap_or(false)
     {
         eprintln!("Did you mean {}? That key is held.", shown(visible.as_bytes()));
     }
-    name_prefix(prefix);
+    prefix.print_if_given();
 }
 
 async fn matching(keys: &[LockKey], test: impl AsyncFn(&LockKey) -> Result<bool>) -> Result<Vec<LockKey>> {

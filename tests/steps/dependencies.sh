@@ -9,7 +9,7 @@ new_application() { # NAME [ARGUMENT of cargo add]...
   printf '[package]\nname = "%s"\nedition = "2024"\n' "$1" >"$app/Cargo.toml"
   readme_block toml | grep -v '^tower-redis-lock' >>"$app/Cargo.toml"
   cp Cargo.lock "$app"
-  readme_program >"$app/src/main.rs"
+  readme_block rust >"$app/src/main.rs"
   [ $# -eq 1 ] || cargo add --quiet --manifest-path "$app/Cargo.toml" "${@:2}"
 }
 
@@ -35,7 +35,7 @@ step_applications() {
   echo "building the quick start, with an old lock file"
   new_application old_lock_file
   cargo update --quiet --manifest-path "$app/Cargo.toml" http-body --precise 1.0.1
-  add_lock_and_build
+  add_lock_and_build prometheus
   python3 tests/steps/lock_an_order.py "$outside/target/debug/old_lock_file"
 
   build_own_exporter
@@ -65,7 +65,7 @@ step_requirements() {
   build_outside
   cp -rp src guide README.md "$outside"
   # The library alone: the dependencies of tests and other packages would raise the lowest versions.
-  sed '/^\[workspace\]/,/^$/d; /dev-dependencies\]/,/^$/d; /^\[\[test\]\]/,/^$/d; /^\[profile.release/,/^$/d' \
+  sed '/^\[workspace\]/,/^$/d; /dev-dependencies\]/,/^$/d; /^\[\[/,/^$/d; /^\[profile.release/,/^$/d' \
     Cargo.toml >"$outside/Cargo.toml"
   cd "$outside" || exit
   # Stable versions of Cargo accept the option with this variable.

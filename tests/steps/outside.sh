@@ -13,19 +13,13 @@ readme_block() { # LANGUAGE: prints the first block of code in it
   awk -v start="^\`\`\`$1" 'inside && /^```/ { exit } inside; $0 ~ start { inside = 1 }' README.md
 }
 
-# Prints the README's program, with its addresses taken from the environment.
-readme_program() {
-  readme_block rust |
-    sed 's|"redis://127.0.0.1/"|\&std::env::var("REDIS_URL")?|; s|"127.0.0.1:3000"|std::env::var("LISTEN")?|'
-}
-
-# Builds and tries that program.
+# Builds and tries the README's program.
 quick_start() { # [SED_COMMAND for the dependencies]
   local app=$outside/quick-start
   mkdir -p "$app/src"
   printf '[package]\nname = "quick-start"\nedition = "2024"\n' >"$app/Cargo.toml"
   readme_block toml | sed "${1:-}" | tee -a "$app/Cargo.toml"
-  readme_program >"$app/src/main.rs"
+  readme_block rust >"$app/src/main.rs"
   grep -q '"REDIS_URL"' "$app/src/main.rs"
   grep -q '"LISTEN"' "$app/src/main.rs"
   cp Cargo.lock "$app"
@@ -40,7 +34,8 @@ quick_start_with_own_tls() {
 redis = { version = "1", default-features = false, features = ["tls-rustls-insecure", "tokio-rustls-comp"] }
 rustls = { version = "0.23", default-features = false, features = ["ring", "std", "tls12"] }
 END
-  sed -i 's|RedisStore::new(&\(.*\))?;|RedisStore::from_client(\&redis::Client::open(\1)?);|' "$app/src/main.rs"
+  sed -i 's|RedisStore::new(&url)?|RedisStore::from_client(\&redis::Client::open(url)?)|' "$app/src/main.rs"
+  grep -q from_client "$app/src/main.rs"
   cp Cargo.lock "$app"
   (cd "$app" && cargo build)
   python3 tests/steps/lock_an_order.py "$outside/target/debug/quick-start" rediss
@@ -70,7 +65,7 @@ step_package() {
   echo "the quick start, with TLS of the redis crate"
   quick_start_with_own_tls
   echo "the quick start, from the last commit"
-  quick_start "s|^tower-redis-lock = .*|tower-redis-lock = { git = \"file://$PWD\" }|"
+  quick_start "s|path = \"../tower-redis-lock\"|git = \"file://$PWD\"|"
   grep -q '^source = "git+file:' "$outside/quick-start/Cargo.lock"
 }
 

@@ -54,6 +54,27 @@ async fn command_that_finds_no_lock_names_its_prefix() {
 }
 
 #[tokio::test]
+async fn answer_says_that_the_prefix_was_assumed_unless_it_was_given() {
+    const NOTE: &str = r#"assumed prefix: "orders:". If the service has another one, set --prefix"#;
+    let redis = RedisServer::start().await;
+    redis.rival_takes("shop:order:1").await;
+    for arguments in
+        [&["show", "order:1"][..], &["release", "order:1", "x"], &["release", "order:1", "x", "--yes"]]
+    {
+        let mut locks = locks(&redis, arguments);
+        let assumed = output(locks.env_remove("LOCK_PREFIX")).await;
+        assert!(assumed[0].contains(NOTE), "{assumed:?}");
+        let given = output(locks.args(["--prefix", "orders:"])).await;
+        assert!(!given[0].contains("assumed"), "{given:?}");
+    }
+    for command in ["list", "jobs"] {
+        let mut locks = locks(&redis, &[command]);
+        let locks = Process::start(locks.env_remove("LOCK_PREFIX"), "build it with: cargo build --examples");
+        locks.stderr.until(NOTE).await;
+    }
+}
+
+#[tokio::test]
 async fn list_without_scan_says_what_to_do() {
     let (proxy, redis) = tokio::join!(Twemproxy::start(true), RedisServer::start());
     let () = redis.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-scan"]).await;

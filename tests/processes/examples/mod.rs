@@ -1,5 +1,6 @@
 //! The examples, started as their documentation says.
 
+mod basic;
 mod colours;
 mod costs;
 mod hyper;

@@ -13,8 +13,8 @@ use test_support::doubles::{key, prefixed_locker_builder, quick};
 use test_support::service::{TestBody, send};
 use tower::BoxError;
 use tower_redis_lock::{
-    HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockLayer, Locker, OnDisconnect, Rejection, RouteKey,
-    lock_key,
+    FromFn, HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockLayer, Locker, OnDisconnect, Rejection,
+    RouteKey, lock_key,
 };
 use uuid::Uuid;
 
@@ -110,6 +110,13 @@ fn examples_of_the_guide_are_in_this_file_and_have_at_most_ten_lines() {
         assert!(words(include_str!("guide.rs")).contains(&words(block)), "{block}");
         assert!(block.lines().count() <= 10, "{block}");
     }
+}
+
+#[test]
+fn guide_names_the_type_of_a_layer_with_a_key_function() {
+    let _: LockLayer<FromFn<axum::body::Body>> =
+        LockLayer::from_fn(Locker::new(ScriptedStore::new(), "shop:").unwrap(), async || lock_key!("order"));
+    assert!(include_str!("../../../../guide/keys.md").contains("`LockLayer<FromFn<axum::body::Body>>`"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,32 @@
+//! The README's program: one locked route and `/metrics`. It needs a Redis server.
+
+use axum::{Router, extract::Path, routing::post};
+use tower_redis_lock::telemetry::prometheus;
+use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RedisStore, RouteKey};
+
+// With `HeldLock` as a parameter, the handler never runs without a lock.
+async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await; // the work
+    format!("order {id} shipped")
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    tracing_subscriber::fmt::init(); // logs why requests are refused
+    let metrics = prometheus::install_all()?;
+    let url = std::env::var("REDIS_URL").unwrap_or("redis://127.0.0.1/".into());
+    let locker = Locker::new(RedisStore::new(&url)?, "shop:prod:")?; // the key prefix
+    locker.check().await?; // fails if Redis is unusable
+
+    let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?; // 42 and 042 are one order
+    // A disconnect must not release the lock in the middle of a write.
+    let locks = LockLayer::new(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
+    let app = Router::new()
+        .route("/orders/{id}/ship", post(ship).route_layer(locks))
+        .route_service("/metrics", metrics);
+
+    let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:3000".into());
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    eprintln!("listening on http://{}", listener.local_addr()?);
+    Ok(axum::serve(listener, app).await?)
+}

@@ -1,0 +1,45 @@
+//! The README's program.
+
+use test_support::eventually::{eventually, eventually_some, secs};
+use test_support::http::{HttpClient, Version};
+use test_support::process::Process;
+use test_support::raw_http::RawRequest;
+use test_support::redis_server::RedisServer;
+
+use super::command;
+
+const README: &str = include_str!("../../../README.md");
+
+#[test]
+fn program_of_the_readme_equals_the_example() {
+    let (_header, example) = include_str!("../../../examples/basic.rs").split_once("\n\n").unwrap();
+    let program = README.split("```").find_map(|block| block.strip_prefix("rust,no_run\n"));
+    assert_eq!(program, Some(example));
+}
+
+#[tokio::test]
+async fn handler_keeps_its_lock_after_a_disconnect_and_the_metrics_of_the_readme_are_served() {
+    let redis = RedisServer::start().await;
+    let mut basic = command("basic");
+    let server = Process::start(basic.env("REDIS_URL", redis.url()), "build it with: cargo build --examples");
+    let listening = async || server.stderr.find("listening on ")?.split_once("http://")?.1.parse().ok();
+    let address = eventually_some("the example to listen", secs(60), listening).await;
+    let client = HttpClient::new(address, Version::H1);
+
+    // On a busy machine, the 3 s of work can end before the retry gives up, so this is repeated.
+    let retry_gets_409 = async || {
+        let first = RawRequest::send(address, "POST", "/orders/42/ship").await;
+        let status_during_work = client.post("/orders/042/ship").await.status;
+        first.hang_up();
+        status_during_work == 409 && client.post("/orders/42/ship").await.status == 409
+    };
+    eventually("409 before and after a disconnect", secs(60), retry_gets_409).await;
+    redis.until_no_key("shop:prod:order:42", secs(20)).await;
+
+    let metrics = client.get("/metrics").await;
+    let names: Vec<_> = README.split(['`', '{']).filter(|code| code.starts_with("tower_lock_")).collect();
+    assert_eq!(names.len(), 4);
+    for name in names {
+        assert!(metrics.text().contains(&format!("# TYPE {name} ")), "{name}");
+    }
+}
