@@ -22,9 +22,11 @@ use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tower::{ServiceBuilder, service_fn};
-use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, PathKey, StopSignal};
+use tower_redis_lock::{
+    LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, PathKey, RequestBody, StopSignal,
+};
 
-async fn transfer(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+async fn transfer(request: Request<RequestBody>) -> Result<Response<Full<Bytes>>, Infallible> {
     // hyper accepts every method, and the layer does not lock `OPTIONS`.
     if request.method() != Method::POST {
         let mut refused = Response::new(Full::default());
@@ -43,7 +45,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
     // A disconnect must not release the lock in the middle of a transfer.
     let locks = LockLayer::new(locker.clone(), per_account).on_disconnect(OnDisconnect::RunToEnd);
-    let service = ServiceBuilder::new().layer(locks).service(service_fn(transfer));
+    let service = ServiceBuilder::new()
+        // The layer cannot read hyper's body type. An unread body can block an HTTP/2 connection, or
+        // turn a 409 into a proxy's 502.
+        .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
+        .layer(locks)
+        .service(service_fn(transfer));
     let service = TowerToHyperService::new(service);
 
     let mut server = auto::Builder::new(TokioExecutor::new());
