@@ -11,7 +11,7 @@ use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, R
 use super::{End, LAYERS, Server, Work, check_recipe};
 
 async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
-    send_text_message().await?; // after an error, the client can try again at once
+    send_text_message().await?; // after an error, the client can retry immediately
     lock.hold_at_least(Duration::from_secs(60));
     Ok(())
 }
@@ -19,7 +19,7 @@ async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
 fn one_code_a_minute(locker: Locker) -> Result<Router, ConfigError> {
     let locks = LockLayer::new(locker, RouteKey::new("code:{id}")?.typed::<u64>("id")?)
         .max_wait(Duration::ZERO)
-        .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not skip the cool-down
+        .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not skip the cooldown
     Ok(Router::new().route("/users/{id}/code", post(send_code).route_layer(locks)))
 }
 
