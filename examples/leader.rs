@@ -119,7 +119,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let locker = match &options.redis_url {
         Some(url) => Locker::builder(RedisStore::new(url)?, "relay:"),
         None => {
-            eprintln!("no --redis-url: the lock is kept in the memory of this process only");
+            eprintln!("using an in-memory lock; set --redis-url to share it between instances");
             Locker::builder(MemoryStore::new(), "relay:")
         }
     };

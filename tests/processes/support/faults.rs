@@ -10,11 +10,11 @@ use test_support::running::Running;
 #[tokio::test]
 async fn test_that_times_out_prints_the_logs_of_its_processes() {
     if let Some(output) = output_of_this_test() {
-        assert!(output.contains("for: nothing") && output.contains("stderr: no --redis-url"), "{output}");
+        assert!(output.contains("for: nothing") && output.contains("stderr: using in-memory"), "{output}");
         return;
     }
     let orders = Orders::in_memory().start().await;
-    orders.log().until("no --redis-url").await;
+    orders.log().until("using in-memory").await;
     eventually("nothing", ms(10), async || false).await;
 }
 
