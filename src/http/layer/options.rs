@@ -62,9 +62,9 @@ impl<K: Clone> LockLayer<K> {
     /// Lets up to `limit` requests with the same key run at a time, over all instances, as
     /// [`LockKey::at_most`](crate::LockKey::at_most) does. A further one waits up to `max_wait` and then gets 429. A request
     /// counts until its response body has ended. A lock for the same key without the limit excludes only one of them; to
-    /// exclude all, follow the [recipe for an import](crate::guide::layers#an-import-that-runs-alone).
+    /// exclude all, follow the [recipe for an import](crate::guide::layers#exclusive-imports).
     ///
-    /// The [guide](crate::guide::layers#a-few-requests-at-a-time) has an example. If tenants have
+    /// The [guide](crate::guide::layers#semaphores) has an example. If tenants have
     /// different limits, let the extractor return keys with a limit.
     #[must_use]
     pub fn at_most(self, limit: NonZeroU8) -> Self {

@@ -14,7 +14,7 @@ use crate::telemetry::{Details, Event};
 
 impl Locker {
     /// Runs a server until `signal` resolves, and then ends it and [drains](Self::drain) this locker. The
-    /// [guide](crate::guide::layers#shut-down) shows it with SIGTERM.
+    /// [guide](crate::guide::layers#graceful-shutdown) shows it with SIGTERM.
     ///
     /// `server` gets a future that resolves when it has to stop accepting connections. It returns the
     /// running server, which should end when its last response is sent.
@@ -48,7 +48,7 @@ impl Locker {
     /// still get 500.
     ///
     /// For two servers, call this once, and join them in `server`: the
-    /// [guide](crate::guide::layers#shut-down) shows how.
+    /// [guide](crate::guide::layers#graceful-shutdown) shows how.
     ///
     /// # Errors
     ///

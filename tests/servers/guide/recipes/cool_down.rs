@@ -1,4 +1,4 @@
-//! "A cool-down" in `guide/layers.md`.
+//! "Cooldowns" in `guide/layers.md`.
 
 use std::time::Duration;
 

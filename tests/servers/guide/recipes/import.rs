@@ -1,4 +1,4 @@
-//! "An import that runs alone" in `guide/layers.md`.
+//! "Exclusive imports" in `guide/layers.md`.
 
 use std::{num::NonZeroU8, time::Duration};
 

@@ -1,4 +1,4 @@
-//! "Work that must not be cut off" in `guide/layers.md`.
+//! "Payments and other critical work" in `guide/layers.md`.
 
 use std::cell::Cell;
 
