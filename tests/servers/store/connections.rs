@@ -195,10 +195,12 @@ async fn connections_that_are_cut_while_idle_leave_nothing_behind() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     for round in 0..20 {
-        lock_once(&store, &key("k")).await.unwrap_or_else(|error| panic!("round {round}: {error}"));
+        lock_once_within(&store, &key("k"), secs(5))
+            .await
+            .unwrap_or_else(|error| panic!("round {round}: {error}"));
         let _killed: i64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     }
-    lock_once(&store, &key("k")).await.unwrap();
+    lock_once_within(&store, &key("k"), secs(5)).await.unwrap();
     assert_eq!(connections(&redis).await, 1);
 }
 
