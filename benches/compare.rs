@@ -73,6 +73,8 @@ mod service;
 mod single_flight;
 #[path = "compare/standby.rs"]
 mod standby;
+#[path = "compare/uploads.rs"]
+mod uploads;
 #[path = "compare/witness.rs"]
 mod witness;
 #[path = "compare/instructions.rs"]
@@ -135,6 +137,9 @@ async fn measure(plan: Plan) {
     }
     if plan.includes("many") {
         many::measure(&server, &plan, &mut report).await;
+    }
+    if plan.includes("uploads") {
+        uploads::measure(&mut report).await;
     }
     if plan.includes("hot_key") {
         hot_key::measure(&server, &plan, &mut report).await;

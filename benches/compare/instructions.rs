@@ -5,7 +5,7 @@ use crate::peers::{Ours, Peer};
 use crate::processes::Child;
 use crate::report::Report;
 use crate::server::Server;
-use crate::service::{BACKGROUND, WITHOUT_DELAY};
+use crate::service::{BACKGROUND, RUN_TO_END, WITHOUT_DELAY};
 
 const REQUESTS: u32 = 2_000;
 const WARM_UP: u32 = 500;
@@ -37,7 +37,7 @@ pub(crate) async fn measure(server: &Server, report: &mut Report) {
     let mut rows = Vec::new();
     for (kind, scheme, port) in server.kinds() {
         let (url, mut reference) = (format!("{scheme}://127.0.0.1:{port}/"), None);
-        for lock in [WITHOUT_DELAY, Ours::NAME, BACKGROUND] {
+        for lock in [WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND] {
             let each = count(&url, lock).await;
             let ratio = each / *reference.get_or_insert(each);
             rows.push(vec![kind.to_owned(), lock.to_owned(), format!("{each:.0}"), format!("{ratio:.2}")]);

@@ -60,10 +60,15 @@ async fn acquire(ours: &Ours, name: &'static str, locks: usize) -> Vec<LockGuard
     held
 }
 
-/// Memory of this process, without the pages of its code. `NaN` where the system has no `/proc`.
+/// Memory of this process, without the pages of its code.
 fn resident_bytes() -> f64 {
+    memory_bytes("RssAnon:")
+}
+
+/// A field of this process's status. `NaN` where the system has no `/proc`.
+pub(crate) fn memory_bytes(field: &str) -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
+    let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kilobytes = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());
     kilobytes.map_or(f64::NAN, |kilobytes| kilobytes * 1024.0)
 }

@@ -23,6 +23,7 @@ use crate::report::{Report, ratio};
 use crate::server::{CERTIFICATE, Server};
 use crate::service;
 use crate::standby::{self, Work};
+use crate::uploads;
 use crate::witness;
 
 const WORKER: &str = "worker";
@@ -46,6 +47,7 @@ pub(crate) async fn run_worker(arguments: &[String]) -> bool {
             print_all(load.run(url, span));
         }
         "many" => many::hold(url, count()).await,
+        "uploads" => uploads::serve().await,
         "hot" => hot(url, span, count()).await,
         "hold" => hold(url, span, count()).await,
         "limit" => {

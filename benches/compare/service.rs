@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::telemetry::prometheus::{metrics_exporter_prometheus::PrometheusBuilder, *};
-use tower_redis_lock::{LockLayer, Locker, RedisStore, ReleaseMode, RouteKey};
+use tower_redis_lock::{LockLayer, Locker, OnDisconnect, RedisStore, ReleaseMode, RouteKey};
 
 use crate::load::Load;
 use crate::peers::{Handwritten, Ours, Peer};
@@ -26,6 +26,7 @@ use crate::server::{Server, own_cpu};
 
 const NO_LOCK: &str = "none";
 pub(crate) const WITHOUT_DELAY: &str = "hand-written, TCP_NODELAY";
+pub(crate) const RUN_TO_END: &str = "ours, RunToEnd";
 pub(crate) const BACKGROUND: &str = "ours, Background";
 /// With `TCP_NODELAY`, as the lock that it is compared with.
 const POOL: &str = "ours, from a pool";
@@ -83,11 +84,12 @@ pub(crate) async fn serve(url: &str, variant: &str) {
             } else {
                 Ours::at(url).await.0
             };
-            let release =
-                if variant == BACKGROUND { ReleaseMode::Background } else { ReleaseMode::default() };
-            app.route_layer(
-                LockLayer::new(locker, RouteKey::new("order:{id}").expect("valid")).release(release),
-            )
+            let locks = LockLayer::new(locker, RouteKey::new("order:{id}").expect("valid"));
+            app.route_layer(match variant {
+                RUN_TO_END => locks.on_disconnect(OnDisconnect::RunToEnd),
+                BACKGROUND => locks.release(ReleaseMode::Background),
+                _ => locks,
+            })
         }
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
@@ -129,7 +131,8 @@ impl Service {
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     for (kind, scheme, port) in server.kinds() {
         let is_plain = scheme == "redis";
-        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, BACKGROUND, POOL][..if is_plain { 5 } else { 4 }];
+        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND, POOL]
+            [..if is_plain { 6 } else { 5 }];
         let loads = &LOADS[..if is_plain { 4 } else { 3 }];
         compare(
             &format!("service {kind}"),
