@@ -83,15 +83,17 @@ use crate::lock::Locker;
 ///
 /// | if the request … | its body is | for one request | for a layer and its clones |
 /// |---|---|---|---|
-/// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory |
+/// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
 /// | is refused | discarded in the background | 64 MiB and 2 s | 1,024 bodies at a time |
 ///
 /// At a limit, the rest stays unread: no request is refused for it, and no response is delayed. The
 /// handler gets the same frames, trailers and errors as without the layer. The server's own memory
 /// for each connection comes on top, so limit connections too.
 ///
-/// - A body that announces up to 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not buffered.
-/// - The layer does not ask an HTTP/1.1 client that sends `Expect: 100-continue` for its body.
+/// - A body that announces up to 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not buffered. While
+///   such a large one waits, it still blocks its HTTP/2 connection.
+/// - The layer does not ask an HTTP/1.1 client that sends `Expect: 100-continue` for its body, and
+///   does not discard a body that such a client sends anyway.
 /// - The stream of a refused gRPC call is reset instead of discarded.
 /// - When the locker shuts down, discarding ends after 0.25 s. A drain does not wait for it.
 /// - The timer of a `RequestBodyTimeoutLayer` outside of this layer starts with the buffering.

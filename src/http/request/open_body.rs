@@ -7,6 +7,7 @@ use std::any::Any;
 use std::future::Future;
 use std::mem::take;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use http::request::Parts;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tower::BoxError;
 
@@ -24,7 +26,7 @@ use crate::http::key_fn::request_body::RequestBody;
 use crate::http::options::Config;
 use crate::http::unread::awaits_continue;
 use crate::http::unread::discard::Discarder;
-use crate::http::unread::read_ahead::{Budget, MAX_BODY, ReadAhead};
+use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
 use crate::lock::is_being_stopped;
 
 /// An acquisition that takes longer than this counts as waiting. A free lock needs one round trip
@@ -110,7 +112,7 @@ impl<'a> OpenBody<'a> {
     pub(super) async fn read_during<F: Future + Unpin>(
         mut self,
         mut acquiring: F,
-        budget: &Budget,
+        budget: &Arc<Semaphore>,
     ) -> F::Output {
         let mut buffer = None;
         let reading = async {
@@ -125,7 +127,8 @@ impl<'a> OpenBody<'a> {
             result = &mut acquiring => result,
             () = reading => acquiring.await,
         };
-        if let Some(buffer) = buffer {
+        if let Some(mut buffer) = buffer {
+            buffer.finish_read();
             self.put(buffer);
         }
         result

@@ -3,17 +3,20 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use http::Version;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
 use crate::http::BoxBody;
 
-/// The memory for all waiting requests of a layer, the same as the default of `max_buffered`.
+/// The memory for a layer's waiting requests of one HTTP version: the default of `max_buffered`.
 const MAX_MEMORY: usize = 64 * 1024 * 1024;
 /// The memory for the frames of one request, so that one endless stream leaves room for others.
 pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
@@ -28,14 +31,28 @@ fn server_buffers(frame: usize) -> usize {
 }
 
 /// The memory of one layer and its clones. A permit is a byte.
+///
+/// HTTP/1 has a budget of its own. Its uploads could otherwise use up the memory, and only over
+/// HTTP/2 does an unread body block other requests.
 #[derive(Clone)]
-pub(crate) struct Budget(Arc<Semaphore>);
+pub(crate) struct Budget {
+    http1: Arc<Semaphore>,
+    http2: Arc<Semaphore>,
+}
 
 impl Default for Budget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(MAX_MEMORY)))
+        Self { http1: Arc::new(Semaphore::new(MAX_MEMORY)), http2: Arc::new(Semaphore::new(MAX_MEMORY)) }
     }
 }
+
+impl Budget {
+    pub(crate) fn of(&self, version: Version) -> &Arc<Semaphore> {
+        if version < Version::HTTP_2 { &self.http1 } else { &self.http2 }
+    }
+}
+
+type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 
 /// A body that returns the same frames, errors and size hints as the one that it wraps.
 pub(crate) struct ReadAhead {
@@ -43,8 +60,12 @@ pub(crate) struct ReadAhead {
     /// would stay allocated without being counted.
     copies: VecDeque<Bytes>,
     /// What has stopped the reading: trailers, an error, or data for which there was no memory.
-    last: Option<Result<Frame<Bytes>, BoxError>>,
+    last: NextFrame,
     rest: BoxBody,
+    /// Whether `fill` is waiting for the client's next frame.
+    is_reading: bool,
+    /// The task of [`finish_read`](Self::finish_read). It returns that frame and `rest`.
+    last_read: Option<AbortOnDropHandle<(NextFrame, BoxBody)>>,
     /// The size hint of the original body, minus what the handler has read. An exact size for a
     /// body that had none would make a handler that forwards it over HTTP/1 lose the trailers.
     size: SizeHint,
@@ -53,7 +74,15 @@ pub(crate) struct ReadAhead {
 
 impl ReadAhead {
     pub(crate) fn new(body: BoxBody) -> Self {
-        Self { copies: VecDeque::new(), last: None, size: body.size_hint(), rest: body, memory: None }
+        Self {
+            copies: VecDeque::new(),
+            last: None,
+            size: body.size_hint(),
+            rest: body,
+            is_reading: false,
+            last_read: None,
+            memory: None,
+        }
     }
 
     /// Reads until the body ends or reaches its limit, and pauses while the budget is spent. The
@@ -61,11 +90,13 @@ impl ReadAhead {
     ///
     /// A pause never follows a pending poll of the body. Such a poll starts the timer of an outer
     /// `RequestBodyTimeoutLayer`, which would then blame the client for the pause.
-    pub(crate) async fn fill(&mut self, budget: &Budget) {
+    pub(crate) async fn fill(&mut self, budget: &Arc<Semaphore>) {
         let (mut buffered, mut longest_frame) = (0, 0);
         self.reserve(server_buffers(longest_frame), budget).await;
         loop {
+            self.is_reading = true;
             self.last = self.rest.frame().await;
+            self.is_reading = false;
             let data = match &self.last {
                 Some(Ok(frame)) => frame.data_ref().cloned(),
                 Some(Err(_)) => None,
@@ -87,12 +118,29 @@ impl ReadAhead {
         }
     }
 
+    /// Lets a task complete the read that `fill` has begun. The timer of an outer
+    /// `RequestBodyTimeoutLayer` would otherwise keep running after the frame has arrived, and a handler
+    /// that reads its body late would get a timeout.
+    pub(crate) fn finish_read(&mut self) {
+        if self.is_reading
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let mut rest = std::mem::take(&mut self.rest);
+            self.last_read = Some(AbortOnDropHandle::new(runtime.spawn(async move {
+                match rest.frame().await {
+                    None => (None, BoxBody::default()),
+                    frame => (frame, rest),
+                }
+            })));
+        }
+    }
+
     /// Waits until this body has `total` bytes of the budget. The semaphore also yields the thread
     /// from time to time, so a body that is always ready does not block the acquisition.
-    async fn reserve(&mut self, total: usize, budget: &Budget) {
+    async fn reserve(&mut self, total: usize, budget: &Arc<Semaphore>) {
         let reserved = self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let missing = u32::try_from(total - reserved).unwrap_or(u32::MAX);
-        let Ok(more) = Arc::clone(&budget.0).acquire_many_owned(missing).await else { return };
+        let Ok(more) = Arc::clone(budget).acquire_many_owned(missing).await else { return };
         match &mut self.memory {
             Some(memory) => memory.merge(more),
             None => self.memory = Some(more),
@@ -100,7 +148,7 @@ impl ReadAhead {
     }
 
     fn has_buffered(&self) -> bool {
-        !self.copies.is_empty() || self.last.is_some()
+        !self.copies.is_empty() || self.last.is_some() || self.last_read.is_some()
     }
 }
 
@@ -112,6 +160,15 @@ impl Body for ReadAhead {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.copies.is_empty()
+            && let Some(last_read) = &mut self.last_read
+        {
+            let polled = Pin::new(last_read).poll(cx);
+            self.memory = None;
+            (self.last, self.rest) =
+                ready!(polled).unwrap_or_else(|error| (Some(Err(error.into())), BoxBody::default()));
+            self.last_read = None;
+        }
         let next = self.copies.pop_front().map(|data| Ok(Frame::data(data))).or_else(|| self.last.take());
         if self.copies.is_empty() {
             // A stream can stay open for hours, so return the memory before the body is dropped.

@@ -154,3 +154,27 @@ async fn open_grpc_stream_gets_each_answer_before_it_sends_its_next_message() {
     sender.send(Bytes::from("second")).unwrap();
     assert_eq!(answers.next().await.unwrap().unwrap(), "second");
 }
+
+#[tokio::test(start_paused = true)]
+async fn handler_that_reads_late_gets_no_timeout_for_a_frame_that_arrived_in_time() {
+    let frame = stream::once(async {
+        sleep(secs(2)).await;
+        Bytes::from("a")
+    });
+    let body = tower_http::timeout::TimeoutBody::new(secs(3), Uploads::default().of(frame));
+    let body = after_wait(Body::new(body)).await;
+    sleep(secs(5)).await;
+    assert_eq!(body.collect().await.unwrap().to_bytes(), "a");
+}
+
+#[tokio::test(start_paused = true)]
+async fn http2_body_is_read_ahead_while_http1_bodies_use_up_their_budget() {
+    let (http1, http2, app) =
+        (Uploads::default(), Uploads::default(), app().layer(busy().1.max_wait(secs(9))));
+    let _waiting = Vec::from_iter((0..30).map(|_| Running::start(status(&app, upload(http1.body(3 * MIB))))));
+    sleep(secs(1)).await;
+    let request = Request::post("/").version(http::Version::HTTP_2).body(http2.body(MIB)).unwrap();
+    let _last = Running::start(status(&app, request));
+    sleep(secs(1)).await;
+    assert_eq!(http2.bytes_read(), MIB);
+}
