@@ -78,6 +78,9 @@ fn instance(shop: &Arc<Shop>, store: &MemoryStore, options: &Options) -> Result<
             Some(url) => Locker::new(RedisStore::new(url)?, "stampede:")?,
             None => Locker::new(store.clone(), "stampede:")?,
         };
+        // The burst of requests can keep a small machine too busy to read Redis's replies in time.
+        let locker = locker
+            .with_settings(locker.settings().to_builder().command_timeout(Duration::from_secs(5)).build()?);
         let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<usize>("id")?);
         // A disconnect must not release the lock in the middle of a write.
         ship = ship.route_layer(locks.on_disconnect(OnDisconnect::RunToEnd));

@@ -22,7 +22,7 @@ const LONGEST_FILL: Duration = Duration::from_secs(300);
 pub(crate) fn router(locker: &Locker, options: &Options) -> Result<Router, ConfigError> {
     // If the filling process is killed, requests wait until its lock has expired, and one takes over.
     let settings = locker.settings();
-    let ttl = settings.ttl().min(Duration::from_secs(3));
+    let ttl = settings.ttl().min((6 * settings.command_timeout()).max(Duration::from_secs(3)));
     let max_wait = (ttl + settings.max_wait()).min(Duration::from_secs(3600));
     let locker =
         locker.with_name("catalog").with_settings(settings.to_builder().ttl(ttl).max_wait(max_wait).build()?);

@@ -95,7 +95,8 @@ pub(crate) async fn check_lock_is_released<S: LockStore>(
 ) {
     for number in 1.. {
         let store = new_store();
-        let settings = LockSettings::builder().ttl(secs(60)).max_wait(secs(5)).build().unwrap();
+        let settings =
+            LockSettings::builder().ttl(secs(60)).max_wait(secs(5)).command_timeout(secs(5)).build().unwrap();
         let locker = Locker::builder(store.isolated(), "").settings(settings).build().unwrap();
         let recorder = PanickingRecorder::once_at(number);
         let _recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder.clone())));

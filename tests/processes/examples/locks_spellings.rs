@@ -1,6 +1,6 @@
 //! `locks` finds a key whose parts contain characters that are stored with escapes.
 
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::LockKey;
@@ -11,7 +11,7 @@ use super::{failure, output};
 #[tokio::test]
 async fn key_is_shown_and_released_as_a_request_spells_it() {
     let redis = RedisServer::start().await;
-    let locker = default_locker(&redis.url(), "shop");
+    let locker = tolerant_locker(&redis.url(), "shop");
     for parts in [
         &["order", "urn:x:1"][..],
         &["acme:eu", "order", "urn:x:2", "items"],

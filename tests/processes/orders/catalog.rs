@@ -84,7 +84,7 @@ async fn cache_works_over_tls() {
 #[tokio::test]
 async fn waiting_request_takes_over_from_a_killed_instance() {
     let redis = RedisServer::start().await;
-    let start = || Orders::on(&redis).max_wait("10s").start();
+    let start = || Orders::on(&redis).ttl("6s").max_wait("10s").start();
     let (mut a, b) = tokio::join!(start(), start());
     let http = a.http.clone();
     let _filler = Running::start(async move { http.send(Method::GET, "/catalog/1?work_ms=60000").await });

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use axum::{Router, http::Method, http::StatusCode, routing::post};
 use test_support::eventually::{eventually, secs};
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, RouteKey, lock_key};
 
@@ -30,7 +30,7 @@ async fn send_text_message() -> Result<(), StatusCode> {
 const CODE: &str = "/users/7/code";
 
 async fn instance(redis: &RedisServer) -> (Locker, Server) {
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     (locker.clone(), Server::start(one_code_a_minute(locker).unwrap()).await)
 }
 

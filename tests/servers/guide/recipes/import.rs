@@ -4,7 +4,7 @@ use std::{num::NonZeroU8, time::Duration};
 
 use axum::{BoxError, Router, extract::Path, routing::post};
 use test_support::eventually::{eventually, ms, secs};
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, OnDisconnect, lock_key};
@@ -53,7 +53,7 @@ async fn import() {
 }
 
 async fn instance(redis: &RedisServer) -> (Locker, Server) {
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     (locker.clone(), Server::start(routes(locker)).await)
 }
 

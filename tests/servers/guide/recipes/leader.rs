@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use test_support::eventually::{eventually, secs};
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
 use tower_redis_lock::{KeyError, Leadership, Locker, lock_key};
@@ -51,7 +51,7 @@ async fn send_next_batch(db: &Database) -> std::io::Result<()> {
 }
 
 fn instance(redis: &RedisServer, name: &'static str) -> (Locker, Database) {
-    let (locker, db) = (default_locker(&redis.url(), "shop:"), Arc::new(name));
+    let (locker, db) = (tolerant_locker(&redis.url(), "shop:"), Arc::new(name));
     start_relay(&locker, Arc::clone(&db)).unwrap();
     (locker, db)
 }

@@ -7,7 +7,7 @@ use axum::routing::{MethodRouter, post};
 use axum::{Extension, Router, extract::Request, response::Response};
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, secs};
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
 
@@ -51,7 +51,7 @@ async fn shop(route: MethodRouter) -> Server {
 }
 
 async fn instance(redis: &RedisServer) -> (Locker, Server) {
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     (locker.clone(), shop(pay_route(payments(locker).unwrap())).await)
 }
 
@@ -74,7 +74,7 @@ async fn retry_after_a_disconnect_does_not_charge_again() {
 #[tokio::test]
 async fn panic_for_a_task_local_of_an_outer_layer_is_logged_with_its_cause_and_frees_the_lock() {
     let (redis, log) = (RedisServer::start().await, Logged::start());
-    let locks = payments(default_locker(&redis.url(), "shop:")).unwrap().name("payments");
+    let locks = payments(tolerant_locker(&redis.url(), "shop:")).unwrap().name("payments");
     let shop = shop(post(pay).route_layer(locks).route_layer(from_fn(enter_user))).await;
     shop.disconnect_during(PAY).await;
     Work::end(End::Success);
