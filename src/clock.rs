@@ -1,8 +1,8 @@
 //! All clocks that this crate reads.
 //!
-//! Lock deadlines use a monotonic clock that includes the time for which the machine is suspended (`CLOCK_BOOTTIME`
-//! on Linux). Otherwise, a process that was suspended for longer than the ttl would still treat its lock as held.
-//! Tests with paused time use [`Clock::tokio`].
+//! Lock deadlines use a monotonic clock that includes the time for which the machine is suspended
+//! (`CLOCK_BOOTTIME` on Linux). Otherwise, a process that was suspended for longer than the TTL
+//! would still treat its lock as held. Tests with paused time use [`Clock::tokio`].
 
 #![allow(clippy::disallowed_methods, reason = "other modules read clocks through this one")]
 
@@ -20,7 +20,7 @@ enum Source {
     System,
     Tokio {
         origin: tokio::time::Instant,
-        /// The date and time at `origin`, if the test has chosen one.
+        /// The date and time at `origin`, if the test chose one.
         date: Option<WallTime>,
     },
 }
@@ -38,9 +38,9 @@ impl Clock {
         Self(Source::Tokio { origin: tokio::time::Instant::now(), date: None })
     }
 
-    /// As [`tokio`](Self::tokio), but schedules take `now` as the current date and time. A test of a job
-    /// then does not depend on the hour at which it runs. Give clones of one clock to all lockers of
-    /// the test, so that they agree on the time.
+    /// Like [`tokio`](Self::tokio), but schedules take `now` as the current date and time. A test
+    /// of a job then does not depend on the hour at which it runs. Give clones of one clock to all
+    /// lockers of the test, so that they agree on the time.
     pub fn tokio_at(now: std::time::SystemTime) -> Self {
         Self(Source::Tokio { origin: tokio::time::Instant::now(), date: Some(now) })
     }
@@ -89,19 +89,19 @@ fn uptime() -> Duration {
     Duration::from_secs(24 * 60 * 60) + FIRST_READING.elapsed()
 }
 
-/// A time of the wall clock, which can jump. It is for display and schedules, never for deadlines.
+/// A wall-clock time, which can jump. Use it for display and schedules, never for deadlines.
 pub(crate) type WallTime = std::time::SystemTime;
 
 pub(crate) fn wall_time() -> WallTime {
     WallTime::now()
 }
 
-/// Time since 1970; zero if it is earlier.
+/// The duration from 1970 to `time`, or zero if `time` is before 1970.
 pub(crate) fn since_1970(time: WallTime) -> Duration {
     time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default()
 }
 
-/// The time at this distance from 1970, if the system can express it.
+/// The time `elapsed` after the start of 1970, or `None` if the system cannot represent it.
 pub(crate) fn from_1970(elapsed: Duration) -> Option<WallTime> {
     std::time::UNIX_EPOCH.checked_add(elapsed)
 }
@@ -113,7 +113,7 @@ pub(crate) fn unix_millis(time: WallTime) -> u64 {
     u64::try_from(since_1970(time).as_millis()).map_or(MOST, |millis| millis.min(MOST))
 }
 
-/// The opposite of [`unix_millis`].
+/// The inverse of [`unix_millis`].
 pub(crate) fn from_unix_millis(millis: u64) -> WallTime {
     from_1970(Duration::from_millis(millis)).unwrap_or(std::time::UNIX_EPOCH)
 }
@@ -123,8 +123,8 @@ pub(crate) fn unix_micros() -> u64 {
     u64::try_from(since_1970(wall_time()).as_micros()).unwrap_or(u64::MAX)
 }
 
-/// A [`Moment`] that may be missing. Unlike an `Option<Moment>`, it needs no further space, which
-/// counts in the state of each held lock.
+/// A [`Moment`] that may be missing. Unlike an `Option<Moment>`, it is no larger than a `Moment`,
+/// which keeps the state of each held lock small.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OptionalMoment(Option<NonZeroU64>);
 
@@ -141,7 +141,7 @@ impl OptionalMoment {
     }
 }
 
-/// A time of a [`Clock`], in nanoseconds. All system clocks have the same origin. Each tokio
+/// A reading of a [`Clock`], in nanoseconds. All system clocks have the same origin. Each tokio
 /// clock has its own, so do not compare its times with those of another clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Moment(pub(crate) u64);
@@ -149,7 +149,8 @@ pub(crate) struct Moment(pub(crate) u64);
 impl Moment {
     /// The start of the clock. No reading is earlier, so as a deadline it has always passed.
     pub(crate) const ORIGIN: Self = Self(0);
-    /// A time that never comes, for values in which an `Option` would make each held lock larger.
+    /// A time that is never reached. Used instead of `None` where an `Option` would make the state
+    /// of each held lock larger.
     pub(crate) const NEVER: Self = Self(u64::MAX);
 
     /// Time from `earlier` to `self`; zero if `earlier` is later.

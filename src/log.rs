@@ -1,7 +1,8 @@
-//! Calls of the application's log subscriber, which can block and can panic.
+//! Calls the application's log subscriber safely, although it may block or panic.
 //!
 //! The thread that renews locks never calls the subscriber, because a blocked log would let its
-//! locks expire. It queues its lines for a writer thread, which exists only while there are lines.
+//! locks expire. That thread queues its lines for a writer thread, which exists only while there
+//! are lines.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -10,8 +11,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The most lines that may wait for the writer thread. Further lines are dropped, so that a blocked
-/// log costs at most some tens of MB.
+/// The maximum number of lines that may wait for the writer thread. Additional lines are dropped,
+/// so that a blocked log costs at most some tens of MB.
 const MAX_WAITING: usize = 100_000;
 /// How long the writer waits for more lines before it ends. A burst then needs only one thread.
 const LINGER: Duration = Duration::from_millis(5);
@@ -32,8 +33,8 @@ pub(crate) fn never_block_this_thread() {
     MUST_NOT_BLOCK.set(true);
 }
 
-/// Calls `log` at once, or queues it for the writer thread if this thread must not block. A panic
-/// in `log` does not reach the caller.
+/// Calls `log` immediately, or queues it for the writer thread if this thread must not block. A
+/// panic in `log` does not reach the caller.
 pub(crate) fn write(log: impl FnOnce() + Send + 'static) {
     if !MUST_NOT_BLOCK.get() {
         return drop(catch_unwind(AssertUnwindSafe(log)));

@@ -1,4 +1,5 @@
-//! The mutex of the table of claims: parking_lot's, or shuttle's in the tests that explore interleavings of threads.
+//! The mutex for the table of this process's lock requests. Normally this is parking_lot's mutex.
+//! Tests that explore thread interleavings use shuttle's instead.
 
 #[cfg(not(all(test, tower_lock_shuttle)))]
 pub(crate) use parking_lot::Mutex;
@@ -12,7 +13,7 @@ mod shuttled {
 
     use shuttle::sync::MutexGuard;
 
-    /// Like parking_lot's: without poisoning.
+    /// Wraps shuttle's mutex to ignore poisoning, as parking_lot's mutex does.
     #[derive(Debug, Default)]
     pub(crate) struct Mutex<T>(shuttle::sync::Mutex<T>);
 

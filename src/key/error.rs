@@ -22,7 +22,8 @@ pub enum KeyError {
 }
 
 impl KeyError {
-    /// Whether the client can correct the request. Otherwise, the application has to be corrected.
+    /// Whether the client can fix the error by correcting its request. If `false`, the fault is in
+    /// the application.
     pub fn is_fault_of_client(&self) -> bool {
         !matches!(self, Self::Application(_))
     }

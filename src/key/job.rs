@@ -16,8 +16,8 @@ const KEYED: &[u8] = b"job:::";
 
 impl LockKey {
     /// The key that each run of the job `name` holds, see
-    /// [`Locker::run_on_schedule`](crate::Locker::run_on_schedule). Take it for a run by hand, so that
-    /// no scheduled run overlaps with it.
+    /// [`Locker::run_on_schedule`](crate::Locker::run_on_schedule). Acquire it for a manual run, so
+    /// that no scheduled run overlaps with it.
     ///
     /// ```
     /// # use tower_redis_lock::{LockKey, Locker, MemoryStore};
@@ -32,19 +32,20 @@ impl LockKey {
     /// # }
     /// ```
     ///
-    /// A run by hand is not recorded, so it does not replace the run of a tick.
+    /// A manual run is not recorded, so the scheduled run still takes place.
     pub fn of_job(name: &str) -> Self {
         let mut bytes = NAMED.to_vec();
         escape_into(&mut bytes, name.as_bytes());
         Self::of(bytes.into(), Text::Raw)
     }
 
-    /// The key of the record of the job whose runs hold this key.
+    /// Given a job's lock key, returns the key that stores the job's record (its persistent state).
     pub(crate) fn job_record(&self) -> Self {
         self.beside_job("record")
     }
 
-    /// The key of the mark of one tick of the job whose runs hold this key.
+    /// Given a job's lock key, returns the key that marks the job's run for the scheduled time
+    /// `tick` as taken.
     pub(crate) fn job_mark(&self, tick: u64) -> Self {
         self.beside_job(&tick.to_string())
     }

@@ -1,4 +1,4 @@
-//! Keys of over 256 bytes: how they are shortened, and what they may cost.
+//! Keys of over 256 bytes: how they are shortened, and how their memory and CPU use is limited.
 //!
 //! A client can repeat one long part in many keys, which costs memory and CPU time. To limit the
 //! memory, shortened keys keep their full text only within a budget ([`WholeText`]). To limit the
@@ -15,10 +15,10 @@ use sha2::{Digest, Sha256};
 
 use super::error::KeyError;
 
-/// Longest key that is kept as it is, in bytes. Usual identifiers fit, and a command stays small.
-/// The number is part of the stored format.
+/// The maximum length of a key that is stored without shortening, in bytes. Typical identifiers
+/// fit, and a command stays small. The number is part of the stored format.
 pub(super) const MAX_LEN: usize = 256;
-/// SHA-256 in hexadecimal.
+/// The length of a SHA-256 digest in hexadecimal.
 const DIGEST_LEN: usize = 64;
 
 /// The first [`MAX_LEN`] bytes of `text`, `#` and its digest.
@@ -55,15 +55,17 @@ pub(super) fn warn_of_shortening(length: usize) {
 /// The escaped parts of a shortened key. Only [`LockKey::join`](super::LockKey::join) needs them.
 pub(super) struct WholeText(pub(super) Box<[u8]>);
 
-/// A text up to this length is always kept, because it needs only about as much memory as the lock
-/// of its key.
+/// A shortened key always keeps its full text up to this length, because such a text needs only
+/// about as much memory as the lock itself.
 const ALWAYS_KEPT: usize = 1024;
-/// The budget of the process for longer texts, in bytes. A key whose text does not fit cannot be
-/// joined. The size equals the default of `max_buffered`, the other memory that clients can fill.
+/// The process-wide memory budget, in bytes, for full key texts longer than `ALWAYS_KEPT`. A key
+/// whose text does not fit cannot be joined with other keys. The size equals the default of
+/// `max_buffered`, the other memory budget that clients can fill.
 const MAX_KEPT: usize = 64 * 1024 * 1024;
-/// A key function keeps a text only while all kept texts together stay within this size, the
-/// default limit of one body. Its keys are rarely joined, and clients could otherwise fill the
-/// whole budget with them, leaving no room for keys that are.
+/// The lower budget for keys built in a key function: they keep their full text only while all kept
+/// texts total at most this size, the default size limit of a request body. Such keys are rarely
+/// joined. Without this limit, clients could fill the whole budget with them and leave no room for
+/// keys that have to be joined.
 const MAX_KEPT_BY_KEY_FUNCTIONS: usize = 2 * 1024 * 1024;
 /// The total size of the texts over [`ALWAYS_KEPT`] bytes that exist now.
 static KEPT: AtomicUsize = AtomicUsize::new(0);
@@ -74,7 +76,7 @@ tokio::task_local! {
 }
 
 /// Runs `build`, and lets every key that it builds keep its full text, even beyond the budget. The
-/// caller joins and drops these keys at once, so they use the memory only briefly.
+/// caller joins and drops these keys immediately, so they use the memory only briefly.
 pub(crate) fn keeping_texts<T>(build: impl FnOnce() -> T) -> T {
     KEEP_UP_TO.sync_scope(usize::MAX, build)
 }
@@ -105,7 +107,7 @@ impl Drop for WholeText {
 pub(crate) const MAX_HASHED: usize = 16 * 1024 * 1024;
 
 /// How many more long keys a request may build, and how many more bytes it may hash. A field
-/// becomes `None` when it is exceeded. Further long keys are refused only when both are `None`.
+/// becomes `None` when it is exceeded. Additional long keys are refused only when both are `None`.
 #[derive(Clone, Copy)]
 struct Allowance {
     keys: Option<usize>,
@@ -119,8 +121,8 @@ tokio::task_local! {
 /// Runs `work`, and limits the long keys that it builds: up to `keys` of any length, or any number
 /// that together have at most [`MAX_HASHED`] bytes.
 ///
-/// Returns `None` if `work` has exceeded the limit. Its output is dropped then: it may have ignored
-/// the errors, and the request would run with some of its locks missing.
+/// Returns `None` if `work` exceeded the limit. Its output is dropped then: it may have ignored the
+/// errors, and the request would run with some of its locks missing.
 pub(crate) fn with_allowance<F: Future>(keys: usize, work: F) -> impl Future<Output = Option<F::Output>> {
     let allowance = Allowance { keys: Some(keys), bytes: Some(MAX_HASHED) };
     let work = async {
@@ -141,7 +143,7 @@ pub(super) fn check_allowance() -> Result<(), KeyError> {
 }
 
 /// Subtracts one key of `length` bytes from the allowance, before the key is hashed or copied.
-/// Fails if the allowance is used up. Outside of [`with_allowance`], there is no limit.
+/// Fails if the allowance is used up. Outside [`with_allowance`], there is no limit.
 pub(super) fn spend(length: usize) -> Result<(), KeyError> {
     let _ = ALLOWANCE.try_with(|left| {
         let Allowance { keys, bytes } = left.get();
@@ -155,7 +157,8 @@ pub(super) fn spend(length: usize) -> Result<(), KeyError> {
 mod tests {
     use super::*;
 
-    /// No other unit test needs a text of over 1 KiB, so this one may fill the budget.
+    /// No other unit test needs a key text of over 1 KiB, so this one may fill the process-wide
+    /// memory budget.
     #[test]
     fn texts_beyond_64_mib_are_kept_only_if_they_are_short_or_joined_at_once() {
         let keep = |mib: usize| WholeText::keep(vec![0; mib * 1024 * 1024]);

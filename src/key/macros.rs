@@ -1,9 +1,9 @@
 //! [`lock_key!`](crate::lock_key).
 
-/// Builds a [`LockKey`](crate::LockKey) from texts, numbers, UUIDs, and other values that
+/// Builds a [`LockKey`](crate::LockKey) from strings, numbers, UUIDs, and other values that
 /// implement [`Display`](std::fmt::Display). The parts are borrowed.
 ///
-/// The result is that of [`LockKey::from_parts`](crate::LockKey::from_parts): the key, or
+/// Returns the same as [`LockKey::from_parts`](crate::LockKey::from_parts): the key, or
 /// [`KeyError::Missing`](crate::KeyError::Missing) if a part is empty.
 ///
 /// ```
@@ -15,7 +15,7 @@
 /// ```
 ///
 /// A part is not a format string. A literal with a colon or a brace does not compile, because it
-/// would be escaped, and name another lock than the same text in a `RouteKey`:
+/// would be escaped, and name a different lock from the same text in a `RouteKey`:
 ///
 /// ```compile_fail,E0080
 /// let key = tower_redis_lock::lock_key!("order:{}", 42);

@@ -1,4 +1,5 @@
-//! Keys with a limit: several holders at a time, each of which holds one place.
+//! Semaphores: a key with a limit has several concurrent holders, each of which holds one *place*
+//! (permit).
 
 use std::num::NonZeroU8;
 use std::sync::Arc;
@@ -6,7 +7,8 @@ use std::sync::Arc;
 use super::LockKey;
 
 impl LockKey {
-    /// The same key for up to `limit` holders at a time, across all instances of the service.
+    /// Turns the key into a distributed semaphore: up to `limit` callers can hold it concurrently,
+    /// across all instances of the service. Each holds one *place* (permit).
     ///
     /// ```
     /// use std::num::NonZeroU8;
@@ -41,10 +43,12 @@ impl LockKey {
         self
     }
 
-    /// The places of a key with a limit. Each is an ordinary key, and the first one is the key without its limit.
+    /// The places (permits) of a key with a limit. Each is an ordinary key, and the first one is
+    /// the key without its limit.
     ///
-    /// A job that takes all of them with [`Locker::acquire_all`](crate::Locker::acquire_all) runs alone. Its limit must not
-    /// be lower than that of the others, so raise it in the job first and lower it there last.
+    /// A job that acquires all of them with [`Locker::acquire_all`](crate::Locker::acquire_all)
+    /// runs alone. The job's limit must be at least as high as every other caller's. When you raise
+    /// the limit, update the job first. When you lower it, update the job last.
     pub fn places(&self) -> Vec<Self> {
         let Some(limit) = self.limit() else { return vec![self.clone()] };
         (1..=limit.get()).map(|number| self.place(number)).collect()

@@ -6,7 +6,7 @@
 use std::iter::once;
 use std::sync::LazyLock;
 
-/// Fixed by Redis Cluster.
+/// The number of hash slots in every Redis Cluster.
 const SLOTS: u16 = 16_384;
 
 /// A name that starts with `head` and is in the same slot as `key`. Different keys give different names.
@@ -17,9 +17,9 @@ pub(crate) fn beside(head: &[u8], key: &[u8]) -> Vec<u8> {
         return name;
     }
     let wanted = slot(key);
-    // The simple name is in another slot. Use a number of the wanted slot as the hash tag instead.
-    // The known number fits unless `head` has a brace; then the search tries others. The final `}`
-    // keeps this name distinct from the simple names above.
+    // The name built above hashes to the wrong slot, so use as the hash tag a number that hashes to
+    // the right one. The precomputed number works unless `head` contains a brace, in which case
+    // other numbers are tried. The final `}` keeps this name distinct from the names built above.
     let numbered = |number: u32| [head, format!("{{{number}}}").as_bytes(), key, b"}"].concat();
     let known = number_in(usize::from(wanted));
     once(known).chain(0..).map(numbered).find(|name| slot(name) == wanted).unwrap_or_default()
@@ -69,7 +69,7 @@ fn crc16(bytes: &[u8]) -> u16 {
     })
 }
 
-/// The checksum of each byte.
+/// The CRC lookup table, indexed by byte value.
 static CRC16: [u16; 256] = {
     let mut table = [0; 256];
     let mut byte = 0;
@@ -112,7 +112,8 @@ mod tests {
         }
     }
 
-    /// A search can take thousands of attempts, so none may hash the key, which a client chooses.
+    /// Finding a name in the right slot can take thousands of attempts. They must not hash the key
+    /// itself, because a client chooses the key and can make it long.
     #[test]
     fn search_for_a_name_hashes_only_a_number() {
         for key in ["x{y", "x}y", "{}"] {
@@ -122,7 +123,8 @@ mod tests {
         }
     }
 
-    /// Clients may choose keys with a brace, and one key with a limit needs up to 255 names.
+    /// Finding a name must be fast: clients may choose keys that contain a brace, and one `at_most`
+    /// key needs up to 255 names.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "modules of one level do not import each other")]
     fn thousand_names_for_keys_with_one_brace_are_found_within_two_seconds() {

@@ -1,28 +1,28 @@
-//! What is checked at start-up.
+//! The parameters of the startup check.
 
 use std::time::Duration;
 
-/// What [`Locker::check`](crate::Locker::check) asks of a store.
+/// The parameters that [`Locker::check`](crate::Locker::check) passes to a store.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Check<'a> {
-    /// The beginning of all keys.
+    /// The prefix of all the locker's keys.
     pub prefix: &'a [u8],
-    /// The locker's time limit of one command.
+    /// The locker's timeout for one command.
     pub command_timeout: Duration,
     /// Whether the check fails if the store has no fencing tokens.
     pub needs_fencing: bool,
 }
 
 impl<'a> Check<'a> {
-    /// The check of a locker with the default settings.
+    /// The parameters for a locker with this prefix and the default settings.
     pub const fn new(prefix: &'a [u8]) -> Self {
         Self { prefix, command_timeout: Duration::from_millis(500), needs_fencing: true }
     }
 }
 
 /// Describes what is suspicious about a key prefix: it is empty, or contains a character such as a
-/// quote or a line end that a file or a shell has probably left in it. `None` if it looks right.
+/// quote or a line break that a file or a shell probably left in it. `None` if it looks right.
 pub(crate) fn prefix_problem(prefix: &[u8]) -> Option<String> {
     if prefix.is_empty() {
         return Some("is empty".to_owned());

@@ -1,4 +1,4 @@
-//! Configuration that cannot be used.
+//! The error for invalid configuration.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -23,12 +23,12 @@ impl ConfigError {
         Self { source: Some(Arc::new(source)), ..self }
     }
 
-    /// The setting, as its method or argument is called.
+    /// The name of the invalid setting, which is the name of its method or argument.
     pub fn field(&self) -> &str {
         &self.field
     }
 
-    /// The rule that it breaks.
+    /// The rule that the setting breaks.
     pub fn rule(&self) -> &str {
         &self.rule
     }

@@ -9,21 +9,22 @@ use crate::key::LockKey;
 /// The holder of a lock, as the store reports it. For logs and operators, not for clients.
 ///
 /// `Display` is safe to log. It shows the first eight digits of a token and its label
-/// (`3f9a1c22… orders-7f9c/req-81`). If another program has stored other text in the key, it shows the first half, up to
-/// 20 characters (`"cron o"…`), because the text may be that program's secret token.
+/// (`3f9a1c22… orders-7f9c/req-81`). If another program stored other text in the key, it shows the
+/// first half, up to 20 characters (`"cron o"…`), because the text may be that program's secret
+/// token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Holder {
     token: Option<OwnerToken>,
     remaining: Option<Duration>,
     in_this_process: bool,
     key: Option<LockKey>,
-    /// The position in the store's queue of the waiter whose attempt this holder has blocked,
-    /// counted from 1. Zero if that waiter has no entry in the queue.
+    /// When this `Holder` is the result of a refused attempt: the refused waiter's position in the
+    /// store's queue, counted from 1. Zero if the waiter is not in the queue.
     pub(crate) position: u8,
 }
 
-/// If another program has stored its own text in a lock's key, logs show at most this many
-/// characters of it: enough to recognise a name, and too few to reveal a secret token.
+/// If another program stored its own text in a lock's key, logs show at most this many characters
+/// of it: enough to recognise a name, and too few to reveal a secret token.
 const SHOWN: usize = 20;
 
 impl Holder {
@@ -104,8 +105,8 @@ impl fmt::Display for Holder {
         match &self.token {
             None => f.write_str("unknown"),
             Some(token) if token.is_finished() => {
-                // The mark comes before the token. After it, the mark could be confused with the
-                // label, which can be any text.
+                // Write "(finished)" before the token. After the token, it could be mistaken for
+                // part of the label, which can be any text.
                 f.write_str("(finished) ")?;
                 token.show(f)
             }

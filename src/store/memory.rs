@@ -50,7 +50,7 @@ impl Entry {
 const MIN_SWEEP: usize = 1024;
 
 impl MemoryStore {
-    /// An empty store on the system's clock.
+    /// An empty store that uses the system's clock.
     pub fn new() -> Self {
         Self::with_clock(Clock::system())
     }

@@ -1,4 +1,4 @@
-//! What the engine learns about restarts and fail-overs of a store's server.
+//! Reports restarts and failovers of a store's server to the lock engine.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use crate::clock::Moment;
 #[derive(Debug)]
 pub struct ServerMonitor {
     pub(super) server: Arc<dyn Monitored>,
-    /// A counter that the store increases whenever all held locks have to be renewed at once. A
+    /// A counter that the store increases whenever all held locks have to be renewed immediately. A
     /// notification without an increase asks for the retry of just one failed renewal.
     pub(super) changes: watch::Receiver<u64>,
     pub(super) seen: u64,
 }
 
-/// Which held locks the engine has to renew at once, to find out whether they are still there.
+/// Which held locks the engine has to renew immediately, to find out whether they are still there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recheck {
     /// Renew all held locks, because the server may have been restarted or replaced and have lost
@@ -38,25 +38,27 @@ pub(super) trait Monitored: Debug + Send + Sync {
 }
 
 impl ServerMonitor {
-    /// For how long new work has to wait after a restart or fail-over, so that earlier holders can
-    /// notice that their locks are lost. Usually zero.
+    /// The remaining start delay: how long new work has to wait after a restart or failover, so
+    /// that earlier holders can notice that their locks are lost. Usually zero.
     pub(crate) fn start_delay(&self) -> Duration {
         self.server.start_delay()
     }
 
-    /// For how long the work of a call has to wait that found its lock held at `found_held_at`, a time
-    /// of the system's clock. `attempts` are those of the acquisition that has now got the lock.
+    /// The start delay for a standby: a caller that found the lock held at `found_held_at` (on the
+    /// system clock) and has now acquired it. The lock may have become free only because of a
+    /// failover. `attempts` belongs to the successful acquisition, and identifies the connection
+    /// that granted the lock.
     pub(crate) fn delay_of_standby(&self, found_held_at: Moment, attempts: &Unanswered) -> Duration {
         attempts.answered_by().map_or(Duration::ZERO, |by| self.server.delay_of_standby(found_held_at, by))
     }
 
     /// Returns a future that keeps reconnecting to the server, or to the new master after a
-    /// fail-over, so that holders notice a restart quickly. It runs until it is dropped.
+    /// failover, so that holders notice a restart quickly. It runs until it is dropped.
     pub(crate) fn follow(&self) -> BoxFuture<'static, ()> {
         self.server.follow()
     }
 
-    /// Waits until the store asks for held locks to be renewed at once, and returns which ones.
+    /// Waits until the store asks for held locks to be renewed immediately, and returns which ones.
     /// Cancel safe.
     pub(crate) async fn changed(&mut self) -> Recheck {
         // `changed` cannot fail, because `self.server` keeps the sender of the channel alive.

@@ -9,12 +9,12 @@ use crate::clock::Moment;
 
 type Connection = Arc<dyn Any + Send + Sync>;
 
-/// The connections that may still deliver attempts of one acquisition that were not answered.
+/// The connections that may still deliver an acquisition's unanswered attempts to the server.
 ///
-/// The acquisition owns this list and passes it to each attempt. If a command can still be executed after its
-/// time-out, the store adds the connection on which it was sent. [`clean_up`](super::LockStore::clean_up) then uses
-/// that connection again, so that it cannot overtake the attempt. Dropping the list drops the connections. An empty
-/// list allocates nothing.
+/// The acquisition owns this list and passes it to each attempt. If a command can still be executed
+/// after its timeout, the store adds the connection on which it was sent.
+/// [`clean_up`](super::LockStore::clean_up) then uses that connection again, so that it cannot
+/// overtake the attempt. Dropping the list drops the connections. An empty list allocates nothing.
 pub struct Unanswered {
     #[expect(clippy::box_collection, reason = "each held lock has a list, which is nearly always empty")]
     connections: Mutex<Option<Box<Vec<Connection>>>>,
@@ -57,14 +57,15 @@ impl Unanswered {
         Self { connections, answered_by: self.answered_by.load(Ordering::Relaxed).into() }
     }
 
-    /// Whether a `RedisStore` has got the answer to an attempt. The acquisition may not have seen that
-    /// answer, if it was dropped inside a store that wraps the `RedisStore`.
+    /// Whether a `RedisStore` received the reply to an attempt. The acquisition may not have seen
+    /// that reply, if it was dropped inside a store that wraps the `RedisStore`.
     pub(crate) fn has_reached_redis(&self) -> bool {
         self.answered_by().is_some()
     }
 
-    /// Identifies the connection on which Redis has last answered an attempt of this acquisition, by
-    /// the time at which that connection answered its first attempt of any acquisition.
+    /// Identifies the connection that received the latest reply to an attempt of this acquisition.
+    /// The value is the time at which that connection first received a reply to any attempt, which
+    /// shows how new the connection is.
     pub(crate) fn answered_by(&self) -> Option<Moment> {
         Some(Moment(self.answered_by.load(Ordering::Relaxed))).filter(|moment| *moment != Moment::NEVER)
     }

@@ -1,4 +1,4 @@
-//! Watches: the store pushes changes of a key, so that they need not be polled.
+//! Watches: the store pushes changes of a key, so that the key need not be polled.
 
 use std::fmt;
 use std::future::Future;
@@ -13,7 +13,7 @@ use crate::key::LockKey;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
-    /// The key was set, extended, deleted, evicted, or has expired.
+    /// The key was set, extended, deleted, evicted, or expired.
     Key(LockKey),
     /// Any key may have changed.
     All,
@@ -47,27 +47,27 @@ impl fmt::Debug for ChangeSink {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ownership {
-    /// The token holds it.
+    /// The token holds the lock.
     Ours,
-    /// Another token holds it.
+    /// Another token holds the lock.
     Other,
     /// The lock is free.
     Free,
 }
 
-/// The answer of [`KeyWatch::look`].
+/// The future returned by [`KeyWatch::look`].
 pub type Looking<'a> = Pin<Box<dyn Future<Output = Result<Ownership, StoreError>> + Send + 'a>>;
 
-/// An open watch.
+/// An open watch: a subscription through which the store reports changes of keys.
 pub trait KeyWatch: fmt::Debug + Send + Sync {
-    /// Returns who holds the lock, and reports the next change of the key. Further changes are reported only after another
-    /// call.
+    /// Returns who holds the lock, and reports the next change of the key. Later changes are
+    /// reported only after another call.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time. The key is then watched or not.
+    /// The future can be dropped at any time. The key may or may not be watched afterwards.
     fn look<'a>(&'a self, owned: Owned<'a>) -> Looking<'a>;
 }
 
-/// The result of opening a watch: `None` if the store does not push.
+/// The result of opening a watch: `None` if the store does not push notifications.
 pub type OpenedWatch = Result<Option<Arc<dyn KeyWatch>>, StoreError>;

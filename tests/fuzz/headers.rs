@@ -1,4 +1,4 @@
-//! Headers: the time-out of gRPC, keys and labels.
+//! Fuzzes the parsing of header values into gRPC timeouts, lock keys and owner labels.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Values of locks, as any program can store them: what is logged has no control characters, and no token.
+//! Fuzzes the values that any program may store in a lock's key. The logged text must contain no
+//! control characters and no complete token.
 
 #![no_main]
 

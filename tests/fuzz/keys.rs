@@ -1,4 +1,5 @@
-//! Lock keys: different parts never give the same key, because the parts can be read from it.
+//! Fuzzes lock keys. The parts must be recoverable from the key, which shows that different parts
+//! never give the same key.
 
 #![no_main]
 

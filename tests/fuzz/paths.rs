@@ -1,4 +1,5 @@
-//! Keys of request paths: they are made of the values that the handler gets, with axum's router and without it.
+//! Fuzzes keys derived from request paths. A key must consist of the same values that the handler
+//! receives, with or without axum's router.
 
 #![no_main]
 

@@ -1,5 +1,5 @@
-//! Replies of Redis: the result does not depend on where the connection cuts them, and it is
-//! that of the `redis` crate.
+//! Fuzzes the parser for Redis replies. The result must not depend on how the input is split into
+//! reads, and must match the result of the `redis` crate.
 
 #![no_main]
 
@@ -10,7 +10,8 @@ use redis::{RedisResult, Value, parse_redis_value};
 #[path = "../../src/store/redis/protocol/parser.rs"]
 mod reply;
 
-/// The replies until the first error, the error, and what remains of the input.
+/// Returns the replies parsed before the first error, that error if any, and the number of unparsed
+/// bytes.
 fn parse<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> (Vec<Value>, RedisResult<()>, usize) {
     let (mut parser, mut input, mut replies) = (reply::Parser::default(), BytesMut::new(), Vec::new());
     for piece in pieces {
@@ -31,7 +32,8 @@ fuzz_target!(|input: (u8, &[u8])| {
     let whole = parse([bytes].into_iter());
     assert_eq!(parse(bytes.chunks(usize::from(size) + 1)), whole);
     assert_eq!(parse(bytes.chunks(1)), whole);
-    // Sets, verbatim strings and pushes are read as simpler values.
+    // Skip the comparison for sets, verbatim strings and push messages, which our parser reads as
+    // simpler values than the `redis` crate does.
     if let Some(first) = whole.0.first()
         && !bytes.iter().any(|byte| b"~=>".contains(byte))
         && let Ok(expected) = parse_redis_value(bytes)

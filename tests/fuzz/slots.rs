@@ -1,4 +1,5 @@
-//! Names of further keys: they are in the slot of their key, and different keys give different names.
+//! Fuzzes the names of a lock's additional keys. Each must be in the same cluster slot as the
+//! lock's key, and different keys must give different names.
 
 #![no_main]
 

@@ -1,4 +1,5 @@
-//! Key templates: each one is refused, or gives the key that is made of its parts.
+//! Fuzzes key templates. A template must either be rejected, or give the same key as
+//! `LockKey::from_parts` does for its filled-in parts.
 
 #![no_main]
 
@@ -14,7 +15,7 @@ fuzz_target!(|input: (Vec<u8>, &str, &str)| {
     if value.is_empty() {
         return;
     }
-    // A part has one parameter at most.
+    // Each part of a valid template contains at most one parameter.
     let fill = |part: &str| match part.split_once("{a}") {
         Some((before, after)) => [before, value, after].concat(),
         None => part.replace("{b}", "second"),

@@ -1,4 +1,5 @@
-//! Servers that replies of a cluster or a sentinel name: they are those of the reply, and slots that do not exist are refused.
+//! Fuzzes the parsing of cluster and Sentinel replies. The parsed servers must match the reply, and
+//! slots that do not exist must be rejected.
 
 #![no_main]
 

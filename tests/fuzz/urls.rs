@@ -1,4 +1,5 @@
-//! Store URLs: no part of the URL reaches an error or the log, and an encoded password is accepted.
+//! Fuzzes store URLs. No part of a URL may appear in an error or the log, and any percent-encoded
+//! password must be accepted.
 
 #![no_main]
 

@@ -1,28 +1,30 @@
-//! Three holders of one lock, each of which asks for a fencing token.
+//! Models three successive holders of one lock, each of which asks for a fencing token.
 //!
-//! A fencing token is the time of the server, or one more than the last one if that is greater. In each run, Redis
-//! can lose the last number once, and its clock can be set back once, as when a replica with another clock becomes
-//! the master.
+//! A fencing token is the time of the server, or one more than the last one if that is greater. In
+//! each run, Redis can lose the last token once, and its clock can be set back once, as when a
+//! replica with a different clock becomes the master.
 
 use stateright::{Model, Property};
 
 use super::{check_all, is_broken};
 
 const HOLDERS: usize = 3;
-/// For how long the last number is stored after the clock has passed it, and how far the clock can be set back.
+/// How many ticks Redis keeps the last fencing token after its clock has passed the token's value.
+/// This is also the furthest that the clock can be set back.
 const MARGIN: u8 = 2;
 const END: u8 = 9;
 
-/// The rules that make the numbers grow. The tests remove one at a time.
+/// The rules that make fencing tokens increase. The tests remove one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Safeguard {
-    /// Only the holder of the lock gets a number.
+    /// Only the holder of the lock gets a fencing token.
     Owner,
-    /// A number is greater than the last one.
+    /// A new fencing token is greater than the last stored one.
     LastNumber,
-    /// The last number is stored for longer than until the clock has passed it.
+    /// Redis keeps the last fencing token for `MARGIN` ticks after its clock has passed the token's
+    /// value.
     Margin,
-    /// A number is at least the time of the server.
+    /// A fencing token is at least the server's current time.
     Clock,
 }
 
@@ -35,7 +37,7 @@ struct State {
     clock: u8,
     last_number: Option<u8>,
     holder: usize,
-    /// Of each holder, in their order.
+    /// The fencing token of each holder, in the order in which they held the lock.
     numbers: [Option<u8>; HOLDERS],
     lost_number: bool,
     clock_was_set_back: bool,
@@ -45,7 +47,8 @@ struct State {
 enum Action {
     Tick,
     NextHolder,
-    /// The command of a holder, which may have lost the lock since, reaches Redis.
+    /// This holder's request for a fencing token reaches Redis. The holder may have lost the lock
+    /// in the meantime.
     Fence(usize),
     LoseNumber,
     SetClockBack(u8),
@@ -62,7 +65,8 @@ impl Fencing {
         self.without != Some(safeguard)
     }
 
-    /// Each command takes time, so two of them never see the same clock.
+    /// Advances the server's clock. Each command takes one tick, so no two commands see the same
+    /// time.
     fn tick(&self, state: &mut State) {
         state.clock += 1;
         let margin = if self.has(Safeguard::Margin) { MARGIN } else { 0 };

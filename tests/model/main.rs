@@ -20,12 +20,13 @@ where
     M: Send + Sync + 'static,
 {
     let checker = model.checker().threads(2).spawn_bfs().join();
-    // Not `eprintln`, which is hidden while a test passes.
+    // Write to stderr directly, because the test harness hides the `eprintln` output of a passing
+    // test.
     let _ = writeln!(std::io::stderr(), "{name}: {} states", checker.unique_state_count());
     checker.assert_properties();
 }
 
-/// Whether a state violates the property.
+/// Whether any reachable state violates the property.
 fn is_broken<M>(property: &'static str, model: M) -> bool
 where
     M: Model<State: Clone + Debug + Hash + PartialEq + Send + Sync, Action: Clone + Debug + PartialEq>,

@@ -1,4 +1,5 @@
-//! Helpers of the contract's tests: a token with its key, and futures that are dropped early.
+//! Helpers for the contract tests: a contender for a lock, and a way to cancel a future after a
+//! given number of polls.
 
 use std::future::{Future, poll_fn};
 use std::task::Poll;
@@ -13,11 +14,11 @@ use crate::store::{
     StoreErrorKind, Unanswered,
 };
 
-/// A ttl that is longer than any test runs, for locks that must not expire.
+/// A TTL that is longer than any test runs, for locks that must not expire.
 pub(super) const LONG: Duration = Duration::from_secs(60);
-/// A ttl that is short enough for a test to wait until the lock expires.
+/// A TTL that is short enough for a test to wait until the lock expires.
 pub(super) const SHORT: Duration = Duration::from_millis(300);
-/// Time limit for each operation, so that a test cannot hang.
+/// Timeout for each operation, so that a test cannot hang.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
 /// By how much the clocks of store and test may differ over [`SHORT`].
 pub(super) const TOLERANCE: Duration = Duration::from_millis(20);
@@ -64,7 +65,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
         assert_eq!(acquired, Acquire::Acquired, "{:?} was not free", self.key);
     }
 
-    /// Makes an attempt that must be refused, and returns the remaining ttl that the store reports
+    /// Makes an attempt that must be refused, and returns the remaining TTL that the store reports
     /// for the holder.
     pub(super) async fn refused(&self) -> Duration {
         match self.acquire(LONG).await {
@@ -118,8 +119,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
         match self.store.clean_up(self.owned(), &self.unanswered).await {
             Ok(Release::Released | Release::Missing) => {}
             Ok(Release::NotOwned | Release::PassedOn) => panic!("{:?} is held by another token", self.key),
-            // The store has lost the connection, and cannot order the release after the acquire.
-            // Wait until a late acquire has arrived, and then release the lock.
+            // The store lost the connection, and cannot order the release after the acquire. Wait
+            // until a late acquire has arrived, and then release the lock.
             Err(error) if error.kind() == StoreErrorKind::Connect => {
                 sleep(SHORT).await;
                 self.release().await;

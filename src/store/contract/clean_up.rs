@@ -1,4 +1,4 @@
-//! Tests of operations that are dropped or not answered, and of the clean-up after them.
+//! Tests of operations that are dropped or not answered, and of the cleanup after them.
 
 use std::time::Duration;
 
@@ -7,18 +7,18 @@ use crate::store::{Acquire, Attempt, LockStore, Release, Renewal, StoreErrorKind
 
 const MOST_POLLS: usize = 200;
 
-/// A clean-up after a finished acquire releases the lock.
+/// A cleanup after a finished acquire releases the lock.
 pub async fn a_clean_up_releases_a_lock_that_was_acquired<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "clean-up");
     holder.lock(LONG).await;
-    // The attempt had an answer, so the clean-up may have nothing to do.
+    // The store answered the acquire, so the cleanup may have nothing to do.
     if holder.clean_up().await != Release::Released {
         assert_eq!(holder.release().await, Release::Released);
     }
     holder.rival().lock(LONG).await;
 }
 
-/// The acquire was dropped while its command was being sent or answered.
+/// A cleanup frees the lock after an acquire was dropped while its command was in flight.
 pub async fn a_clean_up_covers_an_acquire_that_was_dropped<S: LockStore>(store: &S) {
     for polls in 1..MOST_POLLS {
         let claim = Claim::on(store, "clean-up-dropped");
@@ -31,7 +31,7 @@ pub async fn a_clean_up_covers_an_acquire_that_was_dropped<S: LockStore>(store: 
     panic!("an acquire did not end within {MOST_POLLS} polls");
 }
 
-/// The acquire got no answer within its time limit.
+/// A cleanup frees the lock after an acquire timed out.
 pub async fn a_clean_up_covers_an_acquire_that_timed_out<S: LockStore>(store: &S) {
     for micros in [0, 10, 100, 300, 1000] {
         let claim = Claim::on(store, "clean-up-timeout");
@@ -49,7 +49,7 @@ pub async fn a_clean_up_covers_an_acquire_that_timed_out<S: LockStore>(store: &S
     }
 }
 
-/// A clean-up affects only its own token.
+/// A cleanup affects only its own token.
 pub async fn a_clean_up_of_an_unknown_token_does_not_free_the_lock<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "clean-up-other");
     let never_sent = holder.rival();

@@ -31,7 +31,7 @@ pub async fn of_concurrent_attempts_exactly_one_wins<S: LockStore>(store: &S) {
     }
 }
 
-/// A repeated attempt succeeds, because the store recognises the token.
+/// A token that already holds the lock can acquire it again, which resets the TTL.
 pub async fn a_token_that_holds_the_lock_acquires_it_again_with_a_fresh_ttl<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "again");
     let again = async |ttl, attempt: Attempt<'_>| {
@@ -100,7 +100,7 @@ pub async fn keys_are_kept_apart_byte_by_byte<S: LockStore>(store: &S) {
     }
 }
 
-/// The isolated store renews and releases locks that the store acquired.
+/// The handle that `isolated` returns can renew and release locks that the original store acquired.
 pub async fn an_isolated_store_sees_the_same_locks<S: LockStore>(store: &S) {
     let keeper = store.isolated();
     let holder = Claim::on(store, "keeper");

@@ -1,4 +1,4 @@
-//! Tests of the ttl, and of renewals, which replace it.
+//! Tests of the TTL, and of renewals, which reset it.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub async fn every_lock_has_an_expiry_from_its_first_moment<S: LockStore>(store:
     }
 }
 
-/// A lock expires after its ttl, and not earlier.
+/// A lock expires after its TTL, and not earlier.
 pub async fn a_lock_expires_after_its_ttl_and_not_before<S: LockStore>(store: &S) {
     let clock = Clock::system();
     let holder = Claim::on(store, "expires");
@@ -33,7 +33,7 @@ pub async fn a_lock_expires_after_its_ttl_and_not_before<S: LockStore>(store: &S
     assert_eq!(next.release().await, Release::Released);
 }
 
-/// A renewal sets the remaining time to the ttl, whether this extends or shortens it.
+/// A renewal sets the remaining time to the TTL, whether this extends or shortens it.
 pub async fn a_renewal_replaces_the_ttl<S: LockStore>(store: &S) {
     let clock = Clock::system();
     let holder = Claim::on(store, "renew");

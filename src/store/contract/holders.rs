@@ -71,7 +71,8 @@ pub async fn holder_does_not_change_the_lock<S: LockStore>(store: &S) {
     assert_eq!(rival.release().await, Release::Released);
 }
 
-/// If the store has a watch, it reports the next change of each key that was looked up.
+/// If the store supports watches, a watch reports the next change of each key that was read through
+/// it.
 pub async fn a_watch_returns_the_owner_and_reports_the_next_change<S: LockStore>(store: &S) {
     let (sender, mut changes) = mpsc::unbounded_channel();
     let sink = ChangeSink::new(move |change| drop(sender.send(change)));

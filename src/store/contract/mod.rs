@@ -35,8 +35,8 @@
 //! # fn main() {}
 //! ```
 //!
-//! Tests of expiry wait for real time, about one second in total. The contract does not cover failures such as
-//! time-outs and lost replies; test them for your store yourself.
+//! Tests of expiry wait for real time, about one second in total. The contract does not cover
+//! failures such as timeouts and lost replies; test them for your store yourself.
 //!
 //! # Panics
 //!

@@ -1,4 +1,5 @@
-//! Tests of keys that several tokens may hold at a time.
+//! Tests of semaphores: keys that several tokens may hold concurrently, each with one place
+//! (permit).
 
 use std::num::NonZeroU8;
 use std::time::Duration;
@@ -23,7 +24,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
         done("acquire_place", self.store.acquire_place(self.attempt(ttl)).await)
     }
 
-    /// Acquires a place, and returns the claim on it.
+    /// Acquires a place (permit) of the semaphore, and returns a `Claim` for that place's key.
     async fn lock_place(&self, ttl: Duration) -> Self {
         match self.acquire_place(ttl).await {
             AcquirePlace::Acquired(key) => {
@@ -35,7 +36,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     }
 }
 
-/// There are as many holders as places, and a released place can be acquired again.
+/// A semaphore admits one holder per place (permit), and a released place can be acquired again.
 pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
@@ -57,7 +58,7 @@ pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S
     assert_eq!(next.lock_place(LONG).await.key, held[1].key);
 }
 
-/// Concurrent attempts have as many winners as there are places.
+/// Of many concurrent attempts on a semaphore, exactly one succeeds per place (permit).
 pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
@@ -66,7 +67,8 @@ pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockS
     assert_eq!(acquired, 3, "of 32 concurrent attempts on 3 places");
 }
 
-/// A repeated attempt gets the place that its token already holds, even if an earlier place is free by then.
+/// A repeated attempt gets the semaphore place (permit) that its token already holds, even if an
+/// earlier place is free by then.
 pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let (earlier, holder) = (first.rival().lock_place(LONG).await, first.lock_place(LIMIT).await);
@@ -77,7 +79,7 @@ pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(
     assert_eq!(again.release().await, Release::Released);
 }
 
-/// The place of a holder that was killed can be acquired after its ttl.
+/// If a holder is killed, its place (permit) in the semaphore becomes free when its TTL expires.
 pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
@@ -96,7 +98,8 @@ pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) 
     assert_eq!(place, held[1].key);
 }
 
-/// A program that locks the key without a limit, such as an earlier version, holds the first place.
+/// A program that locks the key without a limit, such as an earlier version, occupies the
+/// semaphore's first place (permit).
 pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let key = LockKey::new(first.key.as_bytes()).unwrap_or_else(|error| panic!("{error}"));
@@ -109,7 +112,7 @@ pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &
     assert!(matches!(exclusive.acquire(LONG).await, Acquire::Held(_)));
 }
 
-/// A hand-over can be sent again if its answer was lost.
+/// A handover can be sent again if its answer was lost.
 pub async fn a_hand_over_that_is_sent_again_succeeds_again<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "hand-over-again");
     let next = holder.rival();

@@ -1,4 +1,4 @@
-//! Tests of releases and hand-overs.
+//! Tests of releases and handovers.
 
 use super::claim::{Claim, LIMIT, LONG};
 use crate::store::{LockStore, Release, Renewal};
@@ -13,7 +13,7 @@ pub async fn a_release_never_frees_the_lock_of_another<S: LockStore>(store: &S) 
     assert_eq!(holder.release().await, Release::Released);
 }
 
-/// Another release returns `Missing`, or `NotOwned` if another token holds the lock by then.
+/// A second release returns `Missing`, or `NotOwned` if another token holds the lock by then.
 pub async fn a_release_frees_the_lock_once<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "release-twice");
     let rival = holder.rival();
@@ -26,7 +26,7 @@ pub async fn a_release_frees_the_lock_once<S: LockStore>(store: &S) {
     assert_eq!(rival.release().await, Release::Released);
 }
 
-/// A hand-over releases the lock and acquires it for the next token in one step.
+/// A handover releases the lock and acquires it for the next token in one step.
 pub async fn a_hand_over_gives_the_lock_to_the_next_holder_in_one_step<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "hand-over");
     let (next, rival) = (holder.rival(), holder.rival());

@@ -1,8 +1,8 @@
 //! Removes a token from Redis after an attempt to acquire a lock got no answer.
 //!
-//! Such an attempt may still be on its way, so the release is sent behind it on the same
-//! connection. On another connection, the release could arrive first, and the late attempt would
-//! then leave the key locked until its ttl ends.
+//! Such an attempt may still be in flight, so the release is sent behind it on the same connection.
+//! On another connection, the release could arrive first, and the late attempt would then leave the
+//! key locked until its TTL expires.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use super::connection::link::{Order, Reply, Sent};
 use super::protocol::request::Request;
 use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// If a connection does not answer a clean-up's release within this time plus two round trips, it
-/// is marked for replacement. The value is the default time limit of a command.
+/// If a connection does not answer a cleanup's release within this time plus two round trips, it is
+/// marked for replacement. The value is the default timeout of a command.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 /// Passes on `result`, the parsed reply to an attempt. If the reply could not be parsed, the
@@ -46,7 +46,7 @@ pub(super) async fn clean_up(
     attempts.sort_unstable_by_key(|sent| sent.link.as_ptr());
     attempts.dedup_by_key(|sent| sent.link.as_ptr());
     // Send the script as source text. The replies on these connections may never arrive, so the
-    // clean-up cannot wait for `NOSCRIPT` and then send the script again.
+    // cleanup cannot wait for `NOSCRIPT` and then send the script again.
     let release = &release.in_full();
     let answers =
         join_all(attempts.iter().map(|sent| timeout(limit, release_after_attempt(sent, release, limit))))
@@ -95,9 +95,9 @@ async fn release_after_attempt(
         };
         match reply.and_then(|reply| reply.released()) {
             Ok(release) => Ok(Some(release)),
-            // Redis has answered the release with an error. It executes the commands of a
-            // connection in order, so it has already processed the earlier attempt, which therefore
-            // cannot arrive late.
+            // Redis answered the release with an error. It executes the commands of a connection in
+            // order, so it has already processed the earlier attempt, which therefore cannot arrive
+            // late.
             Err(error) if error.kind().is_refusal() => Ok(None),
             Err(error) => Err(order_is_lost(&error.to_string())),
         }
@@ -112,7 +112,7 @@ async fn release_after_attempt(
     }
 }
 
-/// The error for a clean-up that cannot make sure that its release runs after the attempt. The
+/// The error for a cleanup that cannot make sure that its release runs after the attempt. The
 /// contract of `LockStore::clean_up` prescribes the kind `Connect` for this.
 fn order_is_lost(cause: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Connect, format!("an attempt may still arrive: {cause}"))

@@ -1,4 +1,4 @@
-//! What a check has found out about a server.
+//! The findings of the startup check about a server.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -28,7 +28,8 @@ impl Diagnosis {
         self.error.as_ref()
     }
 
-    /// What was found out before an error, if any, ended the check.
+    /// The findings of the check. If an error ended the check early, only the findings up to that
+    /// point.
     pub fn findings(&self) -> &[Finding] {
         &self.findings
     }
@@ -103,12 +104,12 @@ impl Finding {
         self.topic
     }
 
-    /// What was found.
+    /// The result for this topic, as text.
     pub fn state(&self) -> &str {
         &self.state
     }
 
-    /// What to do; `None` if all is well.
+    /// How to fix the problem, or `None` if there is no problem.
     pub fn advice(&self) -> Option<&str> {
         self.advice
     }
@@ -147,8 +148,8 @@ pub(super) fn prefix(prefix: &[u8]) -> Option<Finding> {
     Some(Finding::weak("prefix", prefix_problem(prefix)?, advice))
 }
 
-/// The topics of the start-up check for which the store has logged a warning, so that each is
-/// logged only once.
+/// The topics of the startup check for which the store has logged a warning, so that each is logged
+/// only once.
 #[derive(Default)]
 pub(super) struct Warned(Mutex<Vec<&'static str>>);
 

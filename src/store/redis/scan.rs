@@ -12,8 +12,8 @@ use super::store::RedisStore;
 use crate::key::LockKey;
 use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
 
-/// The time limit of one command of a scan. It is long, because an operator also needs the answer
-/// of a slow server.
+/// The timeout of one command of a scan. It is long, because an operator also needs the answer of a
+/// slow server.
 const LIMIT: Duration = Duration::from_secs(5);
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
@@ -24,17 +24,17 @@ impl RedisStore {
     /// The sorted keys that start with `prefix`, on all masters. They include the prefix, so pass
     /// them to [`LockStore::holder`](crate::LockStore::holder), not to a `Locker`.
     ///
-    /// This is for operators' programs: it walks through all keys of the database. Keys can be
-    /// missing while a cluster moves their slot.
+    /// This is for admin tools: it iterates over all keys of the database. Keys can be missing
+    /// while a cluster moves their slot.
     ///
     /// # Errors
     ///
-    /// If a master cannot be used, if the user may not send `SCAN`, as that of a service, or if a
-    /// proxy does not pass it on to exactly one server.
+    /// If a master is unavailable, if the Redis user lacks permission for `SCAN` (as a service's
+    /// user normally does), or if a proxy does not forward `SCAN` to exactly one server.
     ///
     /// # Cancel safety
     ///
-    /// Drop it at any time.
+    /// The future can be dropped at any time.
     pub async fn scan(&self, prefix: &str) -> Result<Vec<LockKey>, StoreError> {
         let of_masters = self.key_of_each_master(prefix).await?;
         let literal = |c: char| if "*?[]\\".contains(c) { format!("\\{c}") } else { c.to_string() };

@@ -1,4 +1,4 @@
-//! Parses Redis URLs, and tolerates the quotes and blanks that come with pasting them. No error
+//! Parses Redis URLs, and tolerates the quotes and whitespace that come with pasting them. No error
 //! quotes a part of the URL, because any part could be a password.
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     let parts = Parts { is_tls, user, hosts, database: path.trim_matches('/'), query, fragment };
     parts.location(topology).map_err(|error| match rest.split("sentinel_").next() {
         // An `@` after the host suggests a password with an unencoded `/`, `?` or `#`. That
-        // character has ended the host too early, so the original error would blame the wrong part.
+        // character ended the host too early, so the original error would blame the wrong part.
         Some(rest) if rest.contains('@') => {
             refuse("password", "must come before the host, and be encoded: write / ? # in a password as %2F %3F %23, and @ as %40")
         }
@@ -75,7 +75,7 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     })
 }
 
-/// Removes the blanks and quotes that configuration files and shells leave around a value.
+/// Removes the whitespace and quotes that configuration files and shells leave around a value.
 pub(super) fn unwrapped(value: &str) -> &str {
     let value = value
         .trim_matches(|c: char| c.is_whitespace() || c.is_control() || matches!(c, '\u{feff}' | '\u{200b}'));

@@ -1,5 +1,5 @@
-//! The watch of a `RedisStore`: separate connections on which Redis reports when a key changes that
-//! was read on them. Holders thus notice a loss, and waiters a release, without polling.
+//! The watch of a `RedisStore`: separate connections on which Redis reports changes to the keys
+//! that were read on them. Holders thus notice a loss, and waiters a release, without polling.
 
 use std::time::Duration;
 
@@ -15,16 +15,15 @@ use crate::store::{
     ChangeSink, Evidence, KeyWatch, Looking, Owned, Ownership, Renewal, StoreError, StoreErrorKind,
 };
 
-/// For how long a watch retries a read that times out while its connection is being opened.
-/// Returning the error would close the watch, and the next watch would start the slow handshake
-/// again.
+/// How long a watch retries a read that times out while its connection is being opened. Returning
+/// the error would close the watch, and the next watch would start the slow handshake again.
 const CONNECT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct RedisWatch {
     router: Router,
-    /// Whether the start-up check has already warned that the server reports no changes, so that
-    /// the engine need not log it again.
+    /// Whether the startup check has already warned that the server reports no changes, so that the
+    /// engine need not log it again.
     is_refusal_logged: bool,
     _following: AbortOnDropHandle<((), ())>,
 }
@@ -35,9 +34,9 @@ impl RedisWatch {
     pub(super) fn open(router: &Router, changes: &ChangeSink, is_refusal_logged: bool) -> Option<Self> {
         router.connector().settings()?;
         let router = router.isolated(|connector| connector.watching(changes));
-        // This task moves the watch to the new master after a fail-over, and closes idle
-        // connections to cluster nodes. No change is missed when a connection closes: the engine
-        // then reads the keys that it still watches again, which opens a new connection.
+        // This task moves the watch to the new master after a failover, and closes idle connections
+        // to cluster nodes. No change is missed when a connection closes: the engine then reads the
+        // keys that it still watches again, which opens a new connection.
         let following = spawn(join(router.clone().follow_masters(), router.clone().close_idle()));
         Some(Self { router, is_refusal_logged, _following: following })
     }
@@ -50,10 +49,10 @@ impl KeyWatch for RedisWatch {
             let mut was_connecting = true;
             let reply = loop {
                 match self.router.run(owned.key, owned.timeout, &commands::look(owned)).await {
-                    // Retry after the first time-out, and after each further one that occurs while
-                    // the connection is still being opened, for up to `CONNECT`. A later time-out
-                    // on an open connection is returned. The first is always retried, because a
-                    // handshake may have used up most of that read's time.
+                    // Retry after the first timeout, and after each subsequent one that occurs
+                    // while the connection is still being opened, for up to `CONNECT`. A later
+                    // timeout on an open connection is returned. The first is always retried,
+                    // because a handshake may have used up most of that read's time.
                     Err(error)
                         if error.kind() == StoreErrorKind::Timeout
                             && error.evidence() != Evidence::KeyOnly

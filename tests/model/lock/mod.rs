@@ -1,22 +1,30 @@
-//! One lock, two processes and three requests: two in the first process, which share a queue, and one in the second.
+//! Models one lock, two processes and three requests: two in the first process, which share a
+//! queue, and one in the second.
 //!
-//! Time passes in ticks. A command or an answer takes less than a tick, unless it is late. In each run, up to [`FAULTS`]
-//! faults happen, of any kind and at any moment, and one tick is missed by the clock of a process.
+//! Time passes in ticks. A command or an answer takes less than a tick, unless it is late. In each
+//! run, up to [`FAULTS`] faults happen, of any kind and at any moment, and one process's clock can
+//! miss one tick.
 //!
-//! A request that ends without an answer removes its token with a release. It reaches Redis after the request's own attempts,
-//! because the crate sends both on the same connection. It can overtake a hand-over, which another request has sent. So if it does
-//! not find the token, a second release follows. The crate releases the giver's token before that one, so no hand-over is later.
+//! A request that ends without a reply sends a release to remove its token. The release reaches
+//! Redis after the request's own attempts, because the crate sends both on the same connection. But
+//! it can overtake a handover that another request sent, so a second release follows if the first
+//! does not find the token. Before the second release, the crate releases the previous holder's
+//! token, so that no handover can succeed afterwards.
 //!
-//! That order is lost if the connection of an attempt is closed: the kernel or a proxy can still deliver the attempt afterwards. The
-//! request then repeats its release in each tick for one ttl. The model stops earlier if it has removed a token that nothing but this
-//! attempt can have stored; the crate continues even then. An attempt that has not arrived within that ttl is taken never to arrive. Closed connections multiply
-//! the states, so they are explored separately, with fewer other faults.
+//! That order is lost if the connection of an attempt is closed: the kernel or a proxy can still
+//! deliver the attempt afterwards. The request then repeats its release in each tick for one TTL.
+//! The model stops earlier if it has removed a token that nothing but this attempt can have stored;
+//! the crate continues even then. An attempt that has not arrived within that TTL is assumed never
+//! to arrive. Closed connections multiply the states, so they are explored separately, with fewer
+//! other faults.
 //!
-//! A refused attempt leaves an entry in the queue of Redis. Whenever the key is free, Redis may offer it to any entry, for one tick.
-//! That covers each order of the entries, and a queue that is lost. The request claims the offer with its next attempt, which can be late.
+//! A refused attempt leaves an entry in the queue in Redis. Whenever the key is free, Redis may
+//! *offer* it to any queued request, which reserves it for one tick. Allowing any request covers
+//! every queue order, and also a lost queue. The request accepts the offer with its next attempt,
+//! which can be late.
 //!
-//! Simplified: a lock that is lost is always released, although the crate
-//! does not release it if it has expired.
+//! One simplification: the model always releases a lost lock, whereas the crate does not release a
+//! lock that expired.
 
 mod state;
 mod steps;
@@ -28,9 +36,9 @@ use super::{check_all, is_broken};
 
 /// Ticks until the key expires.
 const TTL: u8 = 3;
-/// Ticks by which the clock of a process may be slow within one ttl.
+/// How many ticks a process's clock may fall behind within one TTL.
 const MARGIN: u8 = 1;
-/// In one run.
+/// The maximum number of faults in one run.
 const FAULTS: u8 = 2;
 const REQUESTS: usize = 3;
 
@@ -53,33 +61,39 @@ enum Safeguard {
     Expiry,
     /// A holder stops before its lock can expire.
     Deadline,
-    /// The deadline is earlier than the expiry, because clocks differ.
+    /// A holder's deadline is earlier than the key's expiry, because clocks differ.
     Margin,
     /// The deadline counts from the time at which a command was sent, not from its answer.
     CountFromSending,
-    /// A process recognises an answer that belongs to another command than this one.
+    /// A process that awaits the reply to this command detects a reply that belongs to a different
+    /// command.
     Proof(Command),
     /// A request that ends without an answer removes its token.
     CleanUp,
-    /// It tries this a second time if the token was not there.
+    /// A cleanup sends a second release if the first did not find the token.
     SecondCleanUp,
-    /// After the connection of an attempt was closed, it repeats the release for a ttl, and not only once.
+    /// If the connection of an attempt was closed, the cleanup repeats its release for one TTL
+    /// instead of sending it once.
     RepeatedCleanUp,
-    /// It continues after a removal, if the token can be that of another command than the late attempt.
+    /// A cleanup continues even after it removed the token, if a command other than the late
+    /// attempt may have stored that token.
     RepeatAfterOtherToken,
     /// A lock is not handed over if an attempt of its holder was not answered.
     NoHandOverInDoubt,
     /// A request that ends lets the next one of its queue continue.
     NextInQueue,
-    /// An attempt that finds an offer extends it to the ttl.
+    /// An attempt that finds the lock reserved for its request extends the reservation to the full
+    /// TTL.
     ClaimExtends,
-    /// An offer that is not claimed expires after one tick.
+    /// A lock that Redis reserved for a waiter expires after one tick unless the waiter acquires
+    /// it.
     ShortOffer,
 }
 
 struct Protocol {
     without: Option<Safeguard>,
-    /// The only faults are [`Fault::Close`] and [`Fault::Cancel`], and no clock misses a tick.
+    /// If set, the only faults are [`Fault::Close`] and [`Fault::Cancel`], and no clock misses a
+    /// tick.
     closes_connections: bool,
 }
 
@@ -91,14 +105,15 @@ enum Action {
     Start(usize),
     TryAgain(usize),
     Renew(usize),
-    /// The handler has ended, or was stopped after a loss.
+    /// The handler ended, or was stopped after a loss.
     Finish(usize),
-    /// A command reaches Redis, or an answer its process.
+    /// A command reaches Redis, or a reply reaches its process.
     Deliver(Message),
     /// A process stops waiting for a late answer.
     TimeOut(Message),
     Replicate,
-    /// Redis writes the token of this request's entry into the free key.
+    /// Redis reserves the free lock for this queued request, by writing the request's token into
+    /// the key.
     Offer(usize),
     Fault(Fault),
 }
@@ -109,13 +124,13 @@ enum Fault {
     Lose(Message),
     /// The connection of an attempt is closed. The attempt is late, and any command can overtake it.
     Close(Message),
-    /// The command is sent a second time, and one of both is late.
+    /// The command is sent a second time, and one of the two copies is late.
     Repeat(Message),
-    /// Instead of its answer, the process receives that to another command, which says that it succeeded.
+    /// The process receives another command's success reply instead of the reply to this command.
     MixUp(Message),
     /// The client of a request disconnects, or the request has waited for too long.
     Cancel(usize),
-    /// A process ends without any further command, and starts again.
+    /// A process crashes without sending any more commands, and restarts.
     Crash(usize),
     /// A replica replaces the server, without the last writes.
     FailOver,
@@ -150,7 +165,8 @@ impl Model for Protocol {
                 actions.push(Action::Offer(number));
             }
             match request.phase {
-                // The two requests of the first process are alike.
+                // The two requests of the first process are interchangeable, so only the order in
+                // which request 0 starts first is explored.
                 Phase::New if number != 1 || state.requests[0].phase != Phase::New => {
                     actions.push(Action::Start(number));
                 }
@@ -204,7 +220,8 @@ impl Model for Protocol {
             Property::always(ONE_HOLDER, |model, state| model.holders(state) <= 1 || state.is_failing_over()),
             Property::always(EXPIRES, |_, state: &State| state.key.is_none_or(|key| key.unused < TTL)),
             Property::always(LEAVES_NO_KEY, |_, state: &State| {
-                // A fail-over can restore a key that was released. It expires.
+                // A failover can restore a key that was released. That is allowed, because the key
+                // expires.
                 let has_ended = |owner: usize| state.requests[owner].phase == Phase::Ended;
                 let is_short_offer = |key: Key| key.is_offer && key.left == 1;
                 state.key.is_none_or(|key| !has_ended(key.owner) || is_short_offer(key))

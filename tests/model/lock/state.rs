@@ -5,14 +5,14 @@ use super::{FAULTS, Fault, REQUESTS, TTL, process_of};
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct State {
     pub(super) key: Option<Key>,
-    /// The key as a replica knows it.
+    /// The replica's copy of the key.
     pub(super) replica: Option<Key>,
-    /// Ticks since the last fail-over, up to the ttl.
+    /// Ticks since the last failover, capped at the TTL.
     pub(super) since_fail_over: Option<u8>,
     pub(super) requests: [Request; REQUESTS],
-    /// Which requests have an entry in the queue of Redis.
+    /// Which requests have an entry in the queue in Redis.
     pub(super) entries: [bool; REQUESTS],
-    /// Commands and answers on their way, sorted.
+    /// Commands and answers in flight, sorted.
     pub(super) messages: Vec<Message>,
     pub(super) missed_tick: bool,
     pub(super) faults_left: u8,
@@ -21,11 +21,11 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Key {
     pub(super) owner: usize,
-    /// Ticks until it expires.
+    /// Ticks until the key expires.
     pub(super) left: u8,
-    /// Ticks since its owner has set or renewed it.
+    /// Ticks since the owner last set or renewed the key.
     pub(super) unused: u8,
-    /// Its owner has not claimed it.
+    /// Whether the key is only reserved for a waiter that has not acquired it yet.
     pub(super) is_offer: bool,
 }
 
@@ -35,11 +35,11 @@ pub(super) struct Request {
     /// An attempt was not answered, and may still be executed.
     pub(super) in_doubt: bool,
     pub(super) order: Order,
-    /// How many releases it has sent in [`Phase::Repeating`].
+    /// How many releases the request has sent in [`Phase::Repeating`].
     pub(super) repeats: u8,
     /// Ticks since the last command was sent, by the clock of the process.
     pub(super) sent: u8,
-    /// Ticks since the command was sent that Redis has confirmed last, for a holder.
+    /// For a holder: ticks since it sent the latest command that Redis confirmed.
     pub(super) confirmed: u8,
 }
 
@@ -47,25 +47,28 @@ pub(super) struct Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Order {
     Kept,
-    /// The connection of one attempt was closed. A release that finds the token shows that it has arrived.
+    /// The connection of one attempt was closed, so a release can overtake the attempt. A release
+    /// that finds the token proves that the attempt arrived.
     Lost,
-    /// The same, but another command may have stored the token too. So a release shows nothing.
+    /// Like `Lost`, but another command may also have stored the token, so finding it does not
+    /// prove that the attempt arrived.
     LostAmongOthers,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Phase {
     New,
-    /// Waits behind another request of its process.
+    /// The request waits behind another request of its process.
     Queued,
     Acquiring,
     /// Another token holds the lock. The next attempt follows after a tick.
     Waiting,
     Holding,
     Releasing,
-    /// Has ended, but its token may be in Redis.
+    /// The request ended, but its token may be in Redis.
     CleaningUp,
-    /// Has ended, but an attempt on a closed connection may still arrive. A release follows in each tick.
+    /// The request ended, but an attempt on a closed connection may still arrive. A release follows
+    /// in each tick.
     Repeating,
     Ended,
     Crashed,
@@ -75,13 +78,13 @@ pub(super) enum Phase {
 pub(super) struct Message {
     pub(super) from: usize,
     pub(super) command: Command,
-    /// For an answer: whether Redis did what the command says.
+    /// `None` for a command. For a reply, whether the command succeeded.
     pub(super) answer: Option<bool>,
-    /// The process waits for the answer.
+    /// Whether the process is still waiting for the reply.
     pub(super) is_awaited: bool,
-    /// Takes any number of ticks.
+    /// Whether the message is delayed, and can take any number of ticks to arrive.
     pub(super) is_late: bool,
-    /// Its connection was closed, so no other command waits for it.
+    /// Whether the message's connection was closed, so that any other command can overtake it.
     pub(super) is_cut_off: bool,
 }
 
@@ -90,11 +93,11 @@ pub(super) enum Command {
     Acquire,
     Renew,
     Release,
-    /// To a request.
+    /// Hands the lock over to the request with this index.
     HandOver(usize),
-    /// A release after an attempt or a hand-over that was not answered.
+    /// A release after an attempt or a handover that was not answered.
     CleanUp,
-    /// Follows a time-out later.
+    /// The cleanup's second release, sent one timeout after the first.
     SecondCleanUp,
 }
 
@@ -106,7 +109,8 @@ impl Request {
         matches!(self.phase, Phase::Ended | Phase::Crashed)
     }
 
-    /// Whether the requests behind it in the queue wait for it.
+    /// Whether this request is at the head of its process's queue, so that later requests wait for
+    /// it.
     pub(super) fn is_head(&self) -> bool {
         matches!(self.phase, Phase::Acquiring | Phase::Waiting | Phase::Holding | Phase::Releasing)
     }
@@ -136,7 +140,7 @@ impl State {
         }
     }
 
-    /// Whether a holder may not have noticed yet that a fail-over has lost its lock.
+    /// Whether a holder may not have noticed yet that a failover lost its lock.
     pub(super) fn is_failing_over(&self) -> bool {
         self.since_fail_over.is_some_and(|ticks| ticks < TTL)
     }
@@ -177,7 +181,7 @@ impl State {
         }
     }
 
-    /// Answers to the request are ignored from now on. Commands on their way still arrive.
+    /// Answers to the request are ignored from now on. Commands in flight still arrive.
     pub(super) fn stop_listening(&mut self, request: usize) {
         self.messages.retain(|message| message.from != request || message.answer.is_none());
         for message in self.messages.iter_mut().filter(|message| message.from == request) {
@@ -192,19 +196,19 @@ impl State {
         (0..REQUESTS).find(is_next)
     }
 
-    /// Whether a command on its way can give the lock to the request.
+    /// Whether a command in flight can give the lock to the request.
     pub(super) fn may_still_get_the_lock(&self, request: usize) -> bool {
         let is_handed_over = |message: &Message| message.command == Command::HandOver(request);
         self.attempts(request) || self.messages.iter().any(is_handed_over)
     }
 
-    /// Whether an attempt of the request is on its way to Redis, on an open connection.
+    /// Whether an attempt of the request is in flight to Redis, on an open connection.
     fn attempts(&self, request: usize) -> bool {
         let is_attempt = |message: &Message| message.is_attempt() && !message.is_cut_off;
         self.messages.iter().any(|message| message.from == request && is_attempt(message))
     }
 
-    /// Whether the command reaches Redis only after another one that is on its way.
+    /// Whether the command reaches Redis only after another one that is in flight.
     pub(super) fn is_behind_another(&self, message: Message) -> bool {
         match message.command {
             Command::CleanUp => self.attempts(message.from),
@@ -213,7 +217,8 @@ impl State {
         }
     }
 
-    /// Whether Redis has offered the lock to the request, or may do so.
+    /// Whether Redis has reserved the lock for the request, or may still do so because the request
+    /// is queued.
     pub(super) fn may_be_offered(&self, request: usize) -> bool {
         self.entries[request] || self.key.is_some_and(|key| key.is_offer && key.owner == request)
     }

@@ -56,13 +56,14 @@ impl Protocol {
     fn repeat_release(state: &mut State, number: usize) {
         state.requests[number].repeats += 1;
         if state.requests[number].repeats > TTL {
-            // The ttl has passed, so the attempt does not arrive any more.
+            // The TTL has passed, so the model assumes that the late attempt never arrives.
             state.messages.retain(|message| message.from != number || !message.is_cut_off);
         }
         state.send(number, Command::Release);
     }
 
-    /// No attempt on an open connection can store the token any more.
+    /// Ends a request once no attempt on an open connection can store its token. If an attempt on a
+    /// closed connection may still arrive, starts repeating the release instead.
     fn end_in_order(state: &mut State, number: usize) {
         if state.requests[number].order == Order::Kept {
             state.requests[number].enter(Phase::Ended);
@@ -79,14 +80,17 @@ impl Protocol {
         }
         state.stop_listening(request);
         state.requests[request].enter(Phase::Releasing);
-        // With a late attempt, a late hand-over could give the lock to a request that has ended.
+        // Do not hand the lock over while one of the holder's attempts may still arrive. That
+        // attempt could store the token again, and a late handover could then give the lock to a
+        // request that ended.
         let Request { in_doubt, order, .. } = state.requests[request];
         let hands_over = !in_doubt && order == Order::Kept || !self.has(Safeguard::NoHandOverInDoubt);
         let next = state.next_in_queue(request).filter(|_| hands_over);
         state.send(request, next.map_or(Command::Release, Command::HandOver));
     }
 
-    /// Ends a request. If its token may be in Redis, it is removed. The next request of the queue continues.
+    /// Ends a request, cleans up its token if that may be in Redis, and lets the next queued
+    /// request continue.
     fn end(&self, state: &mut State, number: usize) {
         state.stop_listening(number);
         let may_be_offered = state.may_be_offered(number);
@@ -130,7 +134,7 @@ impl Protocol {
         state.entries[owner] = false;
     }
 
-    /// Redis executes a command. `true` if it did what the command says.
+    /// Executes a command in Redis. Returns `true` if the command succeeded.
     fn execute(&self, key: &mut Option<Key>, Message { from, command, .. }: Message) -> bool {
         let owner = key.map(|key| key.owner);
         let owned_by = |owner| Some(Key { owner, left: TTL, unused: 0, is_offer: false });
@@ -165,7 +169,7 @@ impl Protocol {
         true
     }
 
-    /// A process receives an answer that it has waited for.
+    /// A process receives an answer that it is waiting for.
     fn receive(&self, state: &mut State, Message { from, command, .. }: Message, succeeded: bool) {
         let request = &mut state.requests[from];
         let sent = if self.has(Safeguard::CountFromSending) { request.sent } else { 0 };
@@ -200,7 +204,8 @@ impl Protocol {
         }
     }
 
-    /// Redis has answered whether the request has the lock, and if so, to a command that was `sent` so many ticks ago.
+    /// Handles the reply to an attempt or a handover. If Redis granted the lock, `sent` is how many
+    /// ticks ago the command was sent. If Redis refused, `sent` is `None`.
     fn granted(&self, state: &mut State, request: usize, sent: Option<u8>) {
         let request = &mut state.requests[request];
         match sent {

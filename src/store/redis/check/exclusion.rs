@@ -1,4 +1,4 @@
-//! The step of the start-up check that finds several masters behind one address.
+//! The step of the startup check that finds several masters behind one address.
 //!
 //! A load balancer gives each connection one of its servers. Every command then works, but two
 //! processes can hold the same lock. So this step lets several connections compete for one lock.
@@ -14,14 +14,14 @@ use crate::store::redis::diagnosis::SEVERAL_SERVERS;
 use crate::store::redis::routing::router::Router;
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// How often new connections compete for the test lock. If a load balancer chooses between two
+/// How many times new connections compete for the test lock. If a load balancer chooses between two
 /// servers at random, one check in 256 misses the second.
 const ROUNDS: usize = 2;
 /// The number of new connections that compete for the test lock in each round. It is small, because
 /// some hosted Redis plans permit only 20 connections.
 const RIVALS: usize = 4;
-/// How often the release of a test lock is tried. A proxy may choose a server for each command, so
-/// a single release can miss the server that has the lock.
+/// The maximum number of attempts to release a test lock. A proxy may choose a server for each
+/// command, so a single release can miss the server that has the lock.
 const RELEASES: usize = 24;
 
 /// Lets several connections compete for one lock, and fails only if two of them have provably held
@@ -48,8 +48,8 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
             let advice = "use an address that leads to one master only";
             return Err(StoreError::new(StoreErrorKind::Server, message).with_advice(Some(advice)));
         }
-        // Skip the remaining rounds if an attempt has failed: they would wait for the same
-        // time-out, or open more connections to a server that is already full.
+        // Skip the remaining rounds if an attempt failed: they would wait for the same timeout, or
+        // open more connections to a server that is already full.
         if attempts.iter().any(Result::is_err) {
             break;
         }
@@ -57,7 +57,7 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
     Ok(())
 }
 
-/// A connection that has acquired the test lock, and the token that it has used.
+/// A connection that acquired the test lock, and the token that it used.
 struct Granted<'a> {
     router: &'a Router,
     token: OwnerToken,
@@ -69,8 +69,8 @@ async fn acquire<'a>(
     limit: Duration,
 ) -> Result<Option<Granted<'a>>, StoreError> {
     let (token, unanswered) = (OwnerToken::random(), Unanswered::new());
-    // The ttl is twice the time limit, so that the lock outlasts the slowest competing attempt. The
-    // check counts only locks that still exist when all attempts have ended, so with a shorter ttl
+    // The TTL is twice the timeout, so that the lock outlasts the slowest competing attempt. The
+    // check counts only locks that still exist when all attempts have ended, so with a shorter TTL
     // it could miss a second holder.
     let attempt = Attempt::new(key, &token, limit * 2, limit, &unanswered);
     let acquired = router.run(key, limit, &commands::acquire(&attempt)).await?.acquired()?;

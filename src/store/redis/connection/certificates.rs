@@ -15,12 +15,13 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// As [`RedisStoreBuilder::ca_certificates`](crate::RedisStoreBuilder::ca_certificates).
+    /// Like [`RedisStoreBuilder::ca_certificates`](crate::RedisStoreBuilder::ca_certificates).
     pub fn ca_certificates(self, pem: impl Into<Vec<u8>>) -> Self {
         Self { authorities: Some(tidy(pem.into())), ..self }
     }
 
-    /// As [`RedisStoreBuilder::client_certificate`](crate::RedisStoreBuilder::client_certificate).
+    /// Like
+    /// [`RedisStoreBuilder::client_certificate`](crate::RedisStoreBuilder::client_certificate).
     pub fn client_certificate(self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
         Self { client: Some((tidy(certificate.into()), tidy(key.into()))), ..self }
     }

@@ -1,4 +1,4 @@
-//! How to reach one server, and the connections that the parts of a store have to it.
+//! Describes how to connect to one server, and tracks all of a store's connections to it.
 //!
 //! A *part* of a store is a copy of it with its own connections. A locker uses four: for the
 //! application's requests, for renewals, for the watch, and for other background work.
@@ -26,12 +26,12 @@ use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::Address;
 
 /// How many unresponsive connections to one server a tokio runtime may keep open while or after
-/// they are replaced. Without a limit, each time-out could add a connection to a stalled server.
+/// they are replaced. Without a limit, each timeout could add a connection to a stalled server.
 /// Besides these, each of the store's four parts has one connection, or two while it is connecting.
 /// One runtime therefore has at most 4 + 4 * 2 = 12 connections to a server.
 const MAX_SPARE: usize = 4;
-/// The time limit for asking a server whether it is still a master. It is generous, because the
-/// question runs in the background and no request waits for it.
+/// The timeout for asking a server whether it is still a master. It is generous, because the query
+/// runs in the background and no request waits for it.
 const ROLE: Duration = Duration::from_secs(2);
 pub(crate) const ON_REPLICA: &str =
     "Its locks do not exclude those on the master: use the master's address, and set replica-read-only yes.";
@@ -39,12 +39,11 @@ pub(crate) const ON_REPLICA: &str =
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(super) source: Source,
-    /// The server's address, if a cluster or a sentinel has named it. With `None`, the connector
-    /// uses the address in the URL.
+    /// The server's address, if a cluster or a sentinel named it. With `None`, the connector uses
+    /// the address in the URL.
     pub(super) announced: Option<Address>,
-    /// Set only for a watch. When a key changes that was read on one of this connector's
-    /// connections, Redis reports the change (`CLIENT TRACKING`), and the report is passed to this
-    /// sink.
+    /// Set only for a watch. Redis reports changes to the keys that were read on this connector's
+    /// connections (`CLIENT TRACKING`), and the reports are passed to this sink.
     pub(super) changes: Option<ChangeSink>,
     pub(super) shared: Arc<Shared>,
 }
@@ -65,13 +64,13 @@ pub(crate) struct Shared {
     replacements: Replacements,
     pub(super) fastest_handshake: Mutex<Option<Duration>>,
     pub(super) hello: Arc<Optional>,
-    /// Whether the server in the URL has reported the role of a replica in the last handshake.
+    /// Whether the server in the URL reported the role of a replica in the last handshake.
     pub(super) is_replica: Arc<AtomicBool>,
 }
 
-/// The record of one unresponsive connection that is kept open beside its replacement. The code
-/// that keeps the connection open holds the `Arc` that `is_used` points to. When it drops that
-/// `Arc`, the record no longer counts towards [`MAX_SPARE`].
+/// Tracks one unresponsive connection that is kept open alongside its replacement. The code that
+/// keeps the connection open holds the `Arc` that `is_used` points to. When that `Arc` is dropped,
+/// this entry no longer counts towards [`MAX_SPARE`].
 struct Spare {
     server: String,
     runtime: Option<Id>,
@@ -93,8 +92,8 @@ impl Connector {
         if let Source::Settings(settings) = &self.source { Some(settings) } else { None }
     }
 
-    /// A connector to the same server for a watch: Redis reports to `changes` when a key changes
-    /// that one of its connections has read.
+    /// A connector to the same server for a watch: Redis reports to `changes` the next change to a
+    /// key that was read on one of the new connector's connections.
     pub(crate) fn watching(&self, changes: &ChangeSink) -> Self {
         Self { changes: Some(changes.clone()), ..self.clone() }
     }
@@ -125,7 +124,7 @@ impl Connector {
         Self { announced: Some((host.to_owned(), *port)), ..self.clone() }
     }
 
-    /// The address that a cluster or the sentinels have named, or `None` for the server in the URL.
+    /// The address that a cluster or the sentinels named, or `None` for the server in the URL.
     pub(crate) fn address(&self) -> Option<&Address> {
         self.announced.as_ref()
     }
@@ -142,7 +141,7 @@ impl Connector {
     }
 
     /// The time within which a healthy server is expected to complete a handshake: twice the
-    /// fastest handshake so far, or zero before the first one.
+    /// duration of the fastest handshake so far, or zero before the first one.
     pub(crate) fn usual_handshake(&self) -> Duration {
         self.shared.fastest_handshake.lock().unwrap_or_default() * 2
     }
@@ -156,7 +155,7 @@ impl Connector {
     }
 
     /// Registers a new connection, so that other parts of the store can borrow it when they cannot
-    /// open their own. The connection also learns which ones are older.
+    /// open their own. Also stores the list of existing connections in `link.older`.
     pub(crate) fn share(&self, link: &Arc<Link>) {
         link.older.get_or_init(|| self.links().iter().map(Arc::downgrade).collect());
         let mut links = self.shared.links.lock();
@@ -175,7 +174,7 @@ impl Connector {
             .max_by_key(|link| (link.is_good(), link.tracking.is_none(), fastrand::u8(..)))
     }
 
-    /// Reserves the right to keep one more unresponsive connection open beside its replacement,
+    /// Reserves the right to keep one more unresponsive connection open alongside its replacement,
     /// until the returned value is dropped. Returns `None` if `runtime` already keeps [`MAX_SPARE`]
     /// such connections to this server.
     pub(crate) fn spare(&self, runtime: Option<Id>) -> Option<Arc<()>> {

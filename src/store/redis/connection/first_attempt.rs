@@ -1,17 +1,18 @@
-//! Decides whether a connection may lead to a new server, when it answers its first attempt to
-//! acquire a lock.
+//! Checks for an unnoticed restart or failover when a connection gets the reply to its first
+//! attempt to acquire a lock.
 //!
-//! A sign of a replacement comes from an old connection, and can come late: a silent connection is
-//! noticed only when its successor is open. Another connection can reach the new server first, and
-//! would grant a lock without the delay. So the first answer of each connection is held back until
-//! **every older connection that waits for a reply has got one.** With a healthy server, those
-//! replies have arrived already, because their commands were sent earlier.
+//! Signs of a failover come from old connections, and can come late: an unresponsive connection is
+//! noticed only once its replacement is open. Another connection can reach the new server first,
+//! and would grant a lock without the start delay. The reply to each connection's first attempt is
+//! therefore held back until **every older connection that awaits a reply has received one.** With
+//! a healthy server, those replies have already arrived, because their commands were sent earlier.
 //!
-//! An older connection that was **closed while in use** is a sign too. A process with one long handler
-//! uses only the connection of its renewals, and may never reopen that one once its lock is lost.
+//! An older connection that was **closed while in use** is also a sign of a failover. It is checked
+//! here because a process with one long-running handler uses only its renewal connection, and may
+//! never reopen it after the lock is lost.
 //!
-//! An idle connection is not asked. Its runtime may not be running, as in a program that calls
-//! `block_on` on several runtimes, and its silence would then delay work without a reason.
+//! Idle connections are not probed. Their runtime may not be running, as in a program that calls
+//! `block_on` on several runtimes, and the missing reply would then delay work needlessly.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -22,15 +23,19 @@ use super::replacement::{ReplacementSign, Server};
 use super::silence::Silence;
 use crate::clock::{Clock, Moment};
 
-/// The longest wait for older connections. A runtime on a busy machine reads its replies sooner.
+/// The maximum time to wait for older connections to receive their replies. Even on a busy machine,
+/// a runtime reads its replies sooner than this.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// How often the older connections are checked during that wait. This sends no command.
+/// How often the older connections are checked for replies while `FirstAttempt::end` waits. This
+/// sends no command.
 const CHECK_EVERY: Duration = Duration::from_millis(1);
 
-/// A connection that is older than the one whose first attempt is examined.
+/// A connection that was already open when a new one was opened. `FirstAttempt` checks it for signs
+/// of a failover.
 pub(super) trait Older {
-    /// Returns the silence of an open connection that waits for a reply, and has answered no command
-    /// that was sent after `since`.
+    /// Returns a snapshot of the reply count, with which the caller can detect the next reply.
+    /// Returns `None` unless the connection is open, awaits a reply, and has answered no command
+    /// sent after `since`.
     fn silence_since(&self, since: Moment) -> Option<Silence>;
     /// Makes `silence_since` ignore the commands that were sent so far.
     fn forget_silence(&self);
@@ -41,28 +46,32 @@ pub(super) trait Older {
 pub(super) struct FirstAttempt<'a, C> {
     opened_at: Moment,
     older: &'a [Weak<C>],
-    /// The older connections that waited for a reply when the attempt was sent.
+    /// The older connections that were waiting for a reply when the attempt was sent.
     waiting: Vec<(Weak<C>, Silence)>,
     give_up: Moment,
 }
 
 impl<'a, C: Older> FirstAttempt<'a, C> {
-    /// Call this before an attempt with the time limit `timeout` is sent on the connection that was
-    /// opened at `opened_at`.
+    /// Notes which older connections await a reply. Call this before sending an attempt on the new
+    /// connection. `opened_at` is when that connection was opened, and `timeout` is the attempt's
+    /// timeout.
     pub(super) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
         let silence =
             |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
-        // After 60 % of its time limit, the attempt would be sent again on a further connection,
-        // which would have to wait for the same older ones.
+        // Wait for at most half of the timeout. At 60% of it, the attempt would be resent on
+        // another connection, which would have to wait for the same older connections.
         let give_up = Clock::system().now() + PATIENCE.min(timeout / 2);
         Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
     }
 
-    /// Call this when the attempt was answered. If an older connection was closed or stays silent,
-    /// this marks `server` as possibly replaced, so that the work of the attempt is delayed.
+    /// Call this when the attempt's reply has arrived. If an older connection was closed or still
+    /// gets no reply, this marks `server` as possibly replaced, so that the work under the new lock
+    /// waits for the start delay.
     pub(super) async fn end(self, server: &Server) {
         let Self { opened_at, older, mut waiting, give_up } = self;
-        // Look at the connections first: a thread that drops a closed one records the sign before.
+        // Check the connections before the server's state. Another thread records the sign of a
+        // failover before it drops a closed connection, so in this order one of the two checks sees
+        // it.
         let was_closed = older.iter().filter_map(Weak::upgrade).any(|older| older.was_closed_in_use());
         let mut is_in_doubt = server.extend_doubt(opened_at);
         if was_closed && !is_in_doubt {
@@ -80,8 +89,8 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
             }
             sleep(CHECK_EVERY).await;
         }
-        // A connection that is never used again stays silent. Its silence counts only once, or it
-        // would delay the first work of every later connection.
+        // Count each unresponsive connection as a sign of a failover only once. If it is never used
+        // again, it stays unresponsive, and would cause a start delay for every later connection.
         for silent in waiting.iter().filter_map(|(older, _)| older.upgrade()) {
             silent.forget_silence();
         }

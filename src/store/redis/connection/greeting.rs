@@ -39,11 +39,11 @@ pub(super) struct Greeted {
     pub(super) round_trip: Duration,
     pub(super) hello: Hello,
     /// The `HELLO` command with which the store later asks whether the server is still a master.
-    /// Set only if the server has said that it is one. The command has the same arguments as in the
+    /// Set only if the server said that it is one. The command has the same arguments as in the
     /// greeting, so that it does not change the connection's protocol version.
     pub(super) role_question: Option<&'static [&'static str]>,
-    /// The error with which the server has refused `HELLO` or `CLIENT TRACKING`. Locks work on the
-    /// connection all the same.
+    /// The error with which the server refused `HELLO` or `CLIENT TRACKING`. Locks still work on
+    /// the connection.
     pub(super) refusal: Option<StoreError>,
 }
 
@@ -96,8 +96,8 @@ pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
     let mut refused = refusal(&reply);
     match refused {
         Some(error) if error.kind() == StoreErrorKind::Connect => return Err(error),
-        // The server has refused `HELLO`. Test the connection with another command, because a
-        // server may also send an error just before it closes the connection.
+        // The server refused `HELLO`. Test the connection with another command, because a server
+        // may also send an error just before it closes the connection.
         Some(_) => drop(call_unknown_script(transport).await?),
         None if greeting == Greeting::Tracking => {
             refused = refusal(&send(transport, &["CLIENT", "TRACKING", "ON"]).await?)
@@ -144,7 +144,7 @@ impl Hello {
         from_redis_value(self.0.get(field)?.clone()).ok()
     }
 
-    /// The id that the server has given this connection. A server numbers its connections from its
+    /// The id that the server gave this connection. A server numbers its connections from its
     /// start, so an id that is lower than an earlier one reveals a restart.
     pub(super) fn connection_id(&self) -> Option<i64> {
         from_redis_value(self.0.get("id")?.clone()).ok()

@@ -25,8 +25,8 @@ use crate::log;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
-/// If a handshake has not ended after this pause, `open` starts a second one beside it, and
-/// restarts the second one after each further pause. A single handshake can hang although the
+/// If a handshake has not ended after this pause, `open` starts a second one concurrently, and
+/// restarts the second one after each subsequent pause. A single handshake can hang although the
 /// server works again, because TCP retries at growing intervals. After a restart of Redis, a holder
 /// would then reconnect too late to notice its lost lock before other processes start new work.
 ///
@@ -36,9 +36,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
 impl Connector {
-    /// Fails if the sentinels have named this server as the master, but it says that it is a
-    /// replica. A replica that the URL names only causes a warning, because the store has no other
-    /// server to use.
+    /// Fails if the sentinels named this server as the master, but it says that it is a replica. A
+    /// replica that the URL names only causes a warning, because the store has no other server to
+    /// use.
     fn accept_role(&self, is_replica: bool) -> Result<(), StoreError> {
         if self.announced.is_some() && is_replica {
             let message = "the server is a replica, although the sentinels name it as the master";
@@ -52,7 +52,7 @@ impl Connector {
         Ok(())
     }
 
-    /// Opens a connection within `limit`. If the handshake is slow, a second one runs beside it,
+    /// Opens a connection within `limit`. If the handshake is slow, a second one runs concurrently,
     /// and the first of them to succeed or fail decides the result.
     pub(crate) async fn open(&self, limit: Duration, progress: &Progress) -> Result<Arc<Link>, StoreError> {
         let started = Clock::system().now();
@@ -80,8 +80,7 @@ impl Connector {
                 let has_other = !first_handshake.is_terminated() || !further_handshake.is_terminated();
                 match result {
                     // The server is at its connection limit, perhaps because our other handshake
-                    // has taken the last free connection. Wait for that handshake, and start no
-                    // more.
+                    // took the last free connection. Wait for that handshake, and start no more.
                     Err(error) if is_full(&error) && has_other => has_room = false,
                     result => return result,
                 }
@@ -92,7 +91,7 @@ impl Connector {
         let link = timeout(limit, race).await.unwrap_or_else(timed_out);
         // A refused or closed connection suggests that the server is restarting and may lose its
         // locks. Record that, so that the store delays new work after it has reconnected. A
-        // time-out, a connection limit and a refused login do not count, because they also occur
+        // timeout, a connection limit and a refused login do not count, because they also occur
         // while the same server keeps running.
         if let Err(error) = &link
             && error.kind() == StoreErrorKind::Connect
@@ -116,18 +115,18 @@ impl Connector {
     /// connection was being opened.
     pub(crate) fn explain(&self, error: StoreError, stage: Stage) -> StoreError {
         // A failure in the TLS handshake or in the first commands can get the advice to switch
-        // between `redis://` and `rediss://`. If an earlier connection has worked, the scheme is
-        // right, so use `Stage::Greeting`, which has no such advice.
+        // between `redis://` and `rediss://`. If an earlier connection worked, the scheme is right,
+        // so use `Stage::Greeting`, which has no such advice.
         let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
         let stage = if has_worked { Stage::Greeting } else { stage };
         let advice = stage.advice(&error, self.announced.is_some());
         error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
     }
 
-    /// Returns two greetings: one for the first two handshakes of `open`, and one for the
-    /// handshakes that it starts if neither gets an answer. The second greeting leaves out `HELLO`,
-    /// because a proxy may never answer that command. A watch needs `HELLO 3`, so it always uses
-    /// the same greeting.
+    /// Returns two greetings (the first commands on a connection): one for the first two handshakes
+    /// of `open`, and one for the handshakes that it starts if neither gets an answer. The second
+    /// greeting leaves out `HELLO`, because a proxy may never answer that command. A watch needs
+    /// `HELLO 3`, so it always uses the same greeting.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
             _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),

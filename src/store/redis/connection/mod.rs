@@ -1,4 +1,4 @@
-//! Opens and drives connections. TCP, TLS and Unix sockets are streams under the same `Pipe`.
+//! Opens and drives connections. TCP, TLS and Unix sockets all use the same `Pipe`.
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 pub(super) mod certificates;

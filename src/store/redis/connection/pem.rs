@@ -1,4 +1,4 @@
-//! Prepares PEM for the reader of rustls, and says why it cannot be used.
+//! Normalises PEM text for the rustls parser, and explains what is wrong with invalid PEM.
 //!
 //! Error messages never quote the PEM text or the reader's own error, because either can contain a
 //! private key.
@@ -14,11 +14,11 @@ pub(crate) fn tidy(mut pem: Vec<u8>) -> String {
     // PEM is ASCII, so drop all other bytes. This removes byte order marks, and the zero bytes of a
     // file that was saved as UTF-16.
     pem.retain(|byte| byte.is_ascii() && *byte != 0);
-    // JSON and environment files write a line end as a backslash and a letter. Turn these escapes
-    // into real line ends.
+    // JSON and environment files write a line break as a backslash and a letter. Turn these escapes
+    // into real line breaks.
     let text = String::from_utf8_lossy(&pem).replace("\\r", "\n").replace("\\n", "\n");
     // Drop comment lines. Otherwise the next step would move a commented-out marker to a line of
-    // its own, and a certificate that the user has disabled would be trusted.
+    // its own, and a certificate that the user disabled would be trusted.
     let lines = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.starts_with(['#', ';']));
     let text = lines.collect::<Vec<_>>().join("\n");
     let text = text.replace(BEGIN, "\n-----BEGIN ").replace("-----END ", "\n-----END ");

@@ -1,4 +1,4 @@
-//! One connection that many tasks share. A background task, the *driver*, writes their commands in
+//! One connection that many tasks share. A dedicated task, the *driver*, writes their commands in
 //! order and in batches, and passes each reply to the task that waits for it.
 //!
 //! The `redis` crate has the same kind of connection. This one does less for each command: it has
@@ -37,9 +37,9 @@ use crate::store::redis::protocol::parser::Parser;
 /// commands in one read.
 const READ: usize = 8 * 1024;
 
-/// The most requests that may wait for a reply on one connection; further ones fail at once.
-/// Without this bound, a server that never answers would make memory grow forever. A healthy server
-/// could not answer this many within a time limit anyway.
+/// The maximum number of requests that may wait for a reply on one connection; additional ones fail
+/// immediately. Without this bound, a server that never answers would make memory grow forever. A
+/// healthy server could not answer this many within a timeout anyway.
 const MAX_PENDING: usize = 1 << 18;
 
 /// With at least this many requests awaiting replies, more are likely to follow soon. The driver
@@ -47,8 +47,8 @@ const MAX_PENDING: usize = 1 << 18;
 const BUSY: usize = 4;
 
 /// The duration of the timer that `keep_ticking` keeps running. It has to expire before the timers
-/// of the commands. A command's first timer is set to half of its time limit, which is 250 ms with
-/// the default limit of 500 ms.
+/// of the commands. A command's first timer is set to half of its timeout, which is 250 ms with the
+/// default timeout of 500 ms.
 const TICK: Duration = Duration::from_millis(200);
 
 const RUNTIME_ENDED: &str = "the runtime of the connection has ended";
@@ -78,7 +78,7 @@ struct SendQueue {
     /// How many written requests were awaiting replies at the driver's last write. They count
     /// towards `MAX_PENDING`.
     unanswered: usize,
-    /// Set when the connection has closed. Later requests fail at once with this error.
+    /// Set when the connection has closed. Later requests fail immediately with this error.
     closed: Option<RedisError>,
     /// How many requests this connection has accepted so far. If it has answered fewer, a request
     /// is still waiting.
@@ -130,7 +130,7 @@ impl Pipe {
         self.driver.is_finished()
     }
 
-    /// The error with which the connection has closed, or `None` while it is open.
+    /// The error with which the connection closed, or `None` while it is open.
     pub(crate) fn close_reason(&self) -> Option<RedisError> {
         self.shared.queue.lock().closed.clone()
     }
@@ -172,7 +172,7 @@ impl Future for Replies {
 }
 
 impl SendQueue {
-    /// Queues a request, or fails it at once if the connection is closed or overloaded. Returns
+    /// Queues a request, or fails it immediately if the connection is closed or overloaded. Returns
     /// `true` if the queue was empty before, so that the caller has to write it or wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
         if let Some(reason) = &self.closed {
@@ -192,8 +192,8 @@ impl SendQueue {
     }
 }
 
-/// The state of the connection's background task, which writes the queued commands to the socket
-/// and reads the replies.
+/// The state of the connection's driver task, which writes the queued commands to the socket and
+/// reads the replies.
 struct Driver<S> {
     shared: Arc<Shared>,
     stream: S,
@@ -284,8 +284,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         // between would not wake the driver, and would stay unsent.
         self.shared.driver.register(cx.waker());
         let written = self.write_error.take().map_or_else(|| self.poll_write(cx), Poll::Ready);
-        // Read even if the write has failed: replies that arrived before the connection was closed
-        // must still reach their callers.
+        // Read even if the write failed: replies that arrived before the connection was closed must
+        // still reach their callers.
         match (self.poll_read(cx), written) {
             (Poll::Pending, Poll::Ready(error)) => Poll::Ready(self.ended(error)),
             (read, _) => read,
@@ -370,7 +370,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// Keeps a timer running that expires before the timer of any usual command. This is only an
     /// optimisation: whenever a new timer is the earliest one, tokio wakes the thread that waits
     /// for timers. On a quiet connection, each request's timer would otherwise be the earliest, and
-    /// would cost one system call for the wake-up and one more `epoll_wait`.
+    /// would cost one system call for the wakeup and one more `epoll_wait`.
     fn keep_ticking(&mut self, cx: &mut Context<'_>) {
         if self.tick.as_ref().is_none_or(|tick| tick.is_elapsed()) {
             let mut tick = Box::pin(sleep(TICK));

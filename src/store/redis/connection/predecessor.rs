@@ -16,12 +16,12 @@ pub(crate) struct Predecessor {
     /// When the store first decided to replace the connection. If the server has changed, any
     /// connection that was opened since then may lead to the new server.
     noted_at: Option<Moment>,
-    /// Shows whether the old connection has answered anything since its replacement began. Set if
-    /// that connection was waiting for a reply then, and for any open connection of the `redis`
-    /// crate, which does not reveal whether it is waiting.
+    /// Shows whether the old connection has received any reply since the store began to replace it.
+    /// Set if the connection was awaiting a reply at that time. Always set for an open connection
+    /// of the `redis` crate, which does not reveal whether it awaits one.
     silence: Option<Silence>,
-    /// The id that the server had given the old connection, set only if the server has closed it.
-    /// If the new connection has no higher id, the server has restarted.
+    /// The id that the server had given the old connection, set only if the server closed it. If
+    /// the new connection does not have a higher id, the server restarted.
     closed_id: Option<i64>,
 }
 
@@ -35,14 +35,15 @@ impl Predecessor {
             // idle, just before a command was sent. That unanswered command would then count as a
             // sign of a restart, and delay new work without a reason.
             self.closed_id = link.connection_id;
-            // The close of a connection that was in use suggests a restart. Record that now instead
-            // of in `compare`: while the server is suspected, `Node::keep_open` retries a failed
+            // A connection that was closed while in use suggests a restart. Record that now instead
+            // of in `compare`: while a restart is suspected, `Node::keep_open` retries a failed
             // connect without its usual pause, so holders notice lost locks sooner.
             if link.is_in_use() {
                 link.server.suspect(noted_at, ReplacementSign::Closed);
             } else if self.silence.as_ref().is_some_and(Silence::lasts) {
-                // The connection was silent before its close, and cannot answer any more. Do not
-                // wait for its successor: a command may borrow another new connection before that.
+                // The connection stopped answering and was then closed, so no reply can arrive any
+                // more. Record this sign of a failover now: a command may borrow another new
+                // connection before this one's replacement is open.
                 link.server.suspect(noted_at, ReplacementSign::Silent);
             }
         } else if !self.silence.as_ref().is_some_and(Silence::lasts) {
@@ -50,9 +51,9 @@ impl Predecessor {
         }
     }
 
-    /// Marks the server as possibly replaced if the old connection has stayed silent, or if
-    /// `successor` has no higher id. Call this before any command is sent on `successor`, or the
-    /// work of a lock that it grants would start without the delay.
+    /// Marks the server as possibly replaced if the old connection still has no reply, or if
+    /// `successor` does not have a higher id. Call this before any command is sent on `successor`,
+    /// or the work of a lock that it grants would start without the start delay.
     pub(crate) fn compare(self, successor: &Link) {
         // Ignore an old id of 0. Envoy gives every connection that id, so each reconnect would look
         // like a restart.

@@ -80,15 +80,15 @@ impl Multiplexed {
         Ok(Self(connection, AnswerCount::default()))
     }
 
-    /// Returns a marker that tells later whether this connection has answered anything since now.
-    /// The `redis` crate hides the replies to cancelled commands, so a connection that is only slow
-    /// can be taken for a silent one.
+    /// Takes a snapshot of the reply count, which later shows whether this connection has answered
+    /// anything in the meantime. The `redis` crate hides the replies to cancelled commands, so a
+    /// slow connection can be mistaken for an unresponsive one.
     pub(super) fn silence(&self) -> Silence {
         Silence::new(&self.1, self.1.get())
     }
 
     /// Whether the connection is closed. The `redis` crate has no method for this, so this starts a
-    /// harmless command, checks whether it fails at once, and cancels it.
+    /// harmless command, checks whether it fails immediately, and cancels it.
     pub(super) fn is_closed(&self) -> bool {
         let mut command = Pipeline::new();
         command.cmd("EVALSHA").arg("0".repeat(40)).arg(1).arg("tower-redis-lock");
@@ -102,7 +102,8 @@ impl Multiplexed {
         let mut sending = std::pin::pin!(connection.send_packed_commands(&commands, 0, commands.len()));
         let replies = match sending.as_mut().now_or_never() {
             // An error at the first poll means that the connection was already closed while it was
-            // idle, so the commands were not sent. The `redis` crate gives no other sign of that.
+            // idle, so the commands were not sent. The `redis` crate gives no other indication of
+            // that.
             Some(replies) => replies.map_err(|error| store_error(&error).never_sent())?,
             None => sending.await.map_err(|error| store_error(&error))?,
         };

@@ -1,25 +1,27 @@
-//! Decides when new work is delayed, because the server may have been restarted or replaced.
+//! Decides when the *start delay* applies: work under a newly acquired lock waits, because the
+//! server may have been restarted or replaced.
 //!
-//! After a restart or fail-over, the server may lack locks whose work still runs, and could grant
-//! them a second time. Each process therefore renews its held locks at once, to find the lost ones.
-//! It also delays the work of newly granted locks, so that other processes have time to do the
-//! same.
+//! After a restart or failover, the server may lack locks whose work still runs, and could grant
+//! them a second time. Each process therefore renews its held locks immediately, to find the lost
+//! ones. It also delays the work of newly granted locks, so that other processes have time to do
+//! the same.
 //!
-//! **Only a connection that may lead to a new server causes a delay.** That is a connection which
-//! was opened after a [`ReplacementSign`], or any connection to a replica that was promoted. Other
-//! connections still lead to the old server. The delay lasts **for 0.5 s, counted from the first
-//! lock command that the server has executed on such a connection.** It cannot start earlier: until
-//! then the server may still be loading its data, and holders cannot notice their loss. Once such a
-//! connection has executed an attempt to acquire during the delay, all new work of this store waits
-//! for the end of the delay.
+//! **Only a connection that may lead to a new server causes a start delay.** That is a connection
+//! which was opened after a [`ReplacementSign`], or any connection to a replica that was promoted.
+//! Other connections still lead to the old server. The delay lasts **for 0.5 s, counted from the
+//! first lock command that the server has executed on such a connection.** It cannot start earlier:
+//! until then the server may still be loading its data, and holders cannot notice their loss. Once
+//! such a connection has executed an attempt to acquire during the delay, all new work of this
+//! store waits for the end of the delay.
 //!
-//! A connection can reach the new server before any sign is known, so its first attempt is examined
-//! too, see [`first_attempt`](super::first_attempt).
+//! A connection can reach the new server before any sign of a failover is noticed, so its first
+//! attempt to acquire a lock triggers an additional check, see
+//! [`first_attempt`](super::first_attempt).
 //!
-//! The close of an idle connection is no sign of a replacement, because many providers close idle
-//! ones. A standby has such a connection, and waits on its own, see [`delay_of_standby`]. The store
-//! cannot ask the server whether it has restarted: the documented permissions allow no `INFO`, and
-//! a marker key would survive in snapshots and replicas.
+//! A closed idle connection is not a sign of a failover, because many providers close idle ones. A
+//! standby instance has such a connection, so it applies its own start delay, see
+//! [`delay_of_standby`]. The store cannot ask the server whether it has restarted: the documented
+//! permissions allow no `INFO`, and a marker key would survive in snapshots and replicas.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -33,29 +35,30 @@ use tokio::sync::watch;
 use crate::clock::{Clock, Moment};
 use crate::log;
 
-/// For how long new work waits after a server may have been replaced, so that holders of lost locks
-/// can stop first. A holder needs up to 250 ms to find the new master, and as long again to check
-/// its lock and stop its handler.
+/// How long new work waits after a server may have been replaced, so that holders of lost locks can
+/// stop first. A holder needs up to 250 ms to find the new master, and as long again to check its
+/// lock and stop its handler.
 const START_DELAY: Duration = Duration::from_millis(500);
 /// How many IP addresses are remembered for one host name. A load balancer has a few and returns
 /// them in turn, which must not look like a move to another server.
 const MAX_ADDRESSES: usize = 16;
-/// As the `since` of a suspicion, this selects all connections to a server, however old they are.
+/// Pass this as `since` to `Server::suspect` if every connection, however old, may lead to a new
+/// server.
 const EVERY_CONNECTION: Moment = Moment::ORIGIN;
 
 /// An observation which suggests that the server was restarted or replaced, so that newer
 /// connections may lead to a server without our locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplacementSign {
-    /// The server has closed a connection that was in use, not idle.
+    /// The server closed a connection that was in use, not idle.
     Closed,
     /// A connection has left a command unanswered although a newer connection works. This is the
     /// only sign of a host that dies without closing its connections. A long stall looks the same.
     Silent,
-    /// The server has refused a write, because it has become a replica or is loading its data.
+    /// The server refused a write, because it became a replica or is loading its data.
     RefusedWrite,
     RefusedConnection,
-    /// A connection was closed, and its replacement has no higher id. A server numbers its
+    /// A connection was closed, and the next connection's id is not higher. A server numbers its
     /// connections from its start, so this reveals a restart even to a process that was idle.
     LowerId,
     OtherAddress,
@@ -81,14 +84,14 @@ impl ReplacementSign {
 /// connections of the store share it.
 #[derive(Debug, Default)]
 pub(crate) struct Replacements {
-    /// The state of each server, by its name. Entries are never removed, because a store meets only
-    /// a few servers in its life.
+    /// The state of each server, by its name. Entries are never removed, because a store uses only
+    /// a few servers in its lifetime.
     servers: Mutex<HashMap<String, Arc<Server>>>,
     signals: Arc<Signals>,
 }
 
 /// The values that the lock engine reads, through a [`ServerMonitor`](crate::store::ServerMonitor),
-/// to delay new work and to renew held locks after a restart or fail-over.
+/// to delay new work and to renew held locks after a restart or failover.
 #[derive(Debug, Default)]
 struct Signals {
     /// The [`Moment`] before which the work of a newly granted lock must not start. It is set only
@@ -96,8 +99,8 @@ struct Signals {
     /// lock that it gets, so a lock that is handed over within the process waits until then too.
     work_starts_at: AtomicU64,
     /// Asks the engine to renew held locks. If the counter has increased, the engine renews all of
-    /// them at once. If the channel notifies it but the counter is unchanged, the engine retries
-    /// just one renewal that has failed.
+    /// them immediately. If the channel notifies it but the counter is unchanged, the engine
+    /// retries just one renewal that has failed.
     rechecks: watch::Sender<u64>,
 }
 
@@ -132,16 +135,16 @@ struct Suspicion {
     evidence: ReplacementSign,
 }
 
-/// The period, ending at `until`, in which holders of lost locks may still be running. If a
-/// connection that was opened at or after `since` executes an attempt to acquire in this period,
-/// all new work of the store waits until the period ends.
+/// The start delay: the period, ending at `until`, in which holders of lost locks may still be
+/// running. If a connection that was opened at or after `since` executes an attempt to acquire in
+/// this period, all new work of the store waits until the period ends.
 #[derive(Clone, Copy, Debug)]
 struct Delay {
     since: Moment,
     until: Moment,
 }
 
-/// The kind of lock command that a server has executed. Only an attempt to acquire can lead to new
+/// The kind of lock command that a server executed. Only an attempt to acquire can lead to new
 /// work, which may have to be delayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Executed {
@@ -150,9 +153,10 @@ pub(super) enum Executed {
     Other,
 }
 
-/// For how long a call has to wait that found its lock held at `found_held_at`, and has now got it
-/// over a connection whose first attempt was answered at `first_attempt_at`. If that connection is
-/// the newer of the two, the lock may be free only because the server was replaced.
+/// The start delay for a standby: a caller that found the lock held at `found_held_at` and has now
+/// acquired it. `first_attempt_at` is when the connection that granted the lock answered its first
+/// attempt. If that is after `found_held_at`, the connection is new, and the lock may be free only
+/// because the server was replaced.
 pub(crate) fn delay_of_standby(found_held_at: Moment, first_attempt_at: Moment) -> Duration {
     if first_attempt_at > found_held_at {
         (first_attempt_at + START_DELAY).since(Clock::system().now())
@@ -175,11 +179,11 @@ impl Replacements {
         Arc::clone(self.servers.lock().entry(name).or_insert_with_key(new))
     }
 
-    /// For how long the work of a lock that was just granted has to wait, so that earlier holders
-    /// can notice a loss. Zero unless a server may just have been replaced.
+    /// How long the work of a lock that was just granted has to wait, so that earlier holders can
+    /// notice a loss. Zero unless a server may just have been replaced.
     pub(crate) fn start_delay(&self) -> Duration {
         let until = Moment(self.signals.work_starts_at.load(Ordering::Acquire));
-        // Most processes never have a delay, and thus avoid reading the clock for each lock.
+        // Most processes never have a start delay, and thus avoid reading the clock for each lock.
         if until == Moment::ORIGIN { Duration::ZERO } else { until.since(Clock::system().now()) }
     }
 
@@ -214,9 +218,10 @@ impl Server {
         self.is_in_doubt.store(true, Ordering::Release);
     }
 
-    /// If the server is suspected or its delay lasts, applies that to the connection that was opened
-    /// at `opened_at` too, and returns `true`. This is for a connection that has answered no attempt
-    /// yet: it may have reached the new server before the sign was noticed.
+    /// If a failover is suspected or a start delay is in progress, extends it to cover the
+    /// connection opened at `opened_at`, and returns `true`. Call this for a connection's first
+    /// attempt to acquire a lock: the connection may have reached the new server before the sign of
+    /// the failover was noticed.
     pub(super) fn extend_doubt(&self, opened_at: Moment) -> bool {
         let now = Clock::system().now();
         let State { suspicion, delay, .. } = &mut *self.state.lock();
@@ -235,8 +240,9 @@ impl Server {
         self.suspect(Clock::system().now(), evidence);
     }
 
-    /// Records the addresses that DNS has returned for the server's name. If none of them was seen
-    /// before, the name may lead to another server now, and the server is marked as suspected.
+    /// Records the addresses that DNS returned for the server's name. If none of them was seen
+    /// before, the name may lead to another server now, and the server is marked as possibly
+    /// replaced.
     pub(super) fn resolved(&self, addresses: &[SocketAddr]) {
         let mut state = self.state.lock();
         let known = &mut state.addresses;
@@ -250,16 +256,17 @@ impl Server {
         }
     }
 
-    /// Records that the sentinels or the cluster have made this server a master instead of another
-    /// one. It may lack locks, so new work is delayed and all held locks are renewed at once.
+    /// Records that the sentinels or the cluster made this server a master instead of another one.
+    /// The server may lack locks, so new work is delayed and all held locks are renewed
+    /// immediately.
     pub(crate) fn promoted(&self) {
         // A connection from the time when the server was a replica now leads to the new master.
         self.suspect(EVERY_CONNECTION, ReplacementSign::Promoted);
         self.request_recheck();
     }
 
-    /// Called after each lock command that the server has executed, on a connection that was opened
-    /// at `opened_at`. Does nothing in the usual case. If the server may have been replaced,
+    /// Called after each lock command that the server executed, on a connection that was opened at
+    /// `opened_at`. Does nothing in the usual case. If the server may have been replaced,
     /// `apply_rule` decides whether new work has to wait.
     #[inline]
     pub(super) fn executed(&self, opened_at: Moment, command: Executed) {
@@ -268,10 +275,10 @@ impl Server {
         }
     }
 
-    /// Starts the delay and asks the engine to renew all held locks, if this is the first lock
-    /// command on a connection that was opened since the sign of a replacement. The delay alone
-    /// holds back no work: new work waits for its end only after such a connection has executed an
-    /// attempt to acquire while the delay lasts.
+    /// Begins the start delay and asks the engine to renew all held locks, if this is the first
+    /// lock command on a connection opened since the sign of a failover. New work waits for the
+    /// delay to end only if such a connection executes an attempt to acquire a lock during the
+    /// delay.
     #[cold]
     fn apply_rule(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
@@ -294,8 +301,8 @@ impl Server {
         drop(state);
         let Some(Suspicion { evidence, .. }) = confirmed else { return };
         self.request_recheck();
-        // Warn only if no delay was running yet. One restart is noticed on each connection of the
-        // store, and would otherwise be logged several times.
+        // Warn only if no start delay was running yet. One restart is noticed on each connection of
+        // the store, and would otherwise be logged several times.
         if running.is_none() {
             let server = self.name.clone();
             log::write(move || {
@@ -309,24 +316,24 @@ impl Server {
         }
     }
 
-    /// Makes the engine renew all its held locks at once, to find out whether they still exist.
-    /// This delays no work, so callers may use it without any evidence of a replacement.
+    /// Makes the engine renew all its held locks immediately, to find out whether they still exist.
+    /// This delays no work, so callers may use it without any sign of a failover.
     pub(crate) fn request_recheck(&self) {
         self.signals.rechecks.send_modify(|count| *count += 1);
     }
 
-    /// Records that the server has refused a command because it is not ready: it loads its data,
+    /// Records that the server refused a command because it is not ready: it is loading its data,
     /// its cluster is down, or it lacks replicas or cannot save to disk. `retry_if_not_ready` then
-    /// has a renewal retried. The refusal is ignored unless there is a sign that the server was
-    /// replaced.
+    /// asks the engine to retry a renewal. The refusal is ignored unless there is a sign that the
+    /// server was replaced.
     pub(super) fn note_not_ready(&self) {
         let mut state = self.state.lock();
         state.was_not_ready |= state.suspicion.is_some();
     }
 
     /// Asks the engine to retry one failed renewal now, if a server that may be new has refused a
-    /// command as not ready since the last call. Once the server executes that renewal, the delay
-    /// of new work starts and the engine renews all other locks. If holders waited for their next
+    /// command as not ready since the last call. Once the server executes that renewal, the start
+    /// delay begins and the engine renews all other locks. If holders waited for their next
     /// scheduled renewal instead, they could notice a loss only after other processes have started
     /// new work.
     pub(crate) fn retry_if_not_ready(&self) {

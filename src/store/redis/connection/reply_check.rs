@@ -1,4 +1,4 @@
-//! Checks that a reply fits the request that it answers.
+//! Checks that a reply matches its request.
 
 use redis::Value;
 
@@ -6,7 +6,7 @@ use crate::store::redis::protocol::classify::{self, refusal};
 use crate::store::redis::protocol::request::{Call, Request};
 use crate::store::{StoreError, StoreErrorKind};
 
-/// Whether the server has refused a script because it forbids a command.
+/// Whether the server refused a script because it forbids a command.
 pub(super) fn is_refused(reply: &Value) -> bool {
     refusal(reply).is_some_and(|error| {
         error.kind() == StoreErrorKind::NoPermission && error.is_forbidden()
@@ -21,9 +21,9 @@ pub(super) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         Value::Array(replies) if request.is_pair() && !request.is_script(call) => {
             match replies.first().and_then(refusal) {
                 // A server that is out of memory refuses `SET NX` even if the key exists and
-                // nothing would be written. Report the error only if the `GET` that follows has
-                // found no key. Otherwise replace it with nil, the usual reply of `SET NX` for a
-                // held lock.
+                // nothing would be written. Report the error only if the `GET` that follows found
+                // no key. Otherwise replace it with nil, the usual reply of `SET NX` for a held
+                // lock.
                 Some(error)
                     if error.kind() == StoreErrorKind::OutOfMemory && replies.get(1) != Some(&Value::Nil) =>
                 {

@@ -1,4 +1,4 @@
-//! Credentials, certificates and addresses: what the application says about its connections.
+//! The application's connection settings: credentials, certificates and addresses.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -68,8 +68,8 @@ impl Settings {
 
     /// The address from the URL, for errors and logs. In a malformed URL, a password can end up as
     /// the host or path. The address is therefore returned only if it looks like a domain,
-    /// `localhost`, an IP address or a socket file, or if `exists` says that a connection has got
-    /// past the DNS lookup. Otherwise the result is "the server in the URL".
+    /// `localhost`, an IP address or a socket file, or if `exists` says that the DNS lookup
+    /// succeeded. Otherwise the result is "the server in the URL".
     pub(super) fn shown(&self, exists: bool) -> String {
         let is_plain = |name: &str| {
             name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b'/'))

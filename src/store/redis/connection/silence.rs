@@ -1,4 +1,4 @@
-//! Tells whether a connection has answered anything since a certain moment.
+//! Detects whether a connection has answered anything since a certain moment.
 //!
 //! This uses a counter of answers. The futures of the waiting commands cannot tell, because they
 //! may have timed out and been dropped long ago.

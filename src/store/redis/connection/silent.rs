@@ -1,7 +1,7 @@
 //! Tests and closes connections that have stopped answering.
 //!
 //! A connection that is replaced while it has unanswered commands stays open until it has answered
-//! them. One of them may be an attempt to acquire a lock. The clean-up of that attempt sends its
+//! them. One of them may be an attempt to acquire a lock. The cleanup of that attempt sends its
 //! release on the same connection, so that Redis executes the release after the attempt. If the
 //! connection were closed, the kernel could still deliver the attempt but drop the release, and the
 //! key would stay locked.
@@ -15,7 +15,7 @@ use super::greeting::ask_harmless;
 use super::link::{Link, Order};
 use super::task::detach;
 
-/// For how long a replaced connection stays open to answer its remaining commands. In this time TCP
+/// How long a replaced connection stays open to answer its remaining commands. In this time TCP
 /// resends a lost packet several times, so a working server would have answered.
 const LINGER: Duration = Duration::from_secs(5);
 
@@ -32,8 +32,8 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
 pub(crate) fn close_when_answered(link: Arc<Link>, spare: Arc<()>) {
     link.retire();
     // Wait for the remaining replies only if a command still uses the connection, or if an attempt
-    // on it got no answer, so that a clean-up may have to send a release on it. Otherwise dropping
-    // `link` closes the connection at once.
+    // on it got no answer, so that a cleanup may have to send a release on it. Otherwise dropping
+    // `link` closes the connection immediately.
     if Arc::strong_count(&link) > 1 || link.order.receiver_count() > 0 {
         detach(async move {
             // Send one more command. Replies arrive in order, so its reply proves that all earlier

@@ -1,5 +1,5 @@
-//! Spawns the background tasks of the Redis client. Each runs on the caller's runtime, like the
-//! connection that it serves, and ends with that runtime.
+//! Spawns the Redis client's tasks. Each runs on the caller's runtime, like the connection that it
+//! serves, and ends with that runtime.
 
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;

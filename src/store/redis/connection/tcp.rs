@@ -36,8 +36,8 @@ pub(super) async fn connect(
     Ok(stream)
 }
 
-/// Connects to all addresses at once, and returns the first connection that succeeds. Trying them
-/// in turn could hang on a dead address, which neither accepts nor refuses.
+/// Connects to all addresses concurrently, and returns the first connection that succeeds. Trying
+/// them in turn could hang on a dead address, which neither accepts nor refuses.
 async fn first_of(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<TcpStream> {
     let mut attempts: FuturesUnordered<_> = addresses.map(TcpStream::connect).collect();
     let mut result = Err(io::Error::new(io::ErrorKind::NotFound, "the host has no address"));
@@ -64,7 +64,7 @@ mod tests {
         silent.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let silent = silent.listen(0).expect("a listener");
         let address = silent.local_addr().expect("an address");
-        // The listener never accepts. Fill its backlog, so that further connections to it hang.
+        // The listener never accepts. Fill its backlog, so that additional connections to it hang.
         let mut queued = Vec::new();
         while let Ok(connected) = timeout(Duration::from_millis(100), TcpStream::connect(address)).await {
             queued.push(connected.expect("a connection"));

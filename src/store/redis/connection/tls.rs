@@ -143,14 +143,14 @@ fn system_roots() -> Arc<RootCertStore> {
 }
 
 /// Verifies the server's certificate as rustls does, with two additions: it accepts one of several
-/// host names, and a self-signed certificate that the application has given as an authority.
+/// host names, and a self-signed certificate that the application gave as an authority.
 #[derive(Debug)]
 struct Verifier {
     /// The trusted authorities. With `None` (`#insecure` in the URL), any certificate is accepted.
     roots: Option<Arc<RootCertStore>>,
-    /// The certificates that the application has passed to `ca_certificates`. If the server
-    /// presents one of these as its own, as with a self-signed certificate, the verifier accepts it
-    /// even if it is marked as an authority or contains no host name.
+    /// The certificates that the application passed to `ca_certificates`. If the server presents
+    /// one of these as its own, as with a self-signed certificate, the verifier accepts it even if
+    /// it is marked as an authority or contains no host name.
     given: Vec<CertificateDer<'static>>,
     other_names: Vec<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,

@@ -15,8 +15,8 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
         Some((text, _arguments)) => StoreError::new(kind(error), text),
         None => StoreError::new(kind(error), text).with_source(error.clone()),
     };
-    // With these messages, a proxy says that it has no connection to Redis. It has not passed the
-    // command on, so the command had no effect.
+    // With these messages, a proxy says that it has no connection to Redis. The proxy did not
+    // forward the command, so the command had no effect.
     if result.kind() == StoreErrorKind::Server && mentions(error, &["connection refused", "no upstream host"])
     {
         return result.never_sent();

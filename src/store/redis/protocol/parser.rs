@@ -6,13 +6,13 @@ use redis::{ErrorKind, PushKind, RedisError, RedisResult, Value, parse_redis_val
 /// The deepest nesting of arrays that the parser accepts. No reply to our commands is nested as
 /// deeply, so a deeper one counts as malformed.
 const MOST_NESTED: usize = 8;
-/// The most values that one reply may contain, so that an endless reply cannot use up the memory.
-/// `CLUSTER SLOTS` of the largest possible cluster returns a third as many.
+/// The maximum number of values that one reply may contain, so that an endless reply cannot use up
+/// the memory. `CLUSTER SLOTS` of the largest possible cluster returns a third as many.
 const MOST_VALUES: usize = 1 << 20;
-/// The most elements for which memory is reserved when an array begins. The announced length is not
-/// trusted, because the elements may never arrive.
+/// The maximum number of elements for which memory is reserved when an array begins. The announced
+/// length is not trusted, because the elements may never arrive.
 const MOST_RESERVED: usize = 8;
-/// The limit on the size of a reply, in bytes. It is the length of the longest string that Redis
+/// The limit on the size of a reply, in bytes. This is the length of the longest string that Redis
 /// stores.
 const MOST_BYTES: usize = 512 * 1024 * 1024;
 

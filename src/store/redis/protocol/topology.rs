@@ -21,8 +21,8 @@ pub(crate) fn shard(value: Value) -> Option<Shard> {
     let [Value::Int(first), Value::Int(last), nodes @ ..] = &parts[..] else { return None };
     let node = |node: &Value| match node {
         Value::Array(node) => match &node[..] {
-            // A missing host becomes an empty string, which means the host of the node that has
-            // sent this reply.
+            // A missing host becomes an empty string, which means the host of the node that sent
+            // this reply.
             [host, Value::Int(port), rest @ ..] => {
                 let host = from_redis_value(host.clone()).unwrap_or_default();
                 let id = from_redis_value(rest.first().cloned().unwrap_or_default()).unwrap_or_default();

@@ -1,10 +1,10 @@
 //! Remembers recently released locks, to release them again on the new master after a Sentinel
-//! fail-over.
+//! failover.
 //!
 //! A new master still has the locks whose release was not replicated: those released just before a
-//! crash, or all since the replication was cut. After a planned fail-over, the old master also
-//! keeps executing releases for some seconds. Without a second release, these locks would block
-//! their keys until their ttl ends.
+//! crash, or all since the replication was cut. After a planned failover, the old master also keeps
+//! executing releases for some seconds. Without a second release, these locks would block their
+//! keys until their TTL expires.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,21 +21,20 @@ use crate::store::redis::commands;
 use crate::store::redis::node::Node;
 use crate::store::{Owned, OwnerToken};
 
-/// For how long a released lock is remembered. This is the default ttl, so older locks have expired
-/// on the new master too. Old entries are removed only when another release is added, not by a
-/// timer: the store may switch to the new master long after its last release, and needs the entries
-/// then.
+/// How long a released lock is remembered. This is the default TTL, so older locks have expired on
+/// the new master too. Old entries are removed only when another release is added, not by a timer:
+/// the store may switch to the new master long after its last release, and needs the entries then.
 const KEPT: Duration = Duration::from_secs(30);
-/// The most released locks that are remembered, which takes about 2 MB. Beyond that, the oldest are
-/// forgotten.
+/// The maximum number of released locks that are remembered, which takes about 2 MB. Beyond that,
+/// the oldest are forgotten.
 const MOST: usize = 16_384;
 /// How many releases are sent to the new master at a time: enough to send all within a second, and
-/// so few that requests on the same connection are hardly delayed.
+/// few enough that requests on the same connection are hardly delayed.
 const AT_A_TIME: usize = 64;
-/// The time limit of one repeated release. It is generous, because no request waits for it.
+/// The timeout of one repeated release. It is generous, because no request waits for it.
 const LIMIT: Duration = Duration::from_secs(1);
 /// A new master can refuse commands at first. A failed release is then retried after `PAUSE`, until
-/// `GIVE_UP` has passed. That is the default ttl, after which the lock has expired anyway.
+/// `GIVE_UP` has passed. That is the default TTL, after which the lock has expired anyway.
 const PAUSE: Duration = Duration::from_millis(100);
 const GIVE_UP: Duration = Duration::from_secs(30);
 
@@ -47,7 +46,7 @@ struct Lock {
     key: LockKey,
     token: OwnerToken,
     /// Set if the lock was not freed, because `hold_at_least` keeps the key locked after the work.
-    /// Contains the token that has replaced the holder's in the key, and the time at which the lock
+    /// Contains the token that replaced the holder's in the key, and the time at which the lock
     /// ends. Until that time, `repeat_on` hands the lock to this token on the new master, instead
     /// of releasing it.
     kept: Option<(OwnerToken, Moment)>,
@@ -84,8 +83,8 @@ impl Ended {
                     Err(error) if error.kind().may_heal() && now.since(started) < GIVE_UP => {
                         sleep(PAUSE).await;
                     }
-                    // The release has succeeded, or retrying is pointless. A lock that was not
-                    // released expires with its ttl.
+                    // The release succeeded, or retrying is pointless. A lock that was not released
+                    // expires with its TTL.
                     _ => return,
                 }
             }

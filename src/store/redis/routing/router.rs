@@ -26,10 +26,9 @@ const RECONNECT_EVERY: Duration = Duration::from_millis(100);
 /// How often a watch asks which servers are the masters. Without that, it would stay connected to a
 /// former master and miss changes. While locks are held, the store asks more often, see [`ASK`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// If the URL leads to one server or a proxy, a watch asks whether that server is still a master
-/// once in this many intervals of `FOLLOW_EVERY`. Asking rarely is enough: the question is needed
-/// only for a master that has become a replica but still accepts writes, so that no error reveals
-/// the change.
+/// A watch on a single server or proxy checks that the server is still a master once every
+/// `ROLE_EVERY` intervals of `FOLLOW_EVERY`. A rare check is enough: it is needed only if a master
+/// became a replica but still accepts writes, so that no error reveals the change.
 const ROLE_EVERY: u64 = 5;
 /// The interval at which a watch closes its connections to cluster nodes that it has not used since
 /// the previous check. An unused connection thus stays open for one to two minutes.
@@ -87,7 +86,7 @@ impl Router {
     }
 
     /// Asks at intervals which servers are the masters, so that a watch does not stay on a former
-    /// master after a fail-over. Runs until it is dropped.
+    /// master after a failover. Runs until it is dropped.
     pub(crate) async fn follow_masters(self) {
         for round in 1_u64.. {
             sleep(FOLLOW_EVERY).await;
@@ -102,14 +101,14 @@ impl Router {
     }
 
     /// Reopens closed connections to the servers that may have locks of this process. With
-    /// Sentinel, this also keeps the task running that asks for the current master.
+    /// Sentinel, this also keeps alive the task that polls for the current master.
     fn keep_open(&self) {
         if let Self::One(server, cluster, answer) = self
             && answer.lock().is_some()
         {
             // Another router of this store (requests, renewals and the watch each have their own)
-            // has received a slot map, so the server in the URL is a cluster node. Switch this
-            // router to cluster mode too, so that it keeps the connections to the masters open.
+            // received a slot map, so the server in the URL is a cluster node. Switch this router
+            // to cluster mode too, so that it keeps the connections to the masters open.
             cluster.get_or_init(|| cluster_of(server, answer));
         }
         match (self, self.cluster()) {
@@ -140,7 +139,7 @@ impl Router {
     }
 
     /// Remembers that a lock was released, or was handed to the token in `kept` for the given time.
-    /// With Sentinel, this is repeated on the new master after a fail-over, see
+    /// With Sentinel, this is repeated on the new master after a failover, see
     /// [`Ended`](super::ended::Ended).
     pub(crate) fn ended(&self, owned: Owned<'_>, kept: Option<(&OwnerToken, Duration)>) {
         if let Self::Master(sentinels) = self {
@@ -200,8 +199,8 @@ impl Monitored for Router {
                     sleep(RECONNECT_EVERY).await;
                 }
             };
-            // Reopening closed connections does not reveal every fail-over: a master that hangs, or
-            // that a forced fail-over has replaced, keeps its connections open. This second loop
+            // Reopening closed connections does not reveal every failover: a master that hangs, or
+            // that was replaced in a forced failover, keeps its connections open. This second loop
             // therefore fetches a cluster's slot map at intervals, or checks that a single server
             // still answers.
             let ask = async {
@@ -209,7 +208,7 @@ impl Monitored for Router {
                     match (&router, router.cluster()) {
                         (_, Some(cluster)) => drop(cluster.learn(ASK).await),
                         (Self::One(server, ..), None) => server.check_alive(ASK).await,
-                        // Sentinel needs nothing here: `keep_open` keeps the task running that asks
+                        // Sentinel needs nothing here: `keep_open` keeps alive the task that polls
                         // the sentinels.
                         _ => {}
                     }

@@ -1,6 +1,6 @@
 //! Asks the sentinels of a group of servers which server is the master.
 //!
-//! After a planned fail-over, the old master grants locks for up to 11 s more, until the sentinels
+//! After a planned failover, the old master grants locks for up to 11 s more, until the sentinels
 //! have demoted it. No error reveals the switch in that time, so the store asks the sentinels four
 //! times a second while it is used.
 
@@ -32,23 +32,23 @@ use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{self, Address};
 use crate::store::{Owned, OwnerToken, StoreError, StoreErrorKind};
 
-/// The interval at which a background task asks the sentinels for the master. After a change of the
+/// The interval at which the polling task asks the sentinels for the master. After a change of the
 /// master, the work of newly acquired locks waits for twice this time (`START_DELAY`). By then,
 /// other processes have found the new master too, and stopped any work whose lock is missing there.
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// If the sentinels were last asked longer ago than this, a command asks them again instead of
-/// trusting the known master. That happens if the background task has ended, or its runtime is
+/// trusting the known master. That happens if the polling task has ended, or its runtime is
 /// blocked.
 const OLDEST: Duration = Duration::from_millis(500);
-/// For how long after the last command the background task keeps asking the sentinels. This is
-/// longer than their default `down-after`, so a process that has become idle still learns of a
-/// fail-over and repeats its releases on the new master.
+/// How long after the last command the polling task keeps asking the sentinels. This is longer than
+/// their default `down-after`, so a process that has become idle still learns of a failover and
+/// repeats its releases on the new master.
 const FOLLOW_FOR: Duration = Duration::from_secs(60);
-/// The time limit for asking a nearby sentinel. It is half of the default command time-out, so a
+/// The timeout for asking a nearby sentinel. It is half of the default command timeout, so a
 /// command that waits for a dead sentinel still has time to reach the master.
 const ASK: Duration = Duration::from_millis(250);
-/// A warning is logged if a sentinel names another master than the one in use for longer than this.
-/// A short disagreement is normal, because sentinels learn of a fail-over at different times.
+/// A warning is logged if a sentinel names a master other than the one in use for longer than this.
+/// A short disagreement is normal, because sentinels learn of a failover at different times.
 const DISAGREEMENT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Sentinels {
@@ -68,8 +68,8 @@ pub(crate) struct Sentinels {
     clock: Clock,
 }
 
-/// The background task that asks the sentinels for the master, and the time at which it stops
-/// unless another command is sent.
+/// The task that polls the sentinels for the master, and the time at which it stops unless another
+/// command is sent.
 #[derive(Default)]
 struct Following {
     until: Moment,
@@ -99,10 +99,10 @@ struct Master {
 /// The server that the store uses as the master, chosen from the answers of the sentinels.
 struct Choice {
     address: Address,
-    /// When the sentinels were last asked for the master, whether or not they have answered.
+    /// When the sentinels were last asked for the master, whether or not they answered.
     asked: Moment,
-    /// Whether this master has refused a command or has not answered one. If so, the store switches
-    /// to another master even if no majority of the sentinels names it.
+    /// Whether this master refused a command or did not answer one. If so, the store switches to
+    /// another master even if no majority of the sentinels names it.
     has_failed: bool,
 }
 
@@ -153,8 +153,8 @@ impl Sentinels {
     }
 
     /// Sends the request to the current master, with [`Node::run`]. If that server refuses writes
-    /// or the connection fails, it may have been replaced: the sentinels are asked at once, and the
-    /// request is repeated if they name a new master. A time-out is returned without a retry.
+    /// or the connection fails, it may have been replaced: the sentinels are asked immediately, and
+    /// the request is repeated if they name a new master. A timeout is returned without a retry.
     pub(super) async fn run(
         self: &Arc<Self>,
         limit: Duration,
@@ -203,8 +203,8 @@ impl Sentinels {
         }
     }
 
-    /// Starts the background task that asks the sentinels for the master, or extends its life, so
-    /// that their answer stays fresh. Returns whether they were last asked within [`OLDEST`].
+    /// Starts the task that polls the sentinels for the master, or extends its lifetime, so that
+    /// their answer stays fresh. Returns whether they were last asked within [`OLDEST`].
     fn keep_asking(self: &Arc<Self>) -> bool {
         let now = self.clock.now();
         let mut following = self.following.lock();
@@ -217,8 +217,8 @@ impl Sentinels {
     }
 
     /// Reopens the connection to the current master if it is closed, with [`Node::keep_open`]. Also
-    /// starts the background task that asks the sentinels for the master, or extends its life, as
-    /// each command does.
+    /// starts the task that polls the sentinels for the master, or extends its lifetime, as each
+    /// command does.
     pub(super) fn keep_open(self: &Arc<Self>) {
         self.keep_asking();
         if let Some(master) = self.chosen() {
@@ -233,7 +233,7 @@ impl Sentinels {
         let Some(choice) = &mut *self.choice.lock() else { return ASK_EVERY };
         if now.since(choice.asked) >= ASK_EVERY {
             // Set `asked` before the answer arrives, so that the other routers that share `choice`
-            // do not ask the sentinels as well. The exception is an `asked` older than `OLDEST`, as
+            // do not ask the sentinels as well. Do not set it if it is older than `OLDEST`, as
             // after a pause of the process: updating it now would make commands trust a master that
             // may have been replaced meanwhile.
             if now.since(choice.asked) < OLDEST {
@@ -250,8 +250,8 @@ impl Sentinels {
         self.sentinels.iter().map(|sentinel| sentinel.server.round_trip()).max().unwrap_or_default()
     }
 
-    /// Records that `server` has refused a command or has not answered. If it is the master in use,
-    /// a minority of the sentinels is then enough to switch to another one.
+    /// Records that `server` refused a command or did not answer. If it is the master in use, a
+    /// minority of the sentinels is then enough to switch to another one.
     fn failed(&self, server: &Node) {
         if let Some(choice) = &mut *self.choice.lock() {
             choice.has_failed |= server.connector().address() == Some(&choice.address);
@@ -267,8 +267,8 @@ impl Sentinels {
         self.ask_within(ASK, at_most).await
     }
 
-    /// Asks all sentinels at once for the master, and stops waiting as soon as a majority agrees.
-    /// Returns the master that the store uses from now on.
+    /// Asks all sentinels concurrently for the master, and stops waiting as soon as a majority
+    /// agrees. Returns the master that the store uses from now on.
     async fn ask_within(&self, nearby: Duration, at_most: Duration) -> Result<Arc<Node>, StoreError> {
         // Also ask the master in use for its own role. After a `FAILOVER` command on the master, it
         // is a replica, but the sentinels still name it for about 20 s.
@@ -291,8 +291,8 @@ impl Sentinels {
                     Some((_, voters)) => voters.push(sentinel),
                     None => votes.push((address, vec![sentinel])),
                 },
-                // If several sentinels fail, report another error rather than a time-out, because
-                // it says more about the cause.
+                // If several sentinels fail, prefer any error other than a timeout, because it says
+                // more about the cause.
                 Err(error) if failure.is_none() || error.kind() != StoreErrorKind::Timeout => {
                     failure = Some(error)
                 }
@@ -331,7 +331,7 @@ impl Sentinels {
         let address = kept.map_or(named, |choice| &choice.address).clone();
         let is_new = !is_used(&address);
         // Mark the new master as promoted before the choice changes. Otherwise a command could
-        // acquire a lock there, and start its work without the delay that follows a fail-over.
+        // acquire a lock there, and start its work without the start delay that follows a failover.
         if is_new && choice.is_some() {
             self.servers.to(&address).server().promoted();
         }
@@ -407,8 +407,8 @@ async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
 }
 
 impl Sentinel {
-    /// Records whether this sentinel has named the master in use. Logs one warning if it keeps
-    /// naming another master for longer than `DISAGREEMENT`.
+    /// Records whether this sentinel named the master in use. Logs one warning if it keeps naming
+    /// another master for longer than `DISAGREEMENT`.
     fn has_named(&self, the_one_in_use: bool, now: Moment) {
         let mut opinion = self.opinion.lock();
         match *opinion {

@@ -69,8 +69,8 @@ impl Slots {
         })
     }
 
-    /// Whether `node`, which has sent the slot map `shards`, lists itself there with another node
-    /// id than the one last seen at its address. A node of another cluster may then have taken over
+    /// Whether `node`, which sent the slot map `shards`, lists itself there with a node id other
+    /// than the one last seen at its address. A node of another cluster may then have taken over
     /// the address, so the caller must not use this map. Always `false` for a connector from the
     /// URL: if all nodes were replaced, the names in the URL are the only way to find the new ones.
     pub(crate) fn is_replaced(&self, node: &Connector, shards: &[Shard]) -> bool {
@@ -81,8 +81,7 @@ impl Slots {
     }
 
     /// Updates the owners and the nodes from a reply to `CLUSTER SLOTS`. Slots that the reply does
-    /// not list keep their owners, because the node that has answered may have forgotten other
-    /// nodes.
+    /// not list keep their owners, because the node that answered may have forgotten other nodes.
     pub(crate) fn learn(&mut self, shards: &[Shard], from: &Connector) {
         let mut nodes = Vec::new();
         let mut former: Vec<Arc<Node>> = Vec::new();

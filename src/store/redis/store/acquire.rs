@@ -1,4 +1,5 @@
-//! The attempts that a plain `SET` cannot decide: by script, through the queue, or place by place.
+//! Acquires a lock when a plain `SET` is not enough: with a script, through the queue of waiting
+//! processes, or by trying each key of a semaphore in turn.
 
 use std::slice;
 use std::time::Duration;
@@ -19,10 +20,10 @@ impl RedisStore {
         }
     }
 
-    /// Finishes an attempt by sending the acquire script, after its `SET NX` and `GET` have not
-    /// confirmed that it holds the lock. `first` is the reply to those two commands. The script
-    /// takes the lock if it is free, succeeds if the key already has the attempt's token, and
-    /// otherwise reports the holder.
+    /// Finishes an attempt by sending the acquire script, after its `SET NX` and `GET` did not
+    /// confirm that it holds the lock. `first` is the reply to those two commands. The script takes
+    /// the lock if it is free, succeeds if the key already has the attempt's token, and otherwise
+    /// reports the holder.
     pub(super) async fn acquire_after(
         &self,
         first: Reply,
@@ -39,9 +40,9 @@ impl RedisStore {
                 if is_large {
                     self.avoid_get("the key of a lock contains a large value");
                 }
-                // Redis has just answered the `SET`, so it is reachable. If the script has failed,
-                // mark its error as affecting only this key, so that the engine does not count it
-                // as an outage of the store.
+                // Redis just answered the `SET`, so it is reachable. If the script failed, mark its
+                // error as affecting only this key, so that the engine does not count it as an
+                // outage of the store.
                 Reply::after(first.was_repeated, second.map_err(StoreError::key_only))?
             }
             _ => {
@@ -96,8 +97,8 @@ impl RedisStore {
         budget: Budget,
     ) -> Result<AcquirePlace, StoreError> {
         if attempt.number > 1 {
-            // An earlier attempt whose answer was lost may already hold one of the places. Try that
-            // place first, or the token could end up holding two.
+            // An earlier attempt whose answer was lost may already hold one of the semaphore's
+            // places (permits). Try that place first, or the token could end up holding two.
             for index in 0..places.len() {
                 let holder = self.holder(&places[index], budget.for_command()).await?;
                 if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {

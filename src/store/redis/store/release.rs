@@ -1,4 +1,5 @@
-//! Releases and hand-overs, through the queue of waiting processes if the server allows it.
+//! Releases locks and hands them over, through the queue of waiting processes if the server allows
+//! it.
 
 use std::time::Duration;
 
@@ -46,10 +47,11 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // If the request was sent twice, the first try may have succeeded and its answer been
-            // lost. The second try then finds our token gone, which must not be reported as a lost
-            // lock. A hand-over without the queue needs no such rule: it can only have given the
-            // lock to the next token, and its script reports success if it finds that token.
+            // If the request was sent twice, the first attempt may have succeeded and its answer
+            // been lost. The second attempt then finds our token gone, which must not be reported
+            // as a lost lock. A handover without the queue needs no such rule: it can only have
+            // given the lock to the next token, and its script reports success if it finds that
+            // token.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
             Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
                 Release::PassedOn

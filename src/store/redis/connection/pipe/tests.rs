@@ -138,7 +138,7 @@ async fn command_reaches_the_server_through_a_stream_that_buffers() {
 
 #[tokio::test(start_paused = true)]
 async fn nothing_is_written_after_a_failed_write_of_a_caller() {
-    /// A stream whose first write fails, as that of a socket does while the system is out of
+    /// A stream whose first write fails, as a socket's write does while the system is out of
     /// buffers.
     struct FailsOnce(bool);
 

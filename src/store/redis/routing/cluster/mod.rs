@@ -30,17 +30,17 @@ use crate::store::redis::protocol::request::Request;
 use crate::store::redis::protocol::topology::{Address, Shard};
 use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 
-/// The pause before a failed command is sent again, and between two queries for the slot map that
-/// failures cause.
+/// The pause before a failed command is retried. Also the pause between two slot map queries that
+/// are triggered by failures.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The time limit for asking a nearby node for the slot map. Distant nodes get more time.
+/// The timeout for asking a nearby node for the slot map. Distant nodes get more time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
-/// For how long a query for the slot map that has failed, or found the cluster down, counts as
-/// evidence of an outage. If a command starts within this time and fails, `judged` reports an
-/// outage of the whole cluster, unless a node has reported a healthy cluster meanwhile.
+/// How long a query for the slot map that failed, or found the cluster down, counts as evidence of
+/// an outage. If a command starts within this time and fails, `judged` reports an outage of the
+/// whole cluster, unless a node has reported a healthy cluster meanwhile.
 const VERDICT: Duration = Duration::from_secs(2);
-/// How many redirects one command follows at once. More mean that the nodes disagree about the
-/// slot's owner, so the command pauses before each further try.
+/// How many redirects one command follows immediately. More mean that the nodes disagree about the
+/// slot's owner, so the command pauses before each subsequent retry.
 const REDIRECTS: u32 = 2;
 
 /// The latest slot map, shared by all routers of a store: requests, renewals and the watch each
@@ -111,8 +111,8 @@ impl Cluster {
         Self::new(self.entries.iter().map(connector).collect(), Arc::default(), Arc::clone(&self.last_answer))
     }
 
-    /// Whether the server in the URL has answered that it is no cluster node. It never was one, or
-    /// a standalone server has replaced it.
+    /// Whether the server in the URL answered that it is not a cluster node. It never was one, or a
+    /// standalone server replaced it.
     pub(crate) fn is_standalone(&self) -> bool {
         self.is_standalone.load(Ordering::Relaxed)
     }
@@ -132,7 +132,7 @@ impl Cluster {
         let mut may_be_executed = false;
         let mut redirects = 0;
         // Set after an `ASK` redirect: the slot is being moved, and its owner does not have the
-        // key. The next try goes to the node that imports the slot.
+        // key. The next attempt goes to the node that imports the slot.
         let mut importing = None;
         loop {
             let request = if importing.is_some() { request.asking() } else { *request };
@@ -199,8 +199,8 @@ impl Cluster {
         }
     }
 
-    /// Marks whether `error`, which one node has caused, shows an outage of the whole cluster. It
-    /// counts as an outage only if a recent query for the slot map has failed or found the cluster
+    /// Marks whether `error`, which one node caused, shows an outage of the whole cluster. It
+    /// counts as an outage only if a recent query for the slot map failed or found the cluster
     /// down. An application may let requests run without their lock during an outage, and the
     /// failure of a single node must not trigger that.
     fn judged(&self, error: StoreError, started: Moment) -> StoreError {
@@ -214,7 +214,7 @@ impl Cluster {
     }
 
     /// Whether any master other than `suspect` can still grant locks, tested with a probe script.
-    /// If so, the error that `suspect` has returned for `key` is no outage of the whole store.
+    /// If so, the error that `suspect` returned for `key` is not an outage of the whole store.
     async fn works_without(&self, suspect: &Arc<Node>, key: &LockKey) -> bool {
         let are_known = self.state.lock().slots.owners.iter().all(Option::is_some);
         if !are_known {
@@ -268,7 +268,7 @@ fn masters(shards: &[Shard]) -> HashSet<&Address> {
     shards.iter().filter_map(|(_, nodes)| Some(&nodes.first()?.0)).collect()
 }
 
-/// Whether a command that has failed with this kind of error is worth retrying: it may succeed on
+/// Whether a command that failed with this kind of error is worth retrying: it may succeed on
 /// another node, or on the same node shortly afterwards.
 fn concerns_one_node(kind: StoreErrorKind) -> bool {
     matches!(
@@ -276,7 +276,7 @@ fn concerns_one_node(kind: StoreErrorKind) -> bool {
         StoreErrorKind::Timeout
             | StoreErrorKind::Connect
             // Each node has its own list of users, so another node may accept a login that this one
-            // has refused.
+            // refused.
             | StoreErrorKind::Auth
             | StoreErrorKind::ReadOnly
             | StoreErrorKind::Loading

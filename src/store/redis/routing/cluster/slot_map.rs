@@ -17,7 +17,7 @@ use crate::store::redis::routing::slots::owners;
 use crate::store::{StoreError, StoreErrorKind};
 
 /// If a node has not returned the slot map after this time, the next node is asked too, so that a
-/// dead node does not use up the time limit.
+/// dead node does not use up the timeout.
 const NEXT_NODE: Duration = Duration::from_millis(50);
 /// The text in the error with which a standalone server answers `CLUSTER SLOTS`.
 const NO_CLUSTER: &str = "cluster support disabled";
@@ -50,8 +50,8 @@ impl Cluster {
         self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
         // If the last slot map did not list the new owner as a master, it may be a promoted replica
         // that lacks some locks. `promoted` then delays the work of newly acquired locks, so that
-        // earlier holders can notice their loss. The redirected command is sent at once, before a
-        // new map could confirm the fail-over. A master that was merely added to the cluster
+        // earlier holders can notice their loss. The redirected command is sent immediately, before
+        // a new map could confirm the failover. A master that was merely added to the cluster
         // therefore causes this delay too, once.
         let last = self.last_answer.lock().clone();
         if last
@@ -67,7 +67,7 @@ impl Cluster {
         }
     }
 
-    /// Completes when the slot has another owner than `server`, and asks the other nodes at
+    /// Completes when the slot has an owner other than `server`, and asks the other nodes at
     /// intervals until then. A command that waits for a dead master can thus switch to its
     /// successor.
     pub(super) async fn replaced(self: &Arc<Self>, slot: usize, server: &Arc<Node>, pause: Duration) {
@@ -166,8 +166,8 @@ impl Cluster {
             state.failed_at = None;
         }
         self.by_name.iter().for_each(|entry| entry.close());
-        // A node may leave the host of an address empty. Fill in the host of the node that has sent
-        // the map.
+        // A node may leave the host of an address empty. Fill in the host of the node that sent the
+        // map.
         for (address, _) in shards.iter_mut().flat_map(|(_, nodes)| nodes) {
             *address = node.connector().to(address).address().cloned().unwrap_or_default();
         }
