@@ -6,7 +6,7 @@ use std::path::Path;
 
 /// Imports point down only: a module may use itself and the levels below it.
 const LEVELS: [&[&str]; 6] = [
-    &["http", "inspect"],
+    &["http", "jobs", "inspect"],
     &["lock"],
     &["telemetry"],
     &["error"],
@@ -32,7 +32,7 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &[
             "lock/background/",
             "http/request/run_to_end.rs",
-            "lock/jobs/fill.rs",
+            "jobs/fill.rs",
             "log.rs",
             "telemetry/prometheus.rs",
         ],

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::error::LostReason;
-use crate::lock::hold::HeldLock;
+use crate::lock::HeldLock;
 use crate::telemetry::Event;
 
 /// A fill is logged as slow when it takes longer than `max_wait`, but never before this time, which

@@ -12,9 +12,7 @@ use tokio::time::sleep;
 
 use super::standby::Standby;
 use crate::key::LockKey;
-use crate::lock::engine::LockContext;
-use crate::lock::hold::{HeldLock, Hold, LockGuard};
-use crate::lock::locker::Locker;
+use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker};
 use crate::telemetry::Event;
 
 /// How often an instance that waits to become the leader asks whether the lock is free, if the

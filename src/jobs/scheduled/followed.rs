@@ -3,12 +3,9 @@
 use std::time::Duration;
 
 use super::tries::Tries;
-use crate::lock::claim::Unreturned;
-use crate::lock::engine::Priority;
-use crate::lock::jobs::schedule::Tick;
-use crate::lock::jobs::standby::Standby;
-use crate::lock::locker::Locker;
-use crate::lock::table::{AcquireOptions, IfHeld};
+use crate::jobs::schedule::Tick;
+use crate::jobs::standby::Standby;
+use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, Unreturned};
 
 /// The tick that this instance follows.
 pub(super) struct Followed {

@@ -38,8 +38,7 @@ use self::job::Job;
 use super::schedule::Schedule;
 use crate::clock::WallTime;
 use crate::key::LockKey;
-use crate::lock::hold::HeldLock;
-use crate::lock::locker::Locker;
+use crate::lock::{HeldLock, Locker};
 
 /// By how much the clocks of the instances may differ. A finished mark is kept for this long after
 /// its window, for an instance whose clock is behind. A record whose tick is further in the future

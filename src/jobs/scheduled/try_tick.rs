@@ -19,11 +19,8 @@ use super::record::State;
 use super::{CLOCK_DIFFERENCE, Run};
 use crate::clock::unix_millis;
 use crate::error::{AcquireError, LockError, LostReason};
-use crate::lock::claim::Unreturned;
-use crate::lock::engine::{Permit, Priority};
-use crate::lock::hold::{HeldLock, KeptLock};
-use crate::lock::jobs::schedule::Tick;
-use crate::lock::table::{AcquireOptions, IfHeld};
+use crate::jobs::schedule::Tick;
+use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, Unreturned};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The indexes of the two locks of a try.

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use super::record::Record;
+use crate::jobs::schedule::DAY;
 use crate::key::LockKey;
-use crate::lock::engine::LockContext;
-use crate::lock::jobs::schedule::DAY;
-use crate::lock::outage::MeteredStore;
+use crate::lock::{LockContext, MeteredStore};
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
 
 /// One version of a record. Each has a token of its own, so a write that arrives late changes nothing.

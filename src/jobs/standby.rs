@@ -11,10 +11,7 @@ use std::time::Duration;
 use crate::clock::{Clock, Moment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Unreturned;
-use crate::lock::hold::LockGuard;
-use crate::lock::locker::{Locker, until_vacant};
-use crate::lock::table::AcquireOptions;
+use crate::lock::{AcquireOptions, LockGuard, Locker, Unreturned, until_vacant};
 
 pub(super) struct Standby {
     locker: Locker,

@@ -14,10 +14,8 @@ use super::job::Job;
 use super::tries::READ_EVERY;
 use crate::clock::unix_millis;
 use crate::error::AcquireError;
-use crate::lock::engine::{Permit, Priority};
-use crate::lock::hold::LockGuard;
-use crate::lock::jobs::schedule::Tick;
-use crate::lock::table::AcquireOptions;
+use crate::jobs::schedule::Tick;
+use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
 
 /// The job reads its record once more, and counts the tick as missed unless another instance ran it.
 const TOO_LATE: Status = Status::Paused(Duration::ZERO);

@@ -6,13 +6,11 @@ use std::time::Duration;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
+use super::fill::{reported, to_end};
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::engine::flights::{Filled, Woken};
-use crate::lock::hold::HeldLock;
-use crate::lock::jobs::fill::{reported, to_end};
-use crate::lock::locker::{Locker, until_vacant};
+use crate::lock::{Filled, HeldLock, Locker, Woken, until_vacant};
 use crate::telemetry::{AcquisitionOutcome, Details, Event};
 
 /// How often a waiting caller asks whether the lock of a fill is free, if the store does not report

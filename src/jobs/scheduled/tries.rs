@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::record::{Record, State};
 use crate::clock::{Clock, Moment, unix_millis};
-use crate::lock::jobs::schedule::{DEFAULT_MAX_TRIES, Tick};
+use crate::jobs::schedule::{DEFAULT_MAX_TRIES, Tick};
 
 /// The upper limit of [`Tries::ask_every`].
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(500);

@@ -19,10 +19,9 @@ use super::record::State;
 use super::stored::Version;
 use super::tries::{ASK_EVERY, READ_EVERY, Tries};
 use crate::clock::unix_millis;
-use crate::lock::engine::{Permit, Priority};
-use crate::lock::jobs::schedule::Tick;
-use crate::lock::jobs::standby::Standby;
-use crate::lock::locker::Locker;
+use crate::jobs::schedule::Tick;
+use crate::jobs::standby::Standby;
+use crate::lock::{Locker, Permit, Priority};
 use crate::store::StoreError;
 use crate::telemetry::{Details, Event};
 

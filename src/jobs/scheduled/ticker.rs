@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::clock::{Clock, Moment, WallTime};
-use crate::lock::jobs::schedule::{NoTick, Schedule, Tick, just_before};
+use crate::jobs::schedule::{NoTick, Schedule, Tick, just_before};
 use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 
 /// A timer ignores changes of the wall clock and a suspended machine, so the clock is read this often.

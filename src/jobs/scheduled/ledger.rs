@@ -11,11 +11,9 @@ use super::CLOCK_DIFFERENCE;
 use super::record::{Record, State};
 use super::stored::{self, Version};
 use crate::clock::{WallTime, from_unix_millis, unix_millis};
+use crate::jobs::schedule::{DAY, Schedule};
 use crate::key::LockKey;
-use crate::lock::claim::Unreturned;
-use crate::lock::engine::LockContext;
-use crate::lock::jobs::schedule::{DAY, Schedule};
-use crate::lock::locker::Locker;
+use crate::lock::{LockContext, Locker, Unreturned};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
 use crate::telemetry::{Details, Event, JobMetrics};
 

@@ -7,9 +7,7 @@ use tokio::task::yield_now;
 
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::hold::HeldLock;
-use crate::lock::locker::Locker;
-use crate::lock::table::{AcquireOptions, IfDown, IfHeld};
+use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, Locker};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 impl Locker {

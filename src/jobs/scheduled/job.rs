@@ -14,10 +14,9 @@ use super::ledger::Ledger;
 use super::ticker::{Next, Ticker};
 use super::tries::{ASK_EVERY, READ_EVERY};
 use crate::clock::WallTime;
+use crate::jobs::schedule::Schedule;
 use crate::key::LockKey;
-use crate::lock::engine::{Engine, JobGroup, Priority};
-use crate::lock::jobs::schedule::Schedule;
-use crate::lock::locker::Locker;
+use crate::lock::{Engine, JobGroup, Locker, Priority};
 use crate::telemetry::{Details, Event, JobMetrics};
 
 /// The time in which a task that was aborted is dropped. A job that replaces another one with the
