@@ -18,7 +18,7 @@ use crate::telemetry::Event;
 /// How often an instance that waits to become the leader asks whether the lock is free, if the
 /// store does not report changes of keys. The instance may ask for days, so the interval is not
 /// shorter. It notices a free lock after at most this time.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after an error of the store. During an outage, acquisitions fail at once, so a loop
 /// without a pause would spin.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
@@ -191,7 +191,7 @@ impl Locker {
         loop {
             match standby.acquire(self.context.skipping(Duration::ZERO)).await {
                 Ok(guard) => return guard,
-                Err(error) if error.is_busy() => standby.until_vacant(ASK_EVERY).await,
+                Err(error) if error.is_busy() => standby.until_vacant(POLL_INTERVAL).await,
                 // The error is not logged here, because the store logs and counts it already.
                 Err(_) => sleep(RETRY_AFTER).await,
             }

@@ -7,7 +7,7 @@
 //! | | if the lock is held |
 //! |---|---|
 //! | [`run_once`] | the job is skipped |
-//! | [`scheduled`] | the instance waits until the lock is free, and reads the job's record |
+//! | [`scheduled`] | the instance waits until the lock is free, and reads the job's record. It queues only if a request or a manual run holds the key |
 //! | [`leader`] | the instance waits until the lock is free, and tries again |
 //! | [`single_flight`] | the same, but it first looks the value up |
 //!

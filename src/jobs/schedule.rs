@@ -147,7 +147,6 @@ impl Schedule {
     ///
     /// Every start counts, also that of a run which crashes or is stopped by a deployment. With 1, a
     /// run that has sent half of its e-mails is not repeated. Zero is logged as an error, and counts as 1.
-    /// Instances of version 0.1.3 neither count their tries nor keep this limit.
     ///
     /// The store counts the tries of only one tick. If an instance whose clock is ahead has begun the next
     /// tick, the others assume that theirs has had one try. A limit above 1 can then be exceeded.

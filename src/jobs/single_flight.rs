@@ -16,7 +16,7 @@ use crate::telemetry::{AcquisitionOutcome, Details, Event};
 /// How often a waiting caller asks whether the lock of a fill is free, if the store does not report
 /// changes. The pause is short because requests are waiting for the value. That costs few commands,
 /// because only one caller of this process asks for each key.
-const ASK_EVERY: Duration = Duration::from_millis(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 impl Locker {
     /// Returns a value from your cache. If it is missing, one caller of all instances runs `fill`,
@@ -213,7 +213,7 @@ impl Locker {
                         guard => break (guard?, permit),
                     }
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
-                    match self.wait_until(until, until_vacant(&self.context, key, ASK_EVERY)).await? {
+                    match self.wait_until(until, until_vacant(&self.context, key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
                         // The wait has ended only because this caller's permit to try the lock has
                         // expired. Another caller still holds the lock and runs the fill, so wait

@@ -4,6 +4,7 @@
 //! exception is a key that requests hold: the job queues for that first, so that other jobs can run.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::followed::{Followed, Status};
 use super::job::Job;
-use super::tries::READ_EVERY;
+use super::retry_policy::READ_EVERY;
 use crate::clock::unix_millis;
 use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
@@ -48,16 +49,16 @@ impl Job {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
         let tiebreak = hasher.hash_one((self.key.as_bytes(), unix_millis(tick.due)));
         // A job that could not read its record comes last, because its cluster node may be down.
-        Priority::Due { last_tried: self.ledger.last_tried().unwrap_or(u64::MAX), tiebreak }
+        Priority::Due { last_tried: self.record.last_tried().unwrap_or(u64::MAX), tiebreak }
     }
 
-    /// Returns the job's key and permits, or what the job has to wait for. Cancel safe.
+    /// Continues with the job's key and permits, or breaks with the tick's new status. Cancel safe.
     pub(super) async fn admit(
         &mut self,
         followed: &mut Followed,
         status: Status,
-    ) -> Result<Admitted, Status> {
-        if status == Status::HeldByOthers
+    ) -> ControlFlow<Status, Admitted> {
+        if status == Status::HeldByNonJob
             && let Ok(_queueing) = Arc::clone(&self.group.queueing).try_acquire_owned()
         {
             return Box::pin(self.admit_among_requests(followed)).await;
@@ -65,20 +66,20 @@ impl Job {
         let run_permit = self.run_permit(followed).await?;
         let priority = if self.competes_to_run() { Priority::Urgent } else { followed.priority };
         let store_permit = Some(self.group.store_permit(priority).await);
-        if !self.may_start(&followed.tick)() {
-            return Err(TOO_LATE);
+        if !self.start_window(&followed.tick).is_open() {
+            return Break(TOO_LATE);
         }
         let key = Box::pin(followed.standby.acquire(followed.standing_by())).await;
-        Ok(Admitted { key: key.map_err(|error| status_after(&error, followed))?, run_permit, store_permit })
+        Continue(Admitted { key: key_or_status(key, followed)?, run_permit, store_permit })
     }
 
     /// Waits until `max_concurrent` allows a run, but not beyond the tick's window.
-    async fn run_permit(&mut self, followed: &mut Followed) -> Result<Permit, Status> {
+    async fn run_permit(&mut self, followed: &mut Followed) -> ControlFlow<Status, Permit> {
         let limit = self.run_limit();
         if !self.competes_to_run()
             && let Some(permit) = self.group.runs.try_acquire(limit)
         {
-            return Ok(permit);
+            return Continue(permit);
         }
         let time_left = self.time_left(&followed.tick).unwrap_or_default();
         let (runs, priority) = (Arc::clone(&self.group.runs), self.priority_for(&followed.tick));
@@ -86,28 +87,32 @@ impl Job {
         let permit = tokio::select! {
             biased;
             permit = timeout(time_left, runs.queue(limit, priority)) => permit,
-            status = self.until_tried_elsewhere(followed, read_every) => return Err(status),
+            status = self.until_tried_elsewhere(followed, read_every) => return Break(status),
         };
         let permit = permit.ok().filter(|_| self.time_left(&followed.tick).is_some());
         followed.was_at_limit = permit.is_none();
-        permit.ok_or(TOO_LATE)
+        permit.map_or(Break(TOO_LATE), Continue)
     }
 
-    async fn admit_among_requests(&mut self, followed: &mut Followed) -> Result<Admitted, Status> {
+    async fn admit_among_requests(&mut self, followed: &mut Followed) -> ControlFlow<Status, Admitted> {
         let key = self.queue_for_key(followed, Duration::MAX).await?;
         if let Some(run_permit) = self.group.runs.try_acquire(self.run_limit()) {
-            return Ok(Admitted { key, run_permit, store_permit: None });
+            return Continue(Admitted { key, run_permit, store_permit: None });
         }
         // The requests get the key back while the job waits to run. The job then queues again and keeps
         // its permit for a short time, or it would never have both the key and the permit.
         drop(key);
         let run_permit = self.run_permit(followed).await?;
         let key = self.queue_for_key(followed, READ_EVERY).await?;
-        Ok(Admitted { key, run_permit, store_permit: None })
+        Continue(Admitted { key, run_permit, store_permit: None })
     }
 
     /// Requests hand the key from one to the next, so the job only gets it if it waits among them.
-    async fn queue_for_key(&mut self, followed: &Followed, max_wait: Duration) -> Result<LockGuard, Status> {
+    async fn queue_for_key(
+        &mut self,
+        followed: &Followed,
+        max_wait: Duration,
+    ) -> ControlFlow<Status, LockGuard> {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
         // The job is one waiter, and must not be refused because requests have used up `max_waiters`.
         let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
@@ -122,9 +127,9 @@ impl Job {
         };
         tokio::select! {
             biased;
-            key = followed.standby.acquire(options) => key.map_err(|error| status_after(&error, followed)),
-            status = self.until_tried_elsewhere(followed, READ_EVERY) => Err(status),
-            () = turn_ends => Err(Status::Busy),
+            key = followed.standby.acquire(options) => key_or_status(key, followed),
+            status = self.until_tried_elsewhere(followed, READ_EVERY) => Break(status),
+            () = turn_ends => Break(Status::HolderUnknown),
         }
     }
 
@@ -141,6 +146,13 @@ impl Job {
     }
 }
 
-fn status_after(error: &AcquireError, followed: &Followed) -> Status {
-    if error.is_busy() { Status::Busy } else { followed.later() }
+fn key_or_status(
+    result: Result<LockGuard, AcquireError>,
+    followed: &Followed,
+) -> ControlFlow<Status, LockGuard> {
+    match result {
+        Ok(key) => Continue(key),
+        Err(error) if error.is_busy() => Break(Status::HolderUnknown),
+        Err(_) => Break(followed.later()),
+    }
 }

@@ -3,6 +3,7 @@
 //! Thousands of jobs can wait here. So the futures that send commands, which are large, are boxed, and
 //! are created only when the job has its permit.
 
+use std::ops::ControlFlow::{Break, Continue};
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::time::Duration;
@@ -14,10 +15,10 @@ use super::Run;
 use super::failure::describe_panic;
 use super::followed::{Followed, Status};
 use super::job::Job;
-use super::ledger::Mark;
-use super::record::State;
-use super::stored::Version;
-use super::tries::{ASK_EVERY, READ_EVERY, Tries};
+use super::record::cas::Version;
+use super::record::format::TryState;
+use super::record::reconcile::MarkState;
+use super::retry_policy::{POLL_INTERVAL, READ_EVERY, RetryPolicy};
 use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
@@ -39,21 +40,21 @@ impl Job {
     ) {
         let locker = self.locker_for(&tick);
         let standby = Standby::new(&locker, &self.key);
-        if self.ledger.knows_of_a_run() {
+        if self.record.knows_of_a_run() {
             standby.found_held();
         }
-        let tries = Tries::new(&tick, self.max_tries);
-        let retry_after = tries.ask_every_among(self.group.size());
+        let retries = RetryPolicy::new(&tick, self.max_tries);
+        let retry_after = retries.poll_interval_among(self.group.size());
         let priority = self.priority_for(&tick);
         let mut followed =
-            Followed { tick, standby, locker, tries, priority, retry_after, was_at_limit: false };
+            Followed { tick, standby, locker, retries, priority, retry_after, was_at_limit: false };
         // A job that competes for `max_concurrent` reads its record first. If its cluster node is down,
         // it would otherwise keep other jobs from running while its commands time out.
         let mut status = if self.competes_to_run() { Status::Unread } else { Status::Open };
         if self.has_failed {
             let time_left = self.time_left(&tick).unwrap_or_default();
-            let head_start = followed.tries.head_start().min(time_left / 4);
-            self.signalled.run_until_cancelled(sleep(head_start)).await;
+            let extra_delay = followed.retries.extra_delay().min(time_left / 4);
+            self.signalled.run_until_cancelled(sleep(extra_delay)).await;
         }
         while status != Status::Succeeded && !self.signalled.is_cancelled() {
             if self.ticker.now() < tick.due {
@@ -65,12 +66,15 @@ impl Job {
                 let reason = describe_panic(&*panic);
                 self.metrics
                     .write(Event::RunFailed, Details { reason: Some(&reason), ..Details::of_tick(tick.due) });
-                self.time_left(&tick).map(|_| Status::Paused(followed.tries.pause))
+                self.time_left(&tick).map(|_| Status::Paused(followed.retries.pause))
             });
             let Some(next) = next else { return };
             // A job keeps its priority only until it has tried once and knows the result. Jobs that poll
             // would otherwise keep passing those that have not tried yet.
-            if !matches!((status, next), (Status::Unread, Status::Open) | (Status::Open, Status::Busy)) {
+            if !matches!(
+                (status, next),
+                (Status::Unread, Status::Open) | (Status::Open, Status::HolderUnknown)
+            ) {
                 followed.priority = Priority::Routine;
             }
             status = next;
@@ -86,11 +90,11 @@ impl Job {
         work: &mut impl FnMut(Run) -> F,
     ) -> Option<Status> {
         let signalled = self.signalled.clone();
-        if matches!(status, Status::Open | Status::HeldByOthers) {
+        if matches!(status, Status::Open | Status::HeldByNonJob) {
             let admitted = signalled.run_until_cancelled(pin!(self.admit(followed, status))).await?;
             return Some(match admitted {
-                Ok(admitted) => Box::pin(self.try_tick(followed, admitted, work)).await,
-                Err(status) => status,
+                Continue(admitted) => Box::pin(self.try_tick(followed, admitted, work)).await,
+                Break(status) => status,
             });
         }
         let next = signalled.run_until_cancelled(pin!(self.wait_and_read(followed, status))).await?;
@@ -98,12 +102,12 @@ impl Job {
         if next == Status::Succeeded || self.time_left(&tick).is_some() {
             return Some(next);
         }
-        if next == Status::Running {
-            self.ledger.overruns(tick.due);
+        if next == Status::ThisTickRunning {
+            self.record.overruns(tick.due);
         } else if followed.was_at_limit {
-            self.ledger.miss(tick.due, AT_LIMIT);
+            self.record.miss(tick.due, AT_LIMIT);
         } else {
-            self.ledger.miss(tick.due, "no run has succeeded within start_within");
+            self.record.miss(tick.due, "no run has succeeded within start_within");
         }
         None
     }
@@ -117,17 +121,17 @@ impl Job {
                 sleep(pause.min(time_left)).await;
                 return false;
             }
-            Status::Busy if followed.priority == Priority::Routine => followed.retry_after,
-            Status::Busy => followed.tries.ask_every(),
-            _ => followed.tries.pause.clamp(ASK_EVERY, READ_EVERY),
+            Status::HolderUnknown if followed.priority == Priority::Routine => followed.retry_after,
+            Status::HolderUnknown => followed.retries.poll_interval(),
+            _ => followed.retries.pause.clamp(POLL_INTERVAL, READ_EVERY),
         };
         if let Ok(_watching) = self.group.watching.try_acquire() {
-            let vacant = Box::pin(followed.standby.until_vacant(followed.tries.ask_every()));
+            let vacant = Box::pin(followed.standby.until_vacant(followed.retries.poll_interval()));
             return timeout(limit.min(time_left), vacant).await.is_ok();
         }
         followed.standby.found_held();
         // Read again before the window closes, or a run that fails elsewhere would not be retried here.
-        sleep(limit.min(followed.tries.pause.max(followed.retry_after)).min(time_left)).await;
+        sleep(limit.min(followed.retries.pause.max(followed.retry_after)).min(time_left)).await;
         false
     }
 
@@ -140,17 +144,19 @@ impl Job {
         match Box::pin(self.read_status(followed, permit)).await {
             // The key can be free for a moment and be taken again before the job asks, so the job
             // queues for it after any refusal.
-            Ok(Status::Open) if status == Status::Busy => Status::HeldByOthers,
+            Ok(Status::Open) if status == Status::HolderUnknown => Status::HeldByNonJob,
             // The instance of that try was killed, and its mark expires a little later than its key.
             // Without a pause, the job would find the key vacant again and again.
-            Ok(next @ (Status::Running | Status::Blocked)) if is_vacant => {
-                sleep(followed.tries.ask_every().min(self.time_left(&followed.tick).unwrap_or_default()))
-                    .await;
+            Ok(next @ (Status::ThisTickRunning | Status::OtherTickRunning)) if is_vacant => {
+                sleep(
+                    followed.retries.poll_interval().min(self.time_left(&followed.tick).unwrap_or_default()),
+                )
+                .await;
                 next
             }
             Ok(next) => next,
             // The window may close during the outage, but the running try can still succeed.
-            Err(_) if status == Status::Running && self.time_left(&followed.tick).is_none() => status,
+            Err(_) if status == Status::ThisTickRunning && self.time_left(&followed.tick).is_none() => status,
             // The job must not take a permit from others, only to find its cluster node down.
             Err(_) if self.group.runs.has_waiters() => followed.later(),
             // The next attempt to acquire the key finds out whether the store is down, and logs it.
@@ -164,17 +170,17 @@ impl Job {
         _permit: Permit,
     ) -> Result<Status, StoreError> {
         let due = followed.tick.due;
-        let version = self.ledger.read(Some(due)).await?;
+        let version = self.record.reconcile(Some(due)).await?;
         let status = self.status_by(&version, followed);
         if !matches!(status, Status::Open | Status::Paused(_)) {
             return Ok(status);
         }
         // Instances of version 0.1.3 write only the mark.
-        Ok(match self.ledger.mark(unix_millis(due)).await? {
-            Mark::Free => status,
-            Mark::Held => Status::Running,
-            Mark::Finished => {
-                self.ledger.succeeded(due);
+        Ok(match self.record.mark(unix_millis(due)).await? {
+            MarkState::Free => status,
+            MarkState::Held => Status::ThisTickRunning,
+            MarkState::Finished => {
+                self.record.succeeded(due);
                 Status::Succeeded
             }
         })
@@ -184,9 +190,11 @@ impl Job {
         let tick = unix_millis(followed.tick.due);
         match version.record {
             Some(record) if record.has_succeeded(tick) => Status::Succeeded,
-            Some(record) if record.state == State::Running && record.tick == tick => Status::Running,
-            Some(record) if record.state == State::Running => Status::Blocked,
-            record => match followed.tries.wait(record, version.age, &self.locker.context.engine.clock) {
+            Some(record) if record.state == TryState::Running && record.tick == tick => {
+                Status::ThisTickRunning
+            }
+            Some(record) if record.state == TryState::Running => Status::OtherTickRunning,
+            record => match followed.retries.wait(record, version.age, &self.locker.context.engine.clock) {
                 Duration::ZERO => Status::Open,
                 pause => Status::Paused(pause),
             },

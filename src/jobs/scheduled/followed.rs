@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::tries::Tries;
+use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
 use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, Unreturned};
@@ -13,7 +13,7 @@ pub(super) struct Followed {
     /// The job's locker, with the ttl for this tick.
     pub(super) locker: Locker,
     pub(super) standby: Standby,
-    pub(super) tries: Tries,
+    pub(super) retries: RetryPolicy,
     /// The priority of the job's next commands.
     pub(super) priority: Priority,
     /// The pause after an error of the store, or between two polls of a held key.
@@ -30,13 +30,13 @@ pub(super) enum Status {
     /// This instance may try now.
     Open,
     /// The job's key was held, and the job does not know by what.
-    Busy,
+    HolderUnknown,
     /// The job's key is held, but by no run. The next try queues for it.
-    HeldByOthers,
+    HeldByNonJob,
     /// A try of this tick is running on another instance.
-    Running,
+    ThisTickRunning,
     /// A try of another tick is running.
-    Blocked,
+    OtherTickRunning,
     /// The job asks again after this time.
     Paused(Duration),
     Succeeded,

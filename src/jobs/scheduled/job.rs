@@ -10,9 +10,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::Run;
-use super::ledger::Ledger;
-use super::ticker::{Next, Ticker};
-use super::tries::{ASK_EVERY, READ_EVERY};
+use super::record::reconcile::Reconciler;
+use super::retry_policy::{POLL_INTERVAL, READ_EVERY};
+use super::ticker::{NextTick, Ticker};
 use crate::clock::WallTime;
 use crate::jobs::schedule::Schedule;
 use crate::key::LockKey;
@@ -21,7 +21,7 @@ use crate::telemetry::{Details, Event, JobMetrics};
 
 /// The time in which a task that was aborted is dropped. A job that replaces another one with the
 /// same key is reported only if the other one still exists after this time.
-const TO_BE_DROPPED: Duration = Duration::from_millis(50);
+const ABORT_GRACE: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
     pub(super) locker: Locker,
@@ -29,7 +29,7 @@ pub(super) struct Job {
     pub(super) key: LockKey,
     pub(super) metrics: JobMetrics,
     pub(super) ticker: Ticker,
-    pub(super) ledger: Ledger,
+    pub(super) record: Reconciler,
     /// Cancelled when no further run may begin.
     pub(super) signalled: CancellationToken,
     /// The last try of this instance has failed, so it leaves the next tick to the others for a moment.
@@ -58,7 +58,7 @@ impl Job {
             max_concurrent: schedule.max_concurrent,
             group: JobGroup::join(engine, locker.metrics().name()),
             ticker: Ticker::new(schedule.clone(), engine.clock.clone(), metrics.clone()),
-            ledger: Ledger::new(locker.clone(), key.clone(), schedule, metrics.clone()),
+            record: Reconciler::new(locker.clone(), key.clone(), schedule, metrics.clone()),
             locker,
             key,
             metrics,
@@ -74,24 +74,24 @@ impl Job {
         let signalled = self.signalled.clone();
         let mut is_first = true;
         while let Some(next) = signalled.run_until_cancelled(self.ticker.next()).await {
-            let Some(next @ (Next::Due(tick) | Next::Ahead(tick))) = next else {
+            let Some(next @ (NextTick::Due(tick) | NextTick::Ahead(tick))) = next else {
                 // The last tick may still be running on another instance.
-                signalled.run_until_cancelled(Box::pin(catch_up(&mut self.ledger, &self.group, None))).await;
+                signalled.run_until_cancelled(Box::pin(catch_up(&mut self.record, &self.group, None))).await;
                 return self.metrics.write(Event::ScheduleEnded, Details::default());
             };
             if std::mem::take(&mut is_first) {
                 self.metrics.write(Event::Scheduled, Details::of_tick(tick.due));
             }
-            self.ledger.warn_of_future_success();
+            self.record.warn_of_future_success();
             // The futures are boxed, so that a job which sleeps needs little memory.
             match next {
-                Next::Due(_) => Box::pin(self.follow(tick, &mut work)).await,
-                Next::Ahead(_) => tokio::select! {
+                NextTick::Due(_) => Box::pin(self.follow(tick, &mut work)).await,
+                NextTick::Ahead(_) => tokio::select! {
                     biased;
                     () = signalled.cancelled() => {}
                     () = self.ticker.sleep_until(tick.due) => {}
                     () = async {
-                        Box::pin(catch_up(&mut self.ledger, &self.group, Some(tick.due))).await;
+                        Box::pin(catch_up(&mut self.record, &self.group, Some(tick.due))).await;
                         pending().await
                     } => {}
                 },
@@ -109,7 +109,7 @@ impl Job {
         }
         let registered = Registered::new(&self.locker.context.engine, &self.key);
         if registered.is_shared() {
-            sleep(TO_BE_DROPPED).await;
+            sleep(ABORT_GRACE).await;
             if registered.is_shared() {
                 self.metrics.write(Event::JobStartedTwice, Details::default());
             }
@@ -122,14 +122,14 @@ impl Job {
 /// outage, and while a run continues after its window. Without this, the gauges would be outdated
 /// until the next tick, and a run that is killed meanwhile would go unnoticed. If no tick is
 /// `awaited`, the job is about to end, and gives up at an error.
-async fn catch_up(ledger: &mut Ledger, group: &JobGroup, awaited: Option<WallTime>) {
-    let mut pause = ASK_EVERY;
-    while ledger.settled().is_none() {
+async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) {
+    let mut pause = POLL_INTERVAL;
+    while record.settled().is_none() {
         let permit = group.store_permit(Priority::Routine).await;
-        let read = AssertUnwindSafe(Box::pin(ledger.read(awaited))).catch_unwind().await;
+        let read = AssertUnwindSafe(Box::pin(record.reconcile(awaited))).catch_unwind().await;
         drop(permit);
         let has_failed = !matches!(read, Ok(Ok(_)));
-        if ledger.settled().is_some() || has_failed && awaited.is_none() {
+        if record.settled().is_some() || has_failed && awaited.is_none() {
             return;
         }
         sleep(pause).await;

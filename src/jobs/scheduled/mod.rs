@@ -14,18 +14,47 @@
 //!
 //! Each instance follows a tick until it has seen how it has ended, so all have the same gauges, and
 //! another one repeats a run that was killed. Version 0.1.3 knows only the key and the marks.
+//!
+//! # The states of a tick on one instance
+//!
+//! The names are the variants of `followed::Status`.
+//!
+//! ```text
+//! tick is due ─────────────► Open ─────────┬─► try ─┬─ the work succeeds ──────► Succeeded
+//!   │                        HeldByNonJob ─┘        ├─ the work or store fails ► Paused
+//!   │ more jobs than         (queues for the key)   └─ the key is held ────────► HolderUnknown
+//!   │ max_concurrent
+//!   ▼
+//! Unread ───────────┐                 ┌─ this tick or a later one succeeded ───► Succeeded
+//! Paused ───────────┤   wait, then    ├─ a try holds this tick's mark ─────────► ThisTickRunning
+//! HolderUnknown ────┼─► read the ─────┼─ a try holds another tick's mark ──────► OtherTickRunning
+//! ThisTickRunning ──┤   record        ├─ a try just failed, or none is left ───► Paused
+//! OtherTickRunning ─┘                 ├─ no try runs, but the key was held ────► HeldByNonJob
+//!                                     └─ otherwise ────────────────────────────► Open
+//! ```
+//!
+//! When the window closes, the job reads the record once more. The tick is missed unless it succeeded,
+//! or a try that is still running succeeds. The other enums are inputs: `NextTick` comes from the clock,
+//! `TryState` from the record, and `MarkState` from the mark. `RunOutcome` is a label of the metrics.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `job`, `ticker` | the loop over the ticks, and the sleep between them |
+//! | `follow`, `followed` | the transitions above, and their state |
+//! | `admission` | the permits and the key that a try needs |
+//! | `run`, `failure` | one try, and the text of its error |
+//! | `retry_policy` | when the next try may start |
+//! | `record` | the job's state in the store |
 
 mod admission;
 mod failure;
 mod follow;
 mod followed;
 mod job;
-mod ledger;
 mod record;
-mod stored;
 mod ticker;
-mod tries;
-mod try_tick;
+mod retry_policy;
+mod run;
 
 use std::future::Future;
 use std::time::Duration;
@@ -75,8 +104,8 @@ impl Locker {
     /// |---|---|
     /// | no instance can start at the tick | the run starts late, but only within [`start_within`](Schedule::start_within) |
     /// | several ticks were missed | only the newest one runs |
-    /// | the schedule is changed | no tick runs that is older than the last success. Version 0.1.3 records none, so upgrade first |
-    /// | `work` returns an error or panics | that is logged; after a tenth of the window, it is tried again, on another instance if there is one |
+    /// | the schedule is changed | no tick runs that is older than the last success |
+    /// | `work` returns an error or panics | that is logged; after [a pause](Schedule::max_tries), it is tried again, on another instance if there is one |
     /// | the process is killed | another one logs it when the locks have expired, and tries again. After a further crash, it pauses first |
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
     /// | [`max_tries`](Schedule::max_tries) tries have begun | the tick is given up, and counts as missed when `start_within` has passed |

@@ -18,7 +18,7 @@ const SET_BY: Duration = Duration::from_secs(1);
 const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Copy)]
-pub(super) enum Next {
+pub(super) enum NextTick {
     /// The tick is due. The ticker does not return it again.
     Due(Tick),
     /// The tick is in the future. Sleep until then, and ask again.
@@ -82,7 +82,7 @@ impl Ticker {
     }
 
     /// Returns the tick that the job runs next, or `None` if the schedule has ended. Cancel safe.
-    pub(super) async fn next(&mut self) -> Option<Next> {
+    pub(super) async fn next(&mut self) -> Option<NextTick> {
         loop {
             let now = self.now();
             self.metrics.forget_success_after(now + LONGEST_CATCH_UP);
@@ -92,13 +92,13 @@ impl Ticker {
                     if tick.due <= now {
                         self.count_missed_before(tick.due);
                         self.handled = tick.due;
-                        return Some(Next::Due(tick));
+                        return Some(NextTick::Due(tick));
                     }
                     self.count_missed_before(now);
                     if let Some(fault) = self.schedule.fault(now.max(self.handled), tick.due) {
                         self.metrics.log(Event::ScheduleBroken, &fault);
                     }
-                    return Some(Next::Ahead(tick));
+                    return Some(NextTick::Ahead(tick));
                 }
                 Err(NoTick::Ended) => return None,
                 Err(NoTick::Broken(reason)) => {

@@ -7,11 +7,11 @@
 
 use std::time::Duration;
 
-use super::CLOCK_DIFFERENCE;
-use super::record::{Record, State};
-use super::stored::{self, Version};
+use super::cas::{self, Version};
+use super::format::{Record, TryState};
 use crate::clock::{WallTime, from_unix_millis, unix_millis};
 use crate::jobs::schedule::{DAY, Schedule};
+use crate::jobs::scheduled::CLOCK_DIFFERENCE;
 use crate::key::LockKey;
 use crate::lock::{LockContext, Locker, Unreturned};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
@@ -28,7 +28,7 @@ const MOST_READS: usize = 8;
 
 /// What the mark of a tick shows.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mark {
+pub(crate) enum MarkState {
     Free,
     /// A try of the tick is running.
     Held,
@@ -36,15 +36,23 @@ pub(super) enum Mark {
     Finished,
 }
 
+/// Whether a version of the record is still valid after one step of [`Reconciler::reconcile`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Checked {
+    UpToDate,
+    /// The step has corrected the record or noted a correction, so the record has to be read again.
+    Outdated,
+}
+
 /// What this instance knows and the record may lack. It is kept until the store has confirmed it.
 #[derive(Clone)]
-enum News {
+enum PendingWrite {
     /// This instance has counted a try with this token, or may have, but its work has not begun.
     NotBegun(OwnerToken),
     Ended {
         tick: u64,
         number: u32,
-        state: State,
+        state: TryState,
     },
     Succeeded {
         tick: u64,
@@ -52,7 +60,7 @@ enum News {
     },
 }
 
-pub(super) struct Ledger {
+pub(crate) struct Reconciler {
     locker: Locker,
     /// The key of the job, without the prefix.
     key: LockKey,
@@ -60,7 +68,7 @@ pub(super) struct Ledger {
     metrics: JobMetrics,
     /// The version that this instance has last read or written. `None` if that is not known.
     known: Option<Version>,
-    news: Option<News>,
+    pending: Option<PendingWrite>,
     /// The newest tick that this instance has seen succeed.
     success: Option<u64>,
     /// A tick whose window has closed while a try was running. It is missed unless that try succeeds.
@@ -71,15 +79,15 @@ pub(super) struct Ledger {
     future_success: Option<u64>,
 }
 
-impl Ledger {
-    pub(super) fn new(locker: Locker, key: LockKey, schedule: Schedule, metrics: JobMetrics) -> Self {
+impl Reconciler {
+    pub(crate) fn new(locker: Locker, key: LockKey, schedule: Schedule, metrics: JobMetrics) -> Self {
         Self {
             locker,
             key,
             schedule,
             metrics,
             known: None,
-            news: None,
+            pending: None,
             success: None,
             overrun: None,
             missed: None,
@@ -97,18 +105,18 @@ impl Ledger {
 
     /// The version that this instance has last read or written, if it lacks nothing that this
     /// instance knows and shows no running try. Another instance may have replaced it since.
-    pub(super) fn settled(&self) -> Option<&Version> {
-        let known = self.known.as_ref().filter(|_| self.news.is_none() && self.overrun.is_none())?;
-        known.record.is_none_or(|record| record.state != State::Running).then_some(known)
+    pub(crate) fn settled(&self) -> Option<&Version> {
+        let known = self.known.as_ref().filter(|_| self.pending.is_none() && self.overrun.is_none())?;
+        known.record.is_none_or(|record| record.state != TryState::Running).then_some(known)
     }
 
     /// The newest tick that any instance has tried, or zero if none. `None` if the record is unknown.
-    pub(super) fn last_tried(&self) -> Option<u64> {
+    pub(crate) fn last_tried(&self) -> Option<u64> {
         Some(self.known.as_ref()?.record.map_or(0, |record| record.tick))
     }
 
     /// Warns if an instance whose clock was ahead has run a tick early. No earlier tick runs after that.
-    pub(super) fn warn_of_future_success(&mut self) {
+    pub(crate) fn warn_of_future_success(&mut self) {
         // Clocks always differ a little. A success after `latest` is ignored, and skips no tick.
         let future = unix_millis(self.now() + Duration::from_secs(1))..=self.latest();
         if let Some(success) = self.success
@@ -121,31 +129,29 @@ impl Ledger {
     }
 
     /// Whether a try was running when this instance last read the record or a mark.
-    pub(super) fn knows_of_a_run(&self) -> bool {
+    pub(crate) fn knows_of_a_run(&self) -> bool {
         let record = self.known.as_ref().and_then(|known| known.record);
-        self.overrun.is_some() || record.is_some_and(|record| record.state == State::Running)
+        self.overrun.is_some() || record.is_some_and(|record| record.state == TryState::Running)
     }
 
     /// Reads the record and corrects it. In the result, a try is running only if it holds its mark.
     /// `awaited` is the tick that this instance follows or waits for; earlier ones can no longer start.
-    pub(super) async fn read(&mut self, awaited: Option<WallTime>) -> Result<Version, StoreError> {
+    pub(crate) async fn reconcile(&mut self, awaited: Option<WallTime>) -> Result<Version, StoreError> {
         for _ in 0..MOST_READS {
             self.known = None;
-            let Some(version) = self.write_news().await? else { continue };
-            if self.check_success(&version)
-                && self.check_running(&version, awaited).await?
-                && self.check_overrun(&version).await?
-            {
-                return Ok(version);
-            }
+            let Some(version) = self.write_pending().await? else { continue };
+            let Checked::UpToDate = self.restore_success(&version) else { continue };
+            let Checked::UpToDate = self.resolve_running_try(&version, awaited).await? else { continue };
+            let Checked::UpToDate = self.resolve_overrun(&version).await? else { continue };
+            return Ok(version);
         }
         Err(StoreError::new(StoreErrorKind::Protocol, "the record of a job keeps changing"))
     }
 
-    /// Writes how the last try of this instance has ended. After an error, the next `read` does so.
-    pub(super) async fn flush(&mut self) {
+    /// Writes how the last try of this instance has ended. After an error, the next `reconcile` does so.
+    pub(crate) async fn flush(&mut self) {
         for _ in 0..MOST_READS {
-            if self.news.is_none() || self.write_news().await.is_err() {
+            if self.pending.is_none() || self.write_pending().await.is_err() {
                 return;
             }
         }
@@ -153,19 +159,19 @@ impl Ledger {
 
     /// Returns the current version, after the news were added to it. `None` if another instance has
     /// changed the record in between.
-    async fn write_news(&mut self) -> Result<Option<Version>, StoreError> {
+    async fn write_pending(&mut self) -> Result<Option<Version>, StoreError> {
         let mut version = match self.known.take() {
             Some(known) => known,
             None => self.read_stored().await?,
         };
-        if let Some(record) = self.news.as_ref().and_then(|news| news.added_to(&version)) {
+        if let Some(record) = self.pending.as_ref().and_then(|pending| pending.added_to(&version)) {
             let new = self.new_version(record);
             if !self.replace(&version, &new).await? {
                 return Ok(None);
             }
             version = new;
         }
-        self.news = None;
+        self.pending = None;
         if let Some(Record { success, owed, .. }) = version.record {
             let owed = owed.and_then(|owed| self.schedule.first_from(from_unix_millis(owed)));
             self.metrics.progress(success.map(from_unix_millis), owed.map(Into::into));
@@ -175,7 +181,7 @@ impl Ledger {
     }
 
     async fn read_stored(&self) -> Result<Version, StoreError> {
-        let mut version = stored::read(self.context(), &self.record_key()).await.inspect_err(|error| {
+        let mut version = cas::read(self.context(), &self.record_key()).await.inspect_err(|error| {
             // The store logs its other errors itself.
             if error.kind() == StoreErrorKind::WrongType {
                 self.metrics.log(Event::RecordUnusable, error);
@@ -191,25 +197,23 @@ impl Ledger {
         Ok(version)
     }
 
-    /// Notes a success that the record has lost, as after a restart of Redis from a snapshot. Returns
-    /// whether `version` is still true.
-    fn check_success(&mut self, version: &Version) -> bool {
+    /// Notes a success that the record has lost, as after a restart of Redis from a snapshot.
+    fn restore_success(&mut self, version: &Version) -> Checked {
         let (stored, latest) = (version.record.and_then(|record| record.success), self.latest());
         self.success = self.success.filter(|success| *success <= latest).max(stored);
-        let Some(lost) = self.success.filter(|_| self.success != stored) else { return true };
+        let Some(lost) = self.success.filter(|_| self.success != stored) else { return Checked::UpToDate };
         self.succeeded(from_unix_millis(lost));
-        false
+        Checked::Outdated
     }
 
-    /// Finds out what has become of a try that the record shows as running. Returns whether `version`
-    /// is still true.
-    async fn check_running(
+    /// Finds out what has become of a try that the record shows as running.
+    async fn resolve_running_try(
         &mut self,
         version: &Version,
         awaited: Option<WallTime>,
-    ) -> Result<bool, StoreError> {
-        let Some(record) = version.record.filter(|record| record.state == State::Running) else {
-            return Ok(true);
+    ) -> Result<Checked, StoreError> {
+        let Some(record) = version.record.filter(|record| record.state == TryState::Running) else {
+            return Ok(Checked::UpToDate);
         };
         let is_past = awaited.is_none_or(|awaited| record.tick < unix_millis(awaited));
         // A tick of another schedule, or one before `not_before`, is not this instance's to miss.
@@ -218,17 +222,17 @@ impl Ledger {
             self.overrun.get_or_insert(record.tick);
         }
         match self.mark(record.tick).await? {
-            Mark::Held => return Ok(true),
-            Mark::Finished => self.succeeded(from_unix_millis(record.tick)),
+            MarkState::Held => return Ok(Checked::UpToDate),
+            MarkState::Finished => self.succeeded(from_unix_millis(record.tick)),
             // A try records its end before it gives up the mark. So if the write succeeds, that try
             // has not recorded its end, and this instance is the only one that logs it.
-            Mark::Free => {
+            MarkState::Free => {
                 if self.replace(version, &self.new_version(record.crashed())).await? {
                     self.log_crash(record);
                 }
             }
         }
-        Ok(false)
+        Ok(Checked::Outdated)
     }
 
     fn log_crash(&self, Record { tick, tries, .. }: Record) {
@@ -241,37 +245,38 @@ impl Ledger {
         }
     }
 
-    /// Finds out how the try has ended that was running when its window closed. Returns whether
-    /// `version` is still true.
-    async fn check_overrun(&mut self, version: &Version) -> Result<bool, StoreError> {
-        let Some(tick) = self.overrun else { return Ok(true) };
+    /// Finds out how the try has ended that was running when its window closed.
+    async fn resolve_overrun(&mut self, version: &Version) -> Result<Checked, StoreError> {
+        let Some(tick) = self.overrun else { return Ok(Checked::UpToDate) };
         match version.record {
             Some(record) if record.has_succeeded(tick) => {}
-            Some(record) if record.tick == tick && record.state == State::Running => return Ok(true),
+            Some(record) if record.tick == tick && record.state == TryState::Running => {
+                return Ok(Checked::UpToDate);
+            }
             _ => match self.mark(tick).await? {
-                Mark::Held => return Ok(true),
-                Mark::Finished => self.succeeded(from_unix_millis(tick)),
-                Mark::Free => self.miss(from_unix_millis(tick), LATE_END),
+                MarkState::Held => return Ok(Checked::UpToDate),
+                MarkState::Finished => self.succeeded(from_unix_millis(tick)),
+                MarkState::Free => self.miss(from_unix_millis(tick), LATE_END),
             },
         }
         self.overrun = None;
-        Ok(self.news.is_none())
+        Ok(if self.pending.is_none() { Checked::UpToDate } else { Checked::Outdated })
     }
 
-    pub(super) async fn mark(&self, tick: u64) -> Result<Mark, StoreError> {
+    pub(crate) async fn mark(&self, tick: u64) -> Result<MarkState, StoreError> {
         let LockContext { engine, settings, .. } = self.context();
         let key = self.context().prefixed(&self.key.job_mark(tick));
         Ok(match engine.store.holder(&key, settings.command_timeout()).await? {
-            None => Mark::Free,
-            Some(holder) if holder.is_finished() => Mark::Finished,
-            Some(_) => Mark::Held,
+            None => MarkState::Free,
+            Some(holder) if holder.is_finished() => MarkState::Finished,
+            Some(_) => MarkState::Held,
         })
     }
 
     /// Counts the try `number` of `tick` in the store, unless the record has changed since `version`.
     /// A write whose answer was lost is repeated as long as `may_wait` returns true. Unless
     /// [`ended`](Self::ended) or [`succeeded`](Self::succeeded) follows, the count is taken back.
-    pub(super) async fn count_try(
+    pub(crate) async fn count_try(
         &mut self,
         version: &Version,
         (tick, number): (u64, u32),
@@ -279,17 +284,17 @@ impl Ledger {
         may_wait: impl Fn() -> bool,
     ) -> Result<bool, StoreError> {
         const PAUSE: Duration = Duration::from_millis(50);
-        let counted = Record::of_try(version.record, tick, number, State::Running);
+        let counted = Record::of_try(version.record, tick, number, TryState::Running);
         let new = self.new_version(counted);
         // If the job's runtime is blocked from here on, the other instances would take the try for a
         // crash, although its work has not begun.
         let (key, timeout) = (self.record_key(), self.context().settings.command_timeout());
         let (old, uncounted) = (new.clone(), self.new_version(counted.uncounted()));
         locks.undo_with(Box::new(move |store| {
-            Box::pin(async move { drop(stored::replace(&*store, timeout, &key, &old, &uncounted).await) })
+            Box::pin(async move { drop(cas::replace(&*store, timeout, &key, &old, &uncounted).await) })
         }));
         self.known = None;
-        self.news = new.token.clone().map(News::NotBegun);
+        self.pending = new.token.clone().map(PendingWrite::NotBegun);
         let mut result = self.replace(version, &new).await;
         // If this instance gave up its locks now, the others would take the try for a crash.
         let may_be_counted = result.as_ref().is_err_and(StoreError::is_unresolved);
@@ -304,26 +309,28 @@ impl Ledger {
     }
 
     /// Notes that a try of this instance has ended without a success.
-    pub(super) fn ended(&mut self, due: WallTime, number: u32, state: State) {
-        self.news = Some(News::Ended { tick: unix_millis(due), number, state });
+    pub(crate) fn ended(&mut self, due: WallTime, number: u32, state: TryState) {
+        self.pending = Some(PendingWrite::Ended { tick: unix_millis(due), number, state });
     }
 
     /// Notes that the tick at `due` has succeeded, here or on another instance.
-    pub(super) fn succeeded(&mut self, due: WallTime) {
+    pub(crate) fn succeeded(&mut self, due: WallTime) {
         self.success = self.success.max(Some(unix_millis(due)));
         let next = self.schedule.current(due, self.now()).ok();
-        self.news =
-            Some(News::Succeeded { tick: unix_millis(due), next: next.map(|next| unix_millis(next.due)) });
+        self.pending = Some(PendingWrite::Succeeded {
+            tick: unix_millis(due),
+            next: next.map(|next| unix_millis(next.due)),
+        });
         self.metrics.progress(Some(due), next.map(Into::into));
     }
 
     /// Notes that the window of the tick at `due` has closed while a try was running.
-    pub(super) fn overruns(&mut self, due: WallTime) {
+    pub(crate) fn overruns(&mut self, due: WallTime) {
         self.overrun = Some(unix_millis(due));
     }
 
     /// Counts and logs the tick at `due` as missed, unless that was done already.
-    pub(super) fn miss(&mut self, due: WallTime, reason: &str) {
+    pub(crate) fn miss(&mut self, due: WallTime, reason: &str) {
         if self.missed.replace(unix_millis(due)) != Some(unix_millis(due)) {
             self.metrics.missed(due, 1, reason);
         }
@@ -339,7 +346,7 @@ impl Ledger {
 
     async fn replace(&self, old: &Version, new: &Version) -> Result<bool, StoreError> {
         let LockContext { engine, settings, .. } = self.context();
-        stored::replace(&*engine.store, settings.command_timeout(), &self.record_key(), old, new).await
+        cas::replace(&*engine.store, settings.command_timeout(), &self.record_key(), old, new).await
     }
 
     fn record_key(&self) -> LockKey {
@@ -353,9 +360,9 @@ impl Ledger {
 }
 
 /// The reason of a miss, for the log.
-pub(super) const LATE_END: &str = "its last run has not succeeded, and start_within has passed";
+pub(crate) const LATE_END: &str = "its last run has not succeeded, and start_within has passed";
 
-impl News {
+impl PendingWrite {
     /// The record that `version` has to become, or `None` if it needs no change.
     fn added_to(&self, version: &Version) -> Option<Record> {
         let new = match (self, version.record) {

@@ -20,7 +20,7 @@ const MOST_CRASHES: u8 = 9;
 
 labelled! {
     /// How the last try has ended.
-    pub(super) enum State {
+    pub(crate) enum TryState {
         /// The try was counted, and its end was not recorded yet.
         Running = "running",
         Succeeded = "succeeded",
@@ -34,24 +34,24 @@ labelled! {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Record {
-    pub(super) state: State,
+pub(crate) struct Record {
+    pub(crate) state: TryState,
     /// The newest tick that was tried.
-    pub(super) tick: u64,
+    pub(crate) tick: u64,
     /// How many tries of `tick` have begun, and how many of them have crashed.
-    pub(super) tries: u32,
-    pub(super) crashes: u8,
+    pub(crate) tries: u32,
+    pub(crate) crashes: u8,
     /// The newest tick that has succeeded.
-    pub(super) success: Option<u64>,
+    pub(crate) success: Option<u64>,
     /// The oldest tick that needed a run after that success. A process that starts later takes its
     /// deadline from this, so a restart does not hide that the job is overdue. The tick after
     /// `success` would be wrong for that if the schedule has changed since.
-    pub(super) owed: Option<u64>,
+    pub(crate) owed: Option<u64>,
 }
 
 impl Record {
     /// Returns `earlier`, with the try `number` of `tick` in this state.
-    pub(super) fn of_try(earlier: Option<Self>, tick: u64, number: u32, state: State) -> Self {
+    pub(crate) fn of_try(earlier: Option<Self>, tick: u64, number: u32, state: TryState) -> Self {
         Self {
             state,
             tick,
@@ -64,7 +64,7 @@ impl Record {
 
     /// Returns `earlier` after a success of `tick`, which the tick `next` follows. The tries of a later
     /// tick stay.
-    pub(super) fn of_success(earlier: Option<Self>, tick: u64, next: Option<u64>) -> Self {
+    pub(crate) fn of_success(earlier: Option<Self>, tick: u64, next: Option<u64>) -> Self {
         match earlier {
             Some(earlier) if earlier.has_succeeded(tick) => earlier,
             Some(later) if later.tick > tick => Self { success: Some(tick), owed: Some(later.tick), ..later },
@@ -73,31 +73,31 @@ impl Record {
                 Self {
                     success: Some(tick),
                     owed: next,
-                    ..Self::of_try(earlier, tick, tries, State::Succeeded)
+                    ..Self::of_try(earlier, tick, tries, TryState::Succeeded)
                 }
             }
         }
     }
 
     /// Returns the record without its running try, whose work has not begun.
-    pub(super) fn uncounted(self) -> Self {
-        Self { state: State::Stopped, tries: self.tries.saturating_sub(1), ..self }
+    pub(crate) fn uncounted(self) -> Self {
+        Self { state: TryState::Stopped, tries: self.tries.saturating_sub(1), ..self }
     }
 
-    pub(super) fn crashed(self) -> Self {
-        Self { state: State::Crashed, crashes: self.crashes.saturating_add(1).min(MOST_CRASHES), ..self }
+    pub(crate) fn crashed(self) -> Self {
+        Self { state: TryState::Crashed, crashes: self.crashes.saturating_add(1).min(MOST_CRASHES), ..self }
     }
 
     /// Whether the job has succeeded for `tick`, or for a later one.
-    pub(super) fn has_succeeded(&self, tick: u64) -> bool {
+    pub(crate) fn has_succeeded(&self, tick: u64) -> bool {
         self.success.is_some_and(|success| success >= tick)
     }
 
-    pub(super) fn tries_of(&self, tick: u64) -> u32 {
+    pub(crate) fn tries_of(&self, tick: u64) -> u32 {
         if self.tick == tick { self.tries } else { 0 }
     }
 
-    pub(super) fn to_label(self, days: u32) -> String {
+    pub(crate) fn to_label(self, days: u32) -> String {
         let Self { state, tick, tries, crashes, success, owed } = self;
         let [success, owed] =
             [success, owed].map(|time| time.map_or("-".to_owned(), |time| time.to_string()));
@@ -105,12 +105,12 @@ impl Record {
     }
 
     /// Returns the record and its `DAYS`. Further fields are ignored, so that a later version can add some.
-    pub(super) fn from_label(label: &str) -> Option<(Self, u32)> {
+    pub(crate) fn from_label(label: &str) -> Option<(Self, u32)> {
         let fields: Vec<_> = label.split(',').collect();
         let [FORMAT, state, tick, tries, crashes, success, owed, days, ..] = fields[..] else { return None };
         let time = |text: &str| if text == "-" { Some(None) } else { text.parse().ok().map(Some) };
         let record = Self {
-            state: *State::ALL.iter().find(|known| known.as_str() == state)?,
+            state: *TryState::ALL.iter().find(|known| known.as_str() == state)?,
             tick: tick.parse().ok()?,
             tries: tries.parse().ok()?,
             crashes: crashes.parse().ok()?,
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn longest_record_fits_into_a_label_and_is_read_back() {
         let last = unix_millis(from_1970(std::time::Duration::from_secs(1 << 50)).expect("a time"));
-        for &state in State::ALL {
+        for &state in TryState::ALL {
             let record = Record {
                 state,
                 tick: last,
@@ -160,13 +160,13 @@ mod tests {
 
     #[test]
     fn oldest_tick_without_a_success_stays_owed_until_one_succeeds() {
-        let first = Record::of_try(None, 10, 1, State::Failed);
-        let second = Record::of_try(Some(first.crashed()), 20, 1, State::Running);
+        let first = Record::of_try(None, 10, 1, TryState::Failed);
+        let second = Record::of_try(Some(first.crashed()), 20, 1, TryState::Running);
         assert_eq!((second.owed, second.crashes), (Some(10), 0));
         let late = Record::of_success(Some(second), 10, Some(20));
         assert_eq!(late, Record { success: Some(10), owed: Some(20), ..second });
         let done = Record::of_success(Some(late), 20, Some(30));
-        assert_eq!((done.state, done.success, done.owed), (State::Succeeded, Some(20), Some(30)));
+        assert_eq!((done.state, done.success, done.owed), (TryState::Succeeded, Some(20), Some(30)));
         assert_eq!(Record::of_success(Some(done), 10, Some(20)), done);
     }
 }

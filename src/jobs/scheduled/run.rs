@@ -5,19 +5,22 @@
 //! are taken back, so that the other instances can continue.
 
 use std::future::Future;
+use std::ops::ControlFlow::{self, Break, Continue};
+use std::ops::Range;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use tokio_util::sync::CancellationToken;
 
 use super::admission::Admitted;
 use super::failure::describe_panic;
 use super::followed::{Followed, Status};
 use super::job::Job;
-use super::ledger::LATE_END;
-use super::record::State;
+use super::record::format::TryState;
+use super::record::reconcile::LATE_END;
 use super::{CLOCK_DIFFERENCE, Run};
-use crate::clock::unix_millis;
+use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::jobs::schedule::Tick;
 use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, Unreturned};
@@ -28,9 +31,29 @@ const KEY: usize = 0;
 const MARK: usize = 1;
 /// A try that begins within a shorter window may start its run until this long after its tick. The
 /// commands before a run would otherwise use up the window, and on a distant store no tick would run.
-const TO_BEGIN: Duration = Duration::from_secs(1);
+const MIN_START_WINDOW: Duration = Duration::from_secs(1);
 /// The runs of a job with a shorter period are logged at `debug`, because they would fill the log.
 const FREQUENT: Duration = Duration::from_secs(60);
+
+/// When the work of a tick may start. The shutdown signal closes the window early.
+pub(super) struct StartWindow {
+    times: Range<WallTime>,
+    clock: Clock,
+    signalled: CancellationToken,
+}
+
+impl StartWindow {
+    pub(super) fn is_open(&self) -> bool {
+        self.times.contains(&self.clock.wall_time()) && !self.signalled.is_cancelled()
+    }
+}
+
+/// How work ended that was not stopped. The text is for the log.
+enum WorkEnd {
+    Success,
+    Error(String),
+    Panic(String),
+}
 
 impl Job {
     /// Runs the work, if no other instance does or has done so.
@@ -45,22 +68,24 @@ impl Job {
         let begun = locks.while_polled(self.begin(followed, &held, &locks)).await;
         drop(store_permit);
         let number = match begun {
-            Ok(Ok(number)) => number,
-            Ok(Err(status)) => {
+            Ok(Continue(number)) => number,
+            Ok(Break(status)) => {
                 self.finish(&locks).await;
                 return status;
             }
             Err(_) => return followed.later(),
         };
-        let Ok(Ok([key, mark])) = locks.into_locks().await.map(<[KeptLock; 2]>::try_from) else {
+        let locks = locks.into_locks().await.unwrap_or_default();
+        let Ok([key, mark]) = <[KeptLock; 2]>::try_from(locks) else {
             return followed.later();
         };
         // The store may have been slow, or the runtime blocked for a moment.
-        let status = if self.may_start(&followed.tick)() && key.held().is_held() && mark.held().is_held() {
-            self.run_work(followed, number, [key.held(), mark.held()], work).await
-        } else {
-            followed.later()
-        };
+        let status =
+            if self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held() {
+                self.run_work(followed, number, [key.held(), mark.held()], work).await
+            } else {
+                followed.later()
+            };
         let locks = followed.unreturned();
         locks.put_after_work(KEY, key);
         locks.put_after_work(MARK, mark);
@@ -71,59 +96,63 @@ impl Job {
         status
     }
 
-    /// Returns a function that tells whether the run of a try that began in its window may start now.
-    pub(super) fn may_start(&self, tick: &Tick) -> impl Fn() -> bool + use<> {
-        let tick = Tick { window: tick.window.max(TO_BEGIN), ..*tick };
-        let (clock, signalled) = (self.locker.context.engine.clock.clone(), self.signalled.clone());
-        move || (tick.due..tick.due + tick.window).contains(&clock.wall_time()) && !signalled.is_cancelled()
+    pub(super) fn start_window(&self, tick: &Tick) -> StartWindow {
+        StartWindow {
+            times: tick.due..tick.due + tick.window.max(MIN_START_WINDOW),
+            clock: self.locker.context.engine.clock.clone(),
+            signalled: self.signalled.clone(),
+        }
     }
 
-    /// Takes the mark and counts the try, while the job's `key` is held. Returns the number of the
-    /// try, or why there is none.
+    /// Takes the mark and counts the try, while the job's `key` is held. Continues with the number of
+    /// the try, or breaks with the status that rules a try out.
     async fn begin(
         &mut self,
         followed: &Followed,
         key: &HeldLock,
         locks: &Unreturned,
-    ) -> Result<u32, Status> {
-        let (due, may_start) = (followed.tick.due, self.may_start(&followed.tick));
+    ) -> ControlFlow<Status, u32> {
+        let (due, window) = (followed.tick.due, self.start_window(&followed.tick));
         let tick = unix_millis(due);
         // The record has usually not changed since the last tick. If it has, counting the try fails.
         let is_open = |version: &_| self.status_by(version, followed) == Status::Open;
-        let mut known = self.ledger.settled().cloned().filter(is_open);
+        let mut known = self.record.settled().cloned().filter(is_open);
         for _ in 0..2 {
             let version = match known.take() {
                 Some(known) => known,
-                None => self.ledger.read(Some(due)).await.map_err(|_| followed.later())?,
+                None => match self.record.reconcile(Some(due)).await {
+                    Ok(version) => version,
+                    Err(_) => break,
+                },
             };
             match self.status_by(&version, followed) {
-                Status::Open if may_start() => {}
+                Status::Open if window.is_open() => {}
                 Status::Open => break,
-                status => return Err(status),
+                status => return Break(status),
             }
             if !locks.has(MARK) {
                 match followed.locker.run_acquisition(&self.key.job_mark(tick), followed.standing_by()).await
                 {
                     Ok(mark) => locks.put(MARK, mark.into_kept()),
                     Err(AcquireError::Contended(holder)) if holder.is_finished() => {
-                        self.ledger.succeeded(due);
-                        return Err(Status::Succeeded);
+                        self.record.succeeded(due);
+                        return Break(Status::Succeeded);
                     }
                     Err(_) => break,
                 }
             }
-            let number = followed.tries.count(version.record) + 1;
+            let number = followed.retries.count(version.record) + 1;
             match self
-                .ledger
-                .count_try(&version, (tick, number), locks, || may_start() && key.is_held())
+                .record
+                .count_try(&version, (tick, number), locks, || window.is_open() && key.is_held())
                 .await
             {
-                Ok(true) => return Ok(number),
+                Ok(true) => return Continue(number),
                 Ok(false) => {}
                 Err(_) => break,
             }
         }
-        Err(followed.later())
+        Break(followed.later())
     }
 
     /// Runs the work under the job's key and the mark, and notes, counts and logs how it has ended.
@@ -137,22 +166,30 @@ impl Job {
         let (tick, engine) = (followed.tick, &key.hold().context().engine);
         let began = engine.clock.now();
         // The try counts as failed until it has another result, because the work's destructor can panic.
-        self.ledger.ended(tick.due, number, State::Failed);
-        followed.tries.ended(number, State::Failed, began);
+        self.record.ended(tick.due, number, TryState::Failed);
+        followed.retries.ended(number, TryState::Failed, began);
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let run = Run { due: tick.due, held: key.clone() };
         // The call is inside the future, because it can panic too.
-        let work = AssertUnwindSafe(async move { work(run).await }).catch_unwind();
+        let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
+        let work = async move {
+            AssertUnwindSafe(work)
+                .catch_unwind()
+                .await
+                .unwrap_or_else(|panic| WorkEnd::Panic(describe_panic(&*panic)))
+        };
         let mut counted = self.metrics.run_started();
         let result = key.run_as_set(mark.run_as_set(work)).await.and_then(|result| result);
         let (outcome, reason) = match result {
-            Ok(Ok(Ok(()))) => (RunOutcome::Succeeded, None),
+            Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
             // Work returns an error to stop early during a shutdown. If that counted as a failure, a
             // rolling restart would raise an alert.
-            Ok(Ok(Err(error))) if engine.shutdown.begun.is_cancelled() => (RunOutcome::Stopped, Some(error)),
-            Ok(Ok(Err(error))) => (RunOutcome::Failed, Some(error)),
-            Ok(Err(panic)) => (RunOutcome::Panicked, Some(describe_panic(&*panic))),
+            Ok(WorkEnd::Error(error)) if engine.shutdown.begun.is_cancelled() => {
+                (RunOutcome::Stopped, Some(error))
+            }
+            Ok(WorkEnd::Error(error)) => (RunOutcome::Failed, Some(error)),
+            Ok(WorkEnd::Panic(panic)) => (RunOutcome::Panicked, Some(panic)),
             Err(lost @ LostReason::MaxHold) if !engine.shutdown.begun.is_cancelled() => {
                 (RunOutcome::Failed, Some(lost.to_string()))
             }
@@ -168,21 +205,21 @@ impl Job {
         };
         let Some(reason) = reason else {
             keep_mark(mark, time_left);
-            self.ledger.succeeded(tick.due);
+            self.record.succeeded(tick.due);
             let is_frequent = tick.period.is_some_and(|period| period < FREQUENT);
             self.metrics
                 .write(if is_frequent { Event::FrequentRunSucceeded } else { Event::RunSucceeded }, details);
             return Status::Succeeded;
         };
-        let is_last = followed.tries.is_last(number) || time_left.is_none();
+        let is_last = followed.retries.is_last(number) || time_left.is_none();
         let (state, event) = match (outcome, is_last) {
-            (RunOutcome::Stopped, false) => (State::Stopped, Event::RunStopped),
-            (RunOutcome::Stopped, true) => (State::Stopped, Event::LastRunStopped),
-            (_, false) => (State::Failed, Event::RunFailed),
-            (_, true) => (State::Failed, Event::LastRunFailed),
+            (RunOutcome::Stopped, false) => (TryState::Stopped, Event::RunStopped),
+            (RunOutcome::Stopped, true) => (TryState::Stopped, Event::LastRunStopped),
+            (_, false) => (TryState::Failed, Event::RunFailed),
+            (_, true) => (TryState::Failed, Event::LastRunFailed),
         };
-        self.ledger.ended(tick.due, number, state);
-        followed.tries.ended(number, state, now);
+        self.record.ended(tick.due, number, state);
+        followed.retries.ended(number, state, now);
         let details = Details { reason: Some(&reason), ..details };
         if is_last {
             self.metrics.write_lost_tick(event, details);
@@ -191,7 +228,7 @@ impl Job {
         }
         // Count the miss now, because during a shutdown the job ends before it reads the status again.
         if time_left.is_none() {
-            self.ledger.miss(tick.due, LATE_END);
+            self.record.miss(tick.due, LATE_END);
         }
         followed.later()
     }
@@ -209,7 +246,7 @@ impl Job {
     async fn finish(&mut self, locks: &Unreturned) -> bool {
         let finish = async {
             let _permit = self.permit_to_finish().await;
-            self.ledger.flush().await;
+            self.record.flush().await;
             let mut has_lost_mark = false;
             if let Some(mark) = locks.take([MARK]).pop() {
                 has_lost_mark = matches!(mark.release().await, Err(LockError::Lost(_)));

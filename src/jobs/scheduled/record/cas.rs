@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::record::Record;
+use super::format::Record;
 use crate::jobs::schedule::DAY;
 use crate::key::LockKey;
 use crate::lock::{LockContext, MeteredStore};
@@ -10,19 +10,19 @@ use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, Sto
 
 /// One version of a record. Each has a token of its own, so a write that arrives late changes nothing.
 #[derive(Clone, Default)]
-pub(super) struct Version {
+pub(crate) struct Version {
     /// `None` if the key does not exist.
-    pub(super) token: Option<OwnerToken>,
+    pub(crate) token: Option<OwnerToken>,
     /// `None` if the key contains no record that may be used.
-    pub(super) record: Option<Record>,
+    pub(crate) record: Option<Record>,
     /// How long ago the version was written, when it was read.
-    pub(super) age: Duration,
+    pub(crate) age: Duration,
     days: u32,
 }
 
 impl Version {
     /// A version that is yet to be written, and is then kept for `days`.
-    pub(super) fn new(record: Record, days: u32) -> Self {
+    pub(crate) fn new(record: Record, days: u32) -> Self {
         let digits = OwnerToken::random().finished();
         let token = OwnerToken::stored(format!("{}:{}", digits.as_str(), record.to_label(days)));
         debug_assert!(token.is_some(), "each record fits into a token");
@@ -31,7 +31,7 @@ impl Version {
 }
 
 /// Reads the record at `key`, which has its prefix.
-pub(super) async fn read(context: &LockContext, key: &LockKey) -> Result<Version, StoreError> {
+pub(crate) async fn read(context: &LockContext, key: &LockKey) -> Result<Version, StoreError> {
     let Some(holder) = context.engine.store.holder(key, context.settings.command_timeout()).await? else {
         return Ok(Version::default());
     };
@@ -49,7 +49,7 @@ pub(super) async fn read(context: &LockContext, key: &LockKey) -> Result<Version
 
 /// Writes `new` if the key still contains `old`, and returns whether it did. After an error, the call
 /// can be repeated with the same versions.
-pub(super) async fn replace(
+pub(crate) async fn replace(
     store: &dyn MeteredStore,
     timeout: Duration,
     key: &LockKey,

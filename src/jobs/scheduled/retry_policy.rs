@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::record::{Record, State};
+use super::record::format::{Record, TryState};
 use crate::clock::{Clock, Moment, unix_millis};
 use crate::jobs::schedule::{DEFAULT_MAX_TRIES, Tick};
 
-/// The upper limit of [`Tries::ask_every`].
-pub(super) const ASK_EVERY: Duration = Duration::from_millis(500);
+/// The upper limit of [`RetryPolicy::poll_interval`].
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time between two reads of the record while another instance runs the job. The end of
 /// the run usually frees the job's key, but other users of the key can take it immediately.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
@@ -16,12 +16,12 @@ const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 /// The instance whose try has failed waits a tenth longer than the others, so that one of them gets
 /// the next try: the cause may be its own, such as a full disk. The lower limit of that time covers a
 /// few round trips, and the upper one keeps the last try of a single instance within the window.
-const SHORTEST_HEAD_START: Duration = Duration::from_millis(25);
-const LONGEST_HEAD_START: Duration = Duration::from_secs(2);
+const MIN_EXTRA_DELAY: Duration = Duration::from_millis(25);
+const MAX_EXTRA_DELAY: Duration = Duration::from_secs(2);
 
-pub(super) struct Tries {
+pub(super) struct RetryPolicy {
     tick: u64,
-    most: u32,
+    max_tries: u32,
     /// How long all instances wait after a failure.
     pub(super) pause: Duration,
     /// The last try of this instance. It limits the tries also if the store loses the record.
@@ -34,27 +34,27 @@ struct OwnTry {
     pauses_until: Moment,
 }
 
-impl Tries {
+impl RetryPolicy {
     pub(super) fn new(tick: &Tick, max_tries: u32) -> Self {
         let tenth = tick.window / DEFAULT_MAX_TRIES;
         let pause = (tick.window / max_tries.max(DEFAULT_MAX_TRIES)).max(SHORTEST_PAUSE.min(tenth));
-        Self { tick: unix_millis(tick.due), most: max_tries.max(1), pause, own: None }
+        Self { tick: unix_millis(tick.due), max_tries: max_tries.max(1), pause, own: None }
     }
 
     /// The pause between two questions to the store, while it fails or reports no changes.
-    pub(super) fn ask_every(&self) -> Duration {
-        self.pause.clamp(SHORTEST_HEAD_START, ASK_EVERY)
+    pub(super) fn poll_interval(&self) -> Duration {
+        self.pause.clamp(MIN_EXTRA_DELAY, POLL_INTERVAL)
     }
 
-    /// [`ask_every`](Self::ask_every) for one of `jobs` jobs that share a name. It grows by 1 ms for each
+    /// [`poll_interval`](Self::poll_interval) for one of `jobs` jobs that share a name. It grows by 1 ms for each
     /// job, because their retries would otherwise keep the CPU busy for as long as an outage lasts.
-    pub(super) fn ask_every_among(&self, jobs: usize) -> Duration {
-        Duration::from_millis(jobs as u64).min(self.pause).clamp(self.ask_every(), READ_EVERY)
+    pub(super) fn poll_interval_among(&self, jobs: usize) -> Duration {
+        Duration::from_millis(jobs as u64).min(self.pause).clamp(self.poll_interval(), READ_EVERY)
     }
 
     /// How much longer than the others this instance waits after its own try has failed.
-    pub(super) fn head_start(&self) -> Duration {
-        (self.pause / 10).clamp(SHORTEST_HEAD_START, LONGEST_HEAD_START)
+    pub(super) fn extra_delay(&self) -> Duration {
+        (self.pause / 10).clamp(MIN_EXTRA_DELAY, MAX_EXTRA_DELAY)
     }
 
     /// The number of tries that have begun on all instances.
@@ -66,12 +66,12 @@ impl Tries {
     }
 
     pub(super) fn is_last(&self, number: u32) -> bool {
-        number >= self.most
+        number >= self.max_tries
     }
 
     /// Notes that the try `number` of this instance has ended at `now`, without a success.
-    pub(super) fn ended(&mut self, number: u32, state: State, now: Moment) {
-        let pause = if state == State::Stopped { self.ask_every() } else { self.pause };
+    pub(super) fn ended(&mut self, number: u32, state: TryState, now: Moment) {
+        let pause = if state == TryState::Stopped { self.poll_interval() } else { self.pause };
         self.own = Some(OwnTry { number, pauses_until: now + pause });
     }
 
@@ -89,17 +89,17 @@ impl Tries {
             return Duration::MAX;
         }
         let pause = match record.filter(|record| record.tick == self.tick) {
-            Some(Record { state: State::Failed, .. }) => self.pause,
+            Some(Record { state: TryState::Failed, .. }) => self.pause,
             // One crash is usually a machine that has died. After a second one, the work itself
             // probably kills its process, and would kill one instance after the other.
-            Some(Record { state: State::Crashed, crashes: 2.., .. }) => self.pause,
+            Some(Record { state: TryState::Crashed, crashes: 2.., .. }) => self.pause,
             _ => Duration::ZERO,
         };
         let Some(own) = self.own else { return pause.saturating_sub(age) };
         // The more recently an instance has tried, the longer it waits, so all take turns.
-        let head_start = self.head_start() / (count - own.number + 1);
+        let extra_delay = self.extra_delay() / (count - own.number + 1);
         let by_record =
-            if record.is_some() { (pause + head_start).saturating_sub(age) } else { Duration::ZERO };
+            if record.is_some() { (pause + extra_delay).saturating_sub(age) } else { Duration::ZERO };
         by_record.max(own.pauses_until.since(clock.now()))
     }
 }
