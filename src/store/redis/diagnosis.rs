@@ -6,7 +6,7 @@ use std::fmt;
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
-use super::connection::connector::{Connector, ON_REPLICA};
+use super::connection::open::connector::{Connector, ON_REPLICA};
 use super::routing::router::Router;
 use crate::log;
 use crate::store::{StoreError, prefix_problem};

@@ -7,8 +7,8 @@ use futures_util::future::join;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::commands;
-use super::connection::stage::Stage;
-use super::connection::task::spawn;
+use super::connection::open::stage::Stage;
+use super::connection::transport::task::spawn;
 use super::routing::router::Router;
 use crate::clock::Clock;
 use crate::store::{

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 
 use crate::key::LockKey;
 use crate::store::redis::commands;
-use crate::store::redis::connection::connector::Connector;
+use crate::store::redis::connection::open::connector::Connector;
 use crate::store::redis::diagnosis::SEVERAL_SERVERS;
 use crate::store::redis::routing::router::Router;
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};

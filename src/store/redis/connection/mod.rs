@@ -1,26 +1,19 @@
-//! Opens and drives connections. TCP, TLS and Unix sockets all use the same `Pipe`.
+//! Opens and drives connections. Each module imports only from those below it.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `reconnect` | replaces a connection that is closed or no longer answers |
+//! | `open` | DNS, TCP, TLS and the login |
+//! | `link` | one open connection, which many tasks share |
+//! | `failover` | delays new work after a restart or failover |
+//! | `transport` | writes commands and reads replies |
+//! | `config` | addresses, credentials and certificates |
+//! | `capability` | whether the server accepts an optional command |
 
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
-pub(super) mod certificates;
-pub(super) mod connector;
-mod first_attempt;
-mod greeting;
-mod handshake;
+pub(super) mod reconnect;
+pub(super) mod open;
 pub(super) mod link;
-pub(super) mod optional;
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
-pub(super) mod pem;
-mod redis_rs;
-mod pipe;
-pub(super) mod predecessor;
-pub(super) mod replacement;
-mod reply_check;
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
-pub(super) mod tls;
-mod tcp;
-pub(super) mod settings;
-mod silence;
-pub(super) mod silent;
-pub(super) mod stage;
-mod tracking;
-pub(super) mod task;
+pub(super) mod failover;
+pub(super) mod transport;
+pub(super) mod config;
+pub(super) mod capability;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use redis::{Value, from_redis_value};
 
 use crate::key::{LockKey, slot};
-use crate::store::redis::connection::connector::Connector;
+use crate::store::redis::connection::open::connector::Connector;
 use crate::store::redis::node::Node;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{Address, SLOTS, Shard, shard};

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{ASK, Cluster, PAUSE, State, masters};
-use crate::store::redis::connection::task::detach;
+use crate::store::redis::connection::transport::task::detach;
 use crate::store::redis::node::Node;
 use crate::store::redis::routing::slots::owners;
 use crate::store::{StoreError, StoreErrorKind};

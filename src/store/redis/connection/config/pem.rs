@@ -27,7 +27,7 @@ pub(crate) fn tidy(mut pem: Vec<u8>) -> String {
 
 /// Parses all certificates in `pem`, and fails if there is none. The error is a phrase such as "is
 /// empty", which the caller puts after the name of the setting.
-pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(all) if all.is_empty() => Err(cause(pem, "CERTIFICATE", &Error::NoItemsFound)),
         all => all.map_err(|error| cause(pem, "CERTIFICATE", &error)),
@@ -43,7 +43,7 @@ pub(crate) fn skips_certificate(pem: &str) -> bool {
 
 /// Parses the first private key in `pem`. The error is a phrase such as "is empty", which the
 /// caller puts after the name of the setting.
-pub(super) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|error| match pem.contains("ENCRYPTED") {
         true => "is encrypted: remove its passphrase with `openssl pkey`".to_owned(),
         false => cause(pem, "PRIVATE KEY", &error),

@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::replacement::{ReplacementSign, Server};
-use super::silence::Silence;
 use crate::clock::{Clock, Moment};
+use crate::store::redis::connection::transport::reply_counter::Silence;
 
 /// The maximum time to wait for older connections to receive their replies. Even on a busy machine,
 /// a runtime reads its replies sooner than this.
@@ -32,7 +32,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(1);
 
 /// A connection that was already open when a new one was opened. `FirstAttempt` checks it for signs
 /// of a failover.
-pub(super) trait Older {
+pub(crate) trait Older {
     /// Returns a snapshot of the reply count, with which the caller can detect the next reply.
     /// Returns `None` unless the connection is open, awaits a reply, and has answered no command
     /// sent after `since`.
@@ -43,7 +43,7 @@ pub(super) trait Older {
     fn was_closed_in_use(&self) -> bool;
 }
 
-pub(super) struct FirstAttempt<'a, C> {
+pub(crate) struct FirstAttempt<'a, C> {
     opened_at: Moment,
     older: &'a [Weak<C>],
     /// The older connections that were waiting for a reply when the attempt was sent.
@@ -55,7 +55,7 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
     /// Notes which older connections await a reply. Call this before sending an attempt on the new
     /// connection. `opened_at` is when that connection was opened, and `timeout` is the attempt's
     /// timeout.
-    pub(super) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
+    pub(crate) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
         let silence =
             |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
         // Wait for at most half of the timeout. At 60% of it, the attempt would be resent on
@@ -67,7 +67,7 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
     /// Call this when the attempt's reply has arrived. If an older connection was closed or still
     /// gets no reply, this marks `server` as possibly replaced, so that the work under the new lock
     /// waits for the start delay.
-    pub(super) async fn end(self, server: &Server) {
+    pub(crate) async fn end(self, server: &Server) {
         let Self { opened_at, older, mut waiting, give_up } = self;
         // Check the connections before the server's state. Another thread records the sign of a
         // failover before it drops a closed connection, so in this order one of the two checks sees

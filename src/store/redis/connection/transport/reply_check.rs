@@ -7,7 +7,7 @@ use crate::store::redis::protocol::request::{Call, Request};
 use crate::store::{StoreError, StoreErrorKind};
 
 /// Whether the server refused a script because it forbids a command.
-pub(super) fn is_refused(reply: &Value) -> bool {
+pub(crate) fn is_refused(reply: &Value) -> bool {
     refusal(reply).is_some_and(|error| {
         error.kind() == StoreErrorKind::NoPermission && error.is_forbidden()
             || error.to_string().to_lowercase().contains("evalsha")
@@ -15,7 +15,7 @@ pub(super) fn is_refused(reply: &Value) -> bool {
 }
 
 /// Checks that `reply` belongs to this call of `request`, and turns an error reply into an error.
-pub(super) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Result<Value, StoreError> {
+pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Result<Value, StoreError> {
     match &mut reply {
         Value::ServerError(error) => return Err(classify::store_error(&error.clone().into())),
         Value::Array(replies) if request.is_pair() && !request.is_script(call) => {
@@ -53,6 +53,6 @@ pub(super) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
     Ok(reply)
 }
 
-pub(super) fn unexpected(what: &str) -> StoreError {
+pub(crate) fn unexpected(what: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Protocol, format!("Redis sent {what} that does not fit the command"))
 }

@@ -31,7 +31,7 @@ impl Stage {
         error.source()?.downcast_ref().copied()
     }
 
-    pub(super) fn advice(self, error: &StoreError, is_announced: bool) -> Option<&'static str> {
+    pub(crate) fn advice(self, error: &StoreError, is_announced: bool) -> Option<&'static str> {
         use StoreErrorKind::{Connect, Protocol, Timeout, Tls};
         let says = |words| error.to_string().contains(words);
         Some(match (self, error.kind()) {
@@ -79,7 +79,7 @@ impl Error for Stage {}
 pub(crate) struct Progress(Mutex<Stage>);
 
 impl Progress {
-    pub(super) fn reach(&self, stage: Stage) {
+    pub(crate) fn reach(&self, stage: Stage) {
         let mut furthest = self.0.lock();
         *furthest = stage.max(*furthest);
     }

@@ -13,7 +13,10 @@ pub(crate) fn spawn<T: Send + 'static>(
 
 /// Spawns `task`, which runs to its end even if the command that waits for it times out and drops
 /// the handle.
-#[expect(clippy::disallowed_methods, reason = "a connection is tied to its runtime, not to the keeper")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a connection is tied to its runtime, not to the background task"
+)]
 pub(crate) fn detach<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(task)
 }

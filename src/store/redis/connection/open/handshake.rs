@@ -11,17 +11,17 @@ use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisResult};
 use tokio::time::{sleep, timeout};
 
 use super::connector::{Connector, ON_REPLICA, Source};
-use super::greeting::{Greeting, greet, log_in};
-use super::link::{Link, Transport};
-use super::pipe::Pipe;
-use super::redis_rs::Multiplexed;
-use super::replacement::ReplacementSign;
-use super::settings::Settings;
+use super::hello::{Greeting, greet, log_in};
 use super::stage::{Progress, Stage};
 use super::tcp;
-use super::tracking::Tracking;
 use crate::clock::Clock;
 use crate::log;
+use crate::store::redis::connection::config::settings::Settings;
+use crate::store::redis::connection::failover::replacement::ReplacementSign;
+use crate::store::redis::connection::link::{Link, Transport};
+use crate::store::redis::connection::transport::pipe::Pipe;
+use crate::store::redis::connection::transport::redis_rs::Multiplexed;
+use crate::store::redis::connection::transport::tracking::Tracking;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
@@ -237,29 +237,37 @@ impl Connector {
                 let certificates = settings.options.read_certificates()?;
                 let stream = tcp::connect(host, *port, info.tcp_settings(), &self.server(), progress).await?;
                 progress.reach(Stage::Tls);
-                let peer =
-                    super::tls::Peer { host, is_announced: self.announced.is_some(), is_insecure: *insecure };
-                let transport =
-                    match Box::pin(super::tls::connect(stream, peer, &settings.options, &certificates)).await
+                let peer = crate::store::redis::connection::config::tls::Peer {
+                    host,
+                    is_announced: self.announced.is_some(),
+                    is_insecure: *insecure,
+                };
+                let transport = match Box::pin(crate::store::redis::connection::config::tls::connect(
+                    stream,
+                    peer,
+                    &settings.options,
+                    &certificates,
+                ))
+                .await
+                {
+                    // The system's authorities do not know the server's certificate. Try to
+                    // connect through the `redis` crate, which the application may have set up
+                    // with other roots.
+                    Err(error)
+                        if certificates.authorities.is_none()
+                            && error.to_string().contains("UnknownIssuer") =>
                     {
-                        // The system's authorities do not know the server's certificate. Try to
-                        // connect through the `redis` crate, which the application may have set up
-                        // with other roots.
-                        Err(error)
-                            if certificates.authorities.is_none()
-                                && error.to_string().contains("UnknownIssuer") =>
-                        {
-                            let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
-                                // The `redis` crate could not connect either. Report our own
-                                // certificate error, which names the cause. `InvalidClientConfig`
-                                // would only say that the `redis` crate is compiled without TLS.
-                                redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
-                                _ => other,
-                            });
-                            Transport::Multiplexed(other?)
-                        }
-                        stream => Transport::Pipe(Pipe::new(stream?, tracking)),
-                    };
+                        let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
+                            // The `redis` crate could not connect either. Report our own
+                            // certificate error, which names the cause. `InvalidClientConfig`
+                            // would only say that the `redis` crate is compiled without TLS.
+                            redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
+                            _ => other,
+                        });
+                        Transport::Multiplexed(other?)
+                    }
+                    stream => Transport::Pipe(Pipe::new(stream?, tracking)),
+                };
                 (transport, Stage::Greeting)
             }
             _ => {

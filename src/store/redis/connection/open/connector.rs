@@ -14,14 +14,14 @@ use parking_lot::Mutex;
 use tokio::runtime::Id;
 use tokio::time::timeout;
 
-use super::greeting::Hello;
-use super::link::Link;
-use super::optional::Optional;
-use super::redis_rs::Pool;
-use super::replacement::{Replacements, Server};
-use super::settings::{self, Settings};
+use super::hello::Hello;
 use super::stage::Stage;
 use crate::store::ChangeSink;
+use crate::store::redis::connection::capability::Optional;
+use crate::store::redis::connection::config::settings::{self, Settings};
+use crate::store::redis::connection::failover::replacement::{Replacements, Server};
+use crate::store::redis::connection::link::Link;
+use crate::store::redis::connection::transport::redis_rs::Pool;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::Address;
 
@@ -38,18 +38,18 @@ pub(crate) const ON_REPLICA: &str =
 
 #[derive(Clone)]
 pub(crate) struct Connector {
-    pub(super) source: Source,
+    pub(crate) source: Source,
     /// The server's address, if a cluster or a sentinel named it. With `None`, the connector uses
     /// the address in the URL.
-    pub(super) announced: Option<Address>,
+    pub(crate) announced: Option<Address>,
     /// Set only for a watch. Redis reports changes to the keys that were read on this connector's
     /// connections (`CLIENT TRACKING`), and the reports are passed to this sink.
-    pub(super) changes: Option<ChangeSink>,
-    pub(super) shared: Arc<Shared>,
+    pub(crate) changes: Option<ChangeSink>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 #[derive(Clone)]
-pub(super) enum Source {
+pub(crate) enum Source {
     Settings(Arc<Settings>),
     Pool(Pool),
 }
@@ -62,10 +62,10 @@ pub(crate) struct Shared {
     links: Mutex<Vec<(String, Weak<Link>)>>,
     spares: Mutex<Vec<Spare>>,
     replacements: Replacements,
-    pub(super) fastest_handshake: Mutex<Option<Duration>>,
-    pub(super) hello: Arc<Optional>,
+    pub(crate) fastest_handshake: Mutex<Option<Duration>>,
+    pub(crate) hello: Arc<Optional>,
     /// Whether the server in the URL reported the role of a replica in the last handshake.
-    pub(super) is_replica: Arc<AtomicBool>,
+    pub(crate) is_replica: Arc<AtomicBool>,
 }
 
 /// Tracks one unresponsive connection that is kept open alongside its replacement. The code that
@@ -148,7 +148,7 @@ impl Connector {
 
     /// All open connections that the store has to this server, including those for renewals and for
     /// the watch.
-    pub(super) fn links(&self) -> Vec<Arc<Link>> {
+    pub(crate) fn links(&self) -> Vec<Arc<Link>> {
         let name = self.name(Stage::Greeting);
         let links = self.shared.links.lock();
         links.iter().filter(|(server, _)| *server == name).filter_map(|(_, link)| link.upgrade()).collect()

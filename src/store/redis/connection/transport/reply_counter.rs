@@ -8,34 +8,34 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Counts the requests that a connection has answered.
 #[derive(Clone, Debug, Default)]
-pub(super) struct AnswerCount(Arc<AtomicU64>);
+pub(crate) struct AnswerCount(Arc<AtomicU64>);
 
 /// A snapshot of how many requests a connection had answered at one moment. While that count stays
 /// the same, the connection is silent. The snapshot does not keep the connection open.
 #[derive(Debug)]
-pub(super) struct Silence {
+pub(crate) struct Silence {
     count: AnswerCount,
     began_at: u64,
 }
 
 impl AnswerCount {
-    pub(super) fn add_one(&self) {
+    pub(crate) fn add_one(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn get(&self) -> u64 {
+    pub(crate) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
 impl Silence {
     /// Starts to observe a connection that has answered `began_at` requests so far.
-    pub(super) fn new(count: &AnswerCount, began_at: u64) -> Self {
+    pub(crate) fn new(count: &AnswerCount, began_at: u64) -> Self {
         Self { count: count.clone(), began_at }
     }
 
     /// Whether the connection has answered no request since this snapshot was taken.
-    pub(super) fn lasts(&self) -> bool {
+    pub(crate) fn lasts(&self) -> bool {
         self.count.get() == self.began_at
     }
 }

@@ -147,7 +147,7 @@ struct Delay {
 /// The kind of lock command that a server executed. Only an attempt to acquire can lead to new
 /// work, which may have to be delayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Executed {
+pub(crate) enum Executed {
     /// An attempt to acquire, which may have granted a lock.
     Attempt,
     Other,
@@ -166,7 +166,7 @@ pub(crate) fn delay_of_standby(found_held_at: Moment, first_attempt_at: Moment) 
 }
 
 impl Replacements {
-    pub(super) fn server(&self, name: String) -> Arc<Server> {
+    pub(crate) fn server(&self, name: String) -> Arc<Server> {
         let new = |name: &String| {
             let signals = Arc::clone(&self.signals);
             Arc::new(Server {
@@ -204,13 +204,13 @@ impl Server {
         self.state.lock().has_connected
     }
 
-    pub(super) fn connected(&self) {
+    pub(crate) fn connected(&self) {
         self.state.lock().has_connected = true;
     }
 
     /// Records a sign that the server was replaced. Connections that are opened from `since` on may
     /// lead to the new server. Of several signs, the one with the earliest `since` is kept.
-    pub(super) fn suspect(&self, since: Moment, evidence: ReplacementSign) {
+    pub(crate) fn suspect(&self, since: Moment, evidence: ReplacementSign) {
         let mut state = self.state.lock();
         if state.suspicion.is_none_or(|earlier| since < earlier.since) {
             state.suspicion = Some(Suspicion { since, evidence });
@@ -222,7 +222,7 @@ impl Server {
     /// connection opened at `opened_at`, and returns `true`. Call this for a connection's first
     /// attempt to acquire a lock: the connection may have reached the new server before the sign of
     /// the failover was noticed.
-    pub(super) fn extend_doubt(&self, opened_at: Moment) -> bool {
+    pub(crate) fn extend_doubt(&self, opened_at: Moment) -> bool {
         let now = Clock::system().now();
         let State { suspicion, delay, .. } = &mut *self.state.lock();
         let since = match (suspicion, delay) {
@@ -236,14 +236,14 @@ impl Server {
 
     /// Records a sign that the server was replaced. It affects only connections that are opened
     /// from now on, because open ones still lead to the old server.
-    pub(super) fn suspect_from_now(&self, evidence: ReplacementSign) {
+    pub(crate) fn suspect_from_now(&self, evidence: ReplacementSign) {
         self.suspect(Clock::system().now(), evidence);
     }
 
     /// Records the addresses that DNS returned for the server's name. If none of them was seen
     /// before, the name may lead to another server now, and the server is marked as possibly
     /// replaced.
-    pub(super) fn resolved(&self, addresses: &[SocketAddr]) {
+    pub(crate) fn resolved(&self, addresses: &[SocketAddr]) {
         let mut state = self.state.lock();
         let known = &mut state.addresses;
         let has_moved = !known.is_empty() && !addresses.iter().any(|address| known.contains(address));
@@ -269,7 +269,7 @@ impl Server {
     /// `opened_at`. Does nothing in the usual case. If the server may have been replaced,
     /// `apply_rule` decides whether new work has to wait.
     #[inline]
-    pub(super) fn executed(&self, opened_at: Moment, command: Executed) {
+    pub(crate) fn executed(&self, opened_at: Moment, command: Executed) {
         if self.is_in_doubt.load(Ordering::Acquire) {
             self.apply_rule(opened_at, command);
         }
@@ -326,7 +326,7 @@ impl Server {
     /// its cluster is down, or it lacks replicas or cannot save to disk. `retry_if_not_ready` then
     /// asks the engine to retry a renewal. The refusal is ignored unless there is a sign that the
     /// server was replaced.
-    pub(super) fn note_not_ready(&self) {
+    pub(crate) fn note_not_ready(&self) {
         let mut state = self.state.lock();
         state.was_not_ready |= state.suspicion.is_some();
     }

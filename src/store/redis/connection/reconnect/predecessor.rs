@@ -4,10 +4,10 @@
 //! A connection is compared only with its own predecessor. The ids of two arbitrary connections can
 //! be unrelated, because each proxy of a hosting provider numbers its connections on its own.
 
-use super::link::Link;
-use super::replacement::ReplacementSign;
-use super::silence::Silence;
 use crate::clock::{Clock, Moment};
+use crate::store::redis::connection::failover::replacement::ReplacementSign;
+use crate::store::redis::connection::link::Link;
+use crate::store::redis::connection::transport::reply_counter::Silence;
 
 /// What is known about a connection that is being replaced. It is kept until the new connection is
 /// open, and then shows whether the server may have changed.

@@ -70,7 +70,7 @@ impl Settings {
     /// the host or path. The address is therefore returned only if it looks like a domain,
     /// `localhost`, an IP address or a socket file, or if `exists` says that the DNS lookup
     /// succeeded. Otherwise the result is "the server in the URL".
-    pub(super) fn shown(&self, exists: bool) -> String {
+    pub(crate) fn shown(&self, exists: bool) -> String {
         let is_plain = |name: &str| {
             name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b'/'))
         };
@@ -88,7 +88,7 @@ impl Settings {
 
     /// The address to connect to. An address that a cluster or a sentinel has `announced` is passed
     /// through the application's `map_address`. Without one, this is the address in the URL.
-    pub(super) fn server(&self, announced: Option<&Address>) -> ConnectionAddr {
+    pub(crate) fn server(&self, announced: Option<&Address>) -> ConnectionAddr {
         let mut server = self.info.addr().clone();
         if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = &mut server
             && let Some(address) = announced
@@ -103,7 +103,7 @@ impl Settings {
 
     /// The username, password and database for a new connection. If the application has a
     /// `credentials` callback, its result replaces the username and password of the URL.
-    pub(super) async fn login(&self) -> RedisResult<RedisConnectionInfo> {
+    pub(crate) async fn login(&self) -> RedisResult<RedisConnectionInfo> {
         // Keep the `redis` crate from sending `CLIENT SETINFO`, which older servers and proxies
         // refuse.
         let login = self.info.redis_settings().clone().set_skip_set_lib_name();

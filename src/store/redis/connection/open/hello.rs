@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use redis::{RedisConnectionInfo, Value, from_redis_value};
 
-use super::link::Transport;
 use crate::clock::Clock;
+use crate::store::redis::connection::link::Transport;
 use crate::store::redis::protocol::classify::refusal;
 use crate::store::redis::protocol::request::{Call, Command, Request};
 use crate::store::{StoreError, StoreErrorKind};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Greeting {
+pub(crate) enum Greeting {
     /// Sends only an `EVALSHA` of an unknown script. This works with servers and proxies that
     /// support nothing but the commands that locks need.
     Minimal,
@@ -35,16 +35,16 @@ impl Greeting {
     }
 }
 
-pub(super) struct Greeted {
-    pub(super) round_trip: Duration,
-    pub(super) hello: Hello,
+pub(crate) struct Greeted {
+    pub(crate) round_trip: Duration,
+    pub(crate) hello: Hello,
     /// The `HELLO` command with which the store later asks whether the server is still a master.
     /// Set only if the server said that it is one. The command has the same arguments as in the
     /// greeting, so that it does not change the connection's protocol version.
-    pub(super) role_question: Option<&'static [&'static str]>,
+    pub(crate) role_question: Option<&'static [&'static str]>,
     /// The error with which the server refused `HELLO` or `CLIENT TRACKING`. Locks still work on
     /// the connection.
-    pub(super) refusal: Option<StoreError>,
+    pub(crate) refusal: Option<StoreError>,
 }
 
 fn send<'a>(
@@ -55,7 +55,7 @@ fn send<'a>(
     transport.send(&Request::new(Command::Questions(&[words])), call)
 }
 
-pub(super) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -> Result<(), StoreError> {
+pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -> Result<(), StoreError> {
     let accepted = |reply: Value| refusal(&reply).map_or(Ok(()), Err);
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
@@ -86,7 +86,7 @@ pub(super) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
 
 /// Sends the greeting on a new connection. The reply proves that the server works and accepts this
 /// client, and shows the server's role and the round-trip time.
-pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<Greeted, StoreError> {
+pub(crate) async fn greet(transport: &Transport, greeting: Greeting) -> Result<Greeted, StoreError> {
     let sent = Clock::system().now();
     let reply = match greeting.hello() {
         None => call_unknown_script(transport).await?,
@@ -111,7 +111,7 @@ pub(super) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
 
 /// Tests a connection with a command that changes nothing: `hello` if it is given, because `HELLO`
 /// needs no permission, and otherwise a call of an unknown script.
-pub(super) async fn ask_harmless(transport: &Transport, hello: Option<&[&str]>) -> Result<Value, StoreError> {
+pub(crate) async fn ask_harmless(transport: &Transport, hello: Option<&[&str]>) -> Result<Value, StoreError> {
     match hello {
         Some(hello) => send(transport, hello).await,
         None => call_unknown_script(transport).await,
@@ -133,10 +133,10 @@ async fn call_unknown_script(transport: &Transport) -> Result<Value, StoreError>
 }
 
 /// The fields of a server's reply to `HELLO`. Empty if `HELLO` was not sent or was refused.
-pub(super) struct Hello(HashMap<String, Value>);
+pub(crate) struct Hello(HashMap<String, Value>);
 
 impl Hello {
-    pub(super) fn read(reply: Value) -> Self {
+    pub(crate) fn read(reply: Value) -> Self {
         Self(from_redis_value(reply).unwrap_or_default())
     }
 
@@ -146,14 +146,14 @@ impl Hello {
 
     /// The id that the server gave this connection. A server numbers its connections from its
     /// start, so an id that is lower than an earlier one reveals a restart.
-    pub(super) fn connection_id(&self) -> Option<i64> {
+    pub(crate) fn connection_id(&self) -> Option<i64> {
         from_redis_value(self.0.get("id")?.clone()).ok()
     }
 
     /// Whether the server says that it is a replica. `None` if the reply has no role, or if the
     /// server is a cluster node: there the role does not matter, because a replica redirects all
     /// writes.
-    pub(super) fn is_replica(&self) -> Option<bool> {
+    pub(crate) fn is_replica(&self) -> Option<bool> {
         let role = self.text("role").filter(|_| self.text("mode").as_deref() != Some("cluster"))?;
         Some(role == "replica" || role == "slave")
     }

@@ -16,10 +16,10 @@ use redis::{
 };
 use tokio::net::lookup_host;
 
-use super::settings::Options;
-use super::silence::{AnswerCount, Silence};
+use super::reply_counter::{AnswerCount, Silence};
 use super::tracking::Tracking;
 use crate::store::StoreError;
+use crate::store::redis::connection::config::settings::Options;
 use crate::store::redis::protocol::classify::store_error;
 
 /// The capacity of the `redis` crate's command queue for one connection. It is so large that no
@@ -31,14 +31,14 @@ pub(crate) type Pool = bb8::Pool<RedisConnectionManager>;
 pub(crate) struct Multiplexed(MultiplexedConnection, AnswerCount);
 
 impl Multiplexed {
-    pub(super) async fn from_pool(pool: &Pool) -> RedisResult<Self> {
+    pub(crate) async fn from_pool(pool: &Pool) -> RedisResult<Self> {
         let mut connection = pool.dedicated_connection().await?;
         connection.set_response_timeout(Duration::MAX);
         Ok(Self(connection, AnswerCount::default()))
     }
 
     /// Connects and logs in.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         mut info: ConnectionInfo,
         options: &Options,
         tracking: Option<Arc<Tracking>>,
@@ -62,7 +62,7 @@ impl Multiplexed {
             config = config.set_dns_resolver(Fixed(std::mem::replace(host, name.clone())));
         }
         #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
-        super::tls::ensure_provider();
+        crate::store::redis::connection::config::tls::ensure_provider();
         let client = match info.set_addr(server) {
             #[cfg(feature = "tls-rustls")]
             info if options.certificates.is_some() => {
@@ -83,13 +83,13 @@ impl Multiplexed {
     /// Takes a snapshot of the reply count, which later shows whether this connection has answered
     /// anything in the meantime. The `redis` crate hides the replies to cancelled commands, so a
     /// slow connection can be mistaken for an unresponsive one.
-    pub(super) fn silence(&self) -> Silence {
+    pub(crate) fn silence(&self) -> Silence {
         Silence::new(&self.1, self.1.get())
     }
 
     /// Whether the connection is closed. The `redis` crate has no method for this, so this starts a
     /// harmless command, checks whether it fails immediately, and cancels it.
-    pub(super) fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         let mut command = Pipeline::new();
         command.cmd("EVALSHA").arg("0".repeat(40)).arg(1).arg("tower-redis-lock");
         self.send(command, false).now_or_never().is_some_and(|reply| reply.is_err())
@@ -97,7 +97,7 @@ impl Multiplexed {
 
     /// Sends the commands. Returns the reply, or an array of both replies for two commands. Replies
     /// to `ASKING` are left out.
-    pub(super) async fn send(&self, commands: Pipeline, is_asking: bool) -> Result<Value, StoreError> {
+    pub(crate) async fn send(&self, commands: Pipeline, is_asking: bool) -> Result<Value, StoreError> {
         let mut connection = self.0.clone();
         let mut sending = std::pin::pin!(connection.send_packed_commands(&commands, 0, commands.len()));
         let replies = match sending.as_mut().now_or_never() {

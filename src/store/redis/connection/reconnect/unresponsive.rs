@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::greeting::ask_harmless;
-use super::link::{Link, Order};
-use super::task::detach;
+use crate::store::redis::connection::link::{Link, Order};
+use crate::store::redis::connection::open::hello::ask_harmless;
+use crate::store::redis::connection::transport::task::detach;
 
 /// How long a replaced connection stays open to answer its remaining commands. In this time TCP
 /// resends a lost packet several times, so a working server would have answered.

@@ -21,15 +21,15 @@ use super::pem;
 use super::settings::Options;
 
 /// The server at the other end of a stream.
-pub(super) struct Peer<'a> {
-    pub(super) host: &'a str,
+pub(crate) struct Peer<'a> {
+    pub(crate) host: &'a str,
     /// Whether the address came from a cluster or a sentinel, and not from the URL.
-    pub(super) is_announced: bool,
+    pub(crate) is_announced: bool,
     /// Whether the URL ends with `#insecure`, which turns off the verification of certificates.
-    pub(super) is_insecure: bool,
+    pub(crate) is_insecure: bool,
 }
 
-pub(super) async fn connect(
+pub(crate) async fn connect(
     stream: TcpStream,
     peer: Peer<'_>,
     options: &Options,
@@ -63,7 +63,7 @@ pub(super) async fn connect(
 /// installed none. Without a default, rustls panics unless the enabled features select exactly one
 /// provider.
 #[allow(deprecated, reason = "programs that want post-quantum algorithms install another provider")]
-pub(super) fn ensure_provider() -> Arc<CryptoProvider> {
+pub(crate) fn ensure_provider() -> Arc<CryptoProvider> {
     #[cfg(not(feature = "tls-rustls"))]
     use crypto::aws_lc_rs::default_provider;
     #[cfg(feature = "tls-rustls")]

@@ -1,9 +1,9 @@
 //! One connection that many tasks share. A dedicated task, the *driver*, writes their commands in
 //! order and in batches, and passes each reply to the task that waits for it.
 //!
-//! The `redis` crate has the same kind of connection. This one does less for each command: it has
-//! no channel between tasks and no parser state on the heap. That saves about a quarter of the
-//! instructions of a request. This connection also bounds the size of replies.
+//! The `redis` crate has the same kind of connection, but hides the replies to cancelled commands and
+//! whether the connection is closed. The store needs both to tell a slow server from a failover. This
+//! connection also bounds the size of replies, and saves about a quarter of a request's instructions.
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +28,7 @@ use tokio::time::{Sleep, sleep};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::silence::{AnswerCount, Silence};
+use super::reply_counter::{AnswerCount, Silence};
 use super::task::spawn;
 use super::tracking::Tracking;
 use crate::store::redis::protocol::parser::Parser;
@@ -138,7 +138,7 @@ impl Pipe {
     /// Takes a snapshot of how many requests this connection has answered. The caller checks it
     /// later to find out whether the connection has stopped answering. Returns `None` if no request
     /// waits for a reply, because an idle connection gives no answers either.
-    pub(super) fn silence(&self) -> Option<Silence> {
+    pub(crate) fn silence(&self) -> Option<Silence> {
         let sent = self.shared.queue.lock().sent;
         let answered = self.shared.answered.get();
         (answered < sent).then(|| Silence::new(&self.shared.answered, answered))

@@ -15,21 +15,21 @@ use crate::store::{Change, ChangeSink};
 /// Forwards Redis's reports of changed keys from one connection to the watch. This value is dropped
 /// when the connection ends. If tracking was on, it then reports that every key may have changed,
 /// because Redis can no longer report changes of the keys that the connection has read.
-pub(super) struct Tracking {
+pub(crate) struct Tracking {
     changes: ChangeSink,
     is_on: AtomicBool,
 }
 
 impl Tracking {
-    pub(super) fn new(changes: ChangeSink) -> Arc<Self> {
+    pub(crate) fn new(changes: ChangeSink) -> Arc<Self> {
         Arc::new(Self { changes, is_on: AtomicBool::new(false) })
     }
 
-    pub(super) fn started(&self) {
+    pub(crate) fn started(&self) {
         self.is_on.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn pushed(&self, kind: &PushKind, data: Vec<Value>) {
+    pub(crate) fn pushed(&self, kind: &PushKind, data: Vec<Value>) {
         if *kind != PushKind::Invalidate {
             return;
         }

@@ -9,10 +9,10 @@ use redis::io::tcp::TcpSettings;
 use redis::io::tcp::socket2::SockRef;
 use tokio::net::{TcpStream, lookup_host};
 
-use super::replacement::Server;
 use super::stage::{Progress, Stage};
+use crate::store::redis::connection::failover::replacement::Server;
 
-pub(super) async fn connect(
+pub(crate) async fn connect(
     host: &str,
     port: u16,
     settings: &TcpSettings,

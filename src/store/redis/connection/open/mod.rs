@@ -1,0 +1,15 @@
+//! Opens a connection.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `connector` | how to reach one server, and the open connections to it |
+//! | `handshake` | the steps from the socket to the login |
+//! | `hello` | the login and `HELLO` |
+//! | `tcp` | DNS and TCP |
+//! | `stage` | how far the handshake got, for error messages |
+
+pub(crate) mod connector;
+pub(crate) mod handshake;
+pub(crate) mod hello;
+pub(crate) mod tcp;
+pub(crate) mod stage;
