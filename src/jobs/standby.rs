@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::clock::{Clock, Moment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::{AcquireOptions, LockGuard, Locker, Unreturned, until_vacant};
+use crate::lock::{AcquireOptions, LockGuard, Locker, ProvisionalLocks, until_vacant};
 
 pub(super) struct Standby {
     locker: Locker,
@@ -36,7 +36,7 @@ impl Standby {
                 return Ok(guard);
             }
             context.note_delay(guard.held().key(), delay);
-            match Unreturned::after_delay(context, &options, guard, delay).await {
+            match ProvisionalLocks::after_delay(context, &options, guard, delay).await {
                 Ok(guard) => return Ok(guard),
                 Err(interruption) => options.restart(interruption, context.engine.clock.now())?,
             }
@@ -56,7 +56,7 @@ impl Standby {
 
     fn delay_of(&self, guard: &LockGuard) -> Duration {
         match (&self.locker.context.engine.monitor, self.found_held_at.get().copied()) {
-            (Some(monitor), Some(at)) => monitor.delay_of_standby(at, guard.held().hold().attempts()),
+            (Some(monitor), Some(at)) => monitor.standby_start_delay(at, guard.held().hold().attempts()),
             _ => Duration::ZERO,
         }
     }

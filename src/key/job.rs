@@ -41,16 +41,16 @@ impl LockKey {
 
     /// Given a job's lock key, returns the key that stores the job's record (its persistent state).
     pub(crate) fn job_record(&self) -> Self {
-        self.beside_job("record")
+        self.job_subkey("record")
     }
 
     /// Given a job's lock key, returns the key that marks the job's run for the scheduled time
     /// `tick` as taken.
     pub(crate) fn job_mark(&self, tick: u64) -> Self {
-        self.beside_job(&tick.to_string())
+        self.job_subkey(&tick.to_string())
     }
 
-    fn beside_job(&self, last: &str) -> Self {
+    fn job_subkey(&self, last: &str) -> Self {
         debug_assert_eq!(self.0.prefix, 0, "the locker adds its prefix later");
         let has_name = self.as_bytes().strip_prefix(NAMED).is_some_and(|name| !name.contains(&b':'));
         let head = if has_name { b"" } else { KEYED };

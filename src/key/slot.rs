@@ -10,7 +10,7 @@ use std::sync::LazyLock;
 const SLOTS: u16 = 16_384;
 
 /// A name that starts with `head` and is in the same slot as `key`. Different keys give different names.
-pub(crate) fn beside(head: &[u8], key: &[u8]) -> Vec<u8> {
+pub(crate) fn companion_key(head: &[u8], key: &[u8]) -> Vec<u8> {
     let has_braces = key.iter().any(|byte| matches!(byte, b'{' | b'}'));
     let name = if has_braces { [head, key, b":"].concat() } else { [head, b"{", key, b"}"].concat() };
     if tag(&name) == Some(tag(key).unwrap_or(key)) {
@@ -103,7 +103,7 @@ mod tests {
         for (prefix, keys) in [("", &keys[..]), ("{shop}:", &keys), ("shop{", &["a", "b}"])] {
             let names = keys.iter().map(|key| {
                 let (head, key) = (format!("{prefix}place:2:"), format!("{prefix}{key}"));
-                let name = beside(head.as_bytes(), key.as_bytes());
+                let name = companion_key(head.as_bytes(), key.as_bytes());
                 assert_eq!(slot(&name), slot(key.as_bytes()), "{key}");
                 assert!(name.starts_with(head.as_bytes()), "{key}");
                 name
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn search_for_a_name_hashes_only_a_number() {
         for key in ["x{y", "x}y", "{}"] {
-            let name = beside(b"fence:", key.as_bytes());
+            let name = companion_key(b"fence:", key.as_bytes());
             let hashed = tag(&name).expect("has braces");
             assert!(hashed.iter().all(u8::is_ascii_digit), "{}", name.escape_ascii());
         }
@@ -130,7 +130,7 @@ mod tests {
     fn thousand_names_for_keys_with_one_brace_are_found_within_two_seconds() {
         let start = Instant::now();
         for number in 0..1000 {
-            beside(b"shop:place:2:", format!("shop:{number}}}").as_bytes());
+            companion_key(b"shop:place:2:", format!("shop:{number}}}").as_bytes());
         }
         let taken = Instant::now() - start;
         assert!(taken < Duration::from_secs(2), "{taken:?}");
@@ -138,6 +138,6 @@ mod tests {
 
     #[test]
     fn key_without_braces_becomes_the_hashed_part() {
-        assert_eq!(beside(b"fence:", b"orders:order:42"), b"fence:{orders:order:42}");
+        assert_eq!(companion_key(b"fence:", b"orders:order:42"), b"fence:{orders:order:42}");
     }
 }

@@ -28,12 +28,12 @@ pub(crate) enum Recheck {
     /// them.
     All,
     /// Retry only one failed renewal: retrying all of them would flood a server that is still loading.
-    OneThatFails,
+    OneFailed,
 }
 
 pub(super) trait Monitored: Debug + Send + Sync {
     fn start_delay(&self) -> Duration;
-    fn delay_of_standby(&self, found_held_at: Moment, answered_by: Moment) -> Duration;
+    fn standby_start_delay(&self, found_held_at: Moment, answered_by: Moment) -> Duration;
     fn follow(&self) -> BoxFuture<'static, ()>;
 }
 
@@ -48,8 +48,8 @@ impl ServerMonitor {
     /// system clock) and has now acquired it. The lock may have become free only because of a
     /// failover. `attempts` belongs to the successful acquisition, and identifies the connection
     /// that granted the lock.
-    pub(crate) fn delay_of_standby(&self, found_held_at: Moment, attempts: &Unanswered) -> Duration {
-        attempts.answered_by().map_or(Duration::ZERO, |by| self.server.delay_of_standby(found_held_at, by))
+    pub(crate) fn standby_start_delay(&self, found_held_at: Moment, attempts: &Unanswered) -> Duration {
+        attempts.answered_by().map_or(Duration::ZERO, |by| self.server.standby_start_delay(found_held_at, by))
     }
 
     /// Returns a future that keeps reconnecting to the server, or to the new master after a
@@ -64,6 +64,6 @@ impl ServerMonitor {
         // `changed` cannot fail, because `self.server` keeps the sender of the channel alive.
         let _ = self.changes.changed().await;
         let count = *self.changes.borrow_and_update();
-        if std::mem::replace(&mut self.seen, count) == count { Recheck::OneThatFails } else { Recheck::All }
+        if std::mem::replace(&mut self.seen, count) == count { Recheck::OneFailed } else { Recheck::All }
     }
 }

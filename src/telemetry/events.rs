@@ -60,7 +60,7 @@ events! {
     // The end of a lock.
     Lost: WARN, FiveIn10s, "lock lost";
     ReleaseFailed: WARN, FiveInAMinute, "lock release failed";
-    CleanUpFailed: WARN, FiveInAMinute, "lock clean-up failed";
+    CleanupFailed: WARN, FiveInAMinute, "lock clean-up failed";
     ForcedRelease: WARN, Unlimited, "lock released by force";
 
     // An acquisition has given up.

@@ -260,7 +260,7 @@ impl LockMetrics {
     fn log_clean_up(&self, key: &LockKey, reason: String) {
         let (metrics, key) = (self.clone(), key.clone());
         log::write(move || {
-            metrics.log().write(Event::CleanUpFailed, Details { reason: Some(&reason), ..Details::of(&key) })
+            metrics.log().write(Event::CleanupFailed, Details { reason: Some(&reason), ..Details::of(&key) })
         });
     }
 

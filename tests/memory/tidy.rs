@@ -99,7 +99,7 @@ const REDIS: [&str; 14] = [
     "queue",
     "routing",
     "node",
-    "clean_up",
+    "cleanup",
     "commands",
     "connection",
     "protocol",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
-use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, Unreturned};
+use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, ProvisionalLocks};
 
 /// The tick that this instance follows.
 pub(super) struct Followed {
@@ -47,8 +47,8 @@ impl Followed {
         AcquireOptions { if_held: IfHeld::StandBy, ..self.locker.context.skipping(Duration::ZERO) }
     }
 
-    pub(super) fn unreturned(&self) -> Unreturned {
-        Unreturned::new(&self.locker.context, 2, &self.standing_by())
+    pub(super) fn provisional(&self) -> ProvisionalLocks {
+        ProvisionalLocks::new(&self.locker.context, 2, &self.standing_by())
     }
 
     /// The status after an error, which is not logged here because the store logs its errors.

@@ -1,7 +1,7 @@
 //! One try of a tick: takes the mark, counts the try, runs the work, and records its
 //! end.
 //!
-//! Before and after the work, the locks are [`Unreturned`]. If the job's runtime is blocked then, they
+//! Before and after the work, the locks are [`ProvisionalLocks`]. If the job's runtime is blocked then, they
 //! are taken back, so that the other instances can continue.
 
 use std::future::Future;
@@ -23,7 +23,7 @@ use super::{CLOCK_DIFFERENCE, Run};
 use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::jobs::schedule::Tick;
-use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, Unreturned};
+use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, ProvisionalLocks};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The indexes of the two locks of a try.
@@ -63,7 +63,7 @@ impl Job {
         Admitted { key, run_permit: _run_permit, store_permit }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
-        let (held, locks) = (key.held().clone(), followed.unreturned());
+        let (held, locks) = (key.held().clone(), followed.provisional());
         locks.put(KEY, key.into_kept());
         let begun = locks.while_polled(self.begin(followed, &held, &locks)).await;
         drop(store_permit);
@@ -86,7 +86,7 @@ impl Job {
             } else {
                 followed.later()
             };
-        let locks = followed.unreturned();
+        let locks = followed.provisional();
         locks.put_after_work(KEY, key);
         locks.put_after_work(MARK, mark);
         let has_lost_mark = self.finish(&locks).await;
@@ -110,7 +110,7 @@ impl Job {
         &mut self,
         followed: &Followed,
         key: &HeldLock,
-        locks: &Unreturned,
+        locks: &ProvisionalLocks,
     ) -> ControlFlow<Status, u32> {
         let (due, window) = (followed.tick.due, self.start_window(&followed.tick));
         let tick = unix_millis(due);
@@ -243,7 +243,7 @@ impl Job {
     /// Writes the record, and then releases the mark and the key. In this order, no instance finds a
     /// running try without its mark, or a free key before the result. Returns whether the store had
     /// lost the mark.
-    async fn finish(&mut self, locks: &Unreturned) -> bool {
+    async fn finish(&mut self, locks: &ProvisionalLocks) -> bool {
         let finish = async {
             let _permit = self.permit_to_finish().await;
             self.record.flush().await;

@@ -35,13 +35,13 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// Creates the future of a background job. If the runtime ends before that future does, this is
 /// called again, so that another runtime finishes the job.
-type Job = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
+type Action = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 type UrgentJob = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 pub(crate) struct Backlog {
     /// The store's handle for these jobs. It has a connection that renewals do not use.
     store: Arc<dyn MeteredStore>,
-    waiting: Arc<Mutex<VecDeque<Job>>>,
+    waiting: Arc<Mutex<VecDeque<Action>>>,
     urgent: Mutex<Vec<UrgentJob>>,
     is_crowded: AtomicBool,
     /// Whether thousands of jobs wait for a server that does not answer, see
@@ -68,13 +68,13 @@ impl Backlog {
     }
 
     /// Returns `false` if too many jobs wait. Then the job is dropped, after the mutex was unlocked.
-    pub(super) fn push(&self, job: Job) -> bool {
+    pub(super) fn push(&self, action: Action) -> bool {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= MAX_WAITING {
             drop(waiting);
             return false;
         }
-        waiting.push_back(job);
+        waiting.push_back(action);
         if waiting.len() == CROWDED {
             self.is_crowded.store(true, Ordering::Relaxed);
         }
@@ -82,19 +82,19 @@ impl Backlog {
     }
 
     /// Adds a job that starts at once, and does not count against the limit of running jobs.
-    pub(super) fn push_urgent(&self, job: UrgentJob) {
-        self.urgent.lock().push(job);
+    pub(super) fn push_urgent(&self, action: UrgentJob) {
+        self.urgent.lock().push(action);
     }
 
     pub(super) fn start(&self, running: &mut TaskSet<()>) {
         let urgent = std::mem::take(&mut *self.urgent.lock());
-        for job in urgent {
-            running.start_slow(job(Arc::clone(&self.store)));
+        for action in urgent {
+            running.start_slow(action(Arc::clone(&self.store)));
         }
         running.forget_ended();
         self.is_congested.store(running.is_congested(), Ordering::Relaxed);
         while running.quick() < MAX_RUNNING {
-            let (job, left) = {
+            let (action, left) = {
                 let mut waiting = self.waiting.lock();
                 (waiting.pop_front(), waiting.len())
             };
@@ -104,9 +104,9 @@ impl Backlog {
                 self.is_crowded.store(false, Ordering::Relaxed);
                 self.relieved.notify_waiters();
             }
-            let Some(job) = job else { return };
-            let work = AssertUnwindSafe(job(Arc::clone(&self.store)));
-            let mut started = Started { job: Some(job), waiting: Arc::clone(&self.waiting) };
+            let Some(action) = action else { return };
+            let work = AssertUnwindSafe(action(Arc::clone(&self.store)));
+            let mut started = Started { action: Some(action), waiting: Arc::clone(&self.waiting) };
             running.start(Box::pin(async move {
                 // A job that panics, for example in a metrics recorder, counts as ended, and is not
                 // put back.
@@ -154,20 +154,20 @@ impl Backlog {
 
 /// Puts a job back if it is dropped with its runtime, so that another runtime continues.
 struct Started {
-    job: Option<Job>,
-    waiting: Arc<Mutex<VecDeque<Job>>>,
+    action: Option<Action>,
+    waiting: Arc<Mutex<VecDeque<Action>>>,
 }
 
 impl Started {
     fn end(&mut self) {
-        self.job = None;
+        self.action = None;
     }
 }
 
 impl Drop for Started {
     fn drop(&mut self) {
-        if let Some(job) = self.job.take() {
-            self.waiting.lock().push_front(job);
+        if let Some(action) = self.action.take() {
+            self.waiting.lock().push_front(action);
         }
     }
 }

@@ -10,9 +10,9 @@
 mod backlog;
 mod observer;
 mod release_tasks;
-mod schedule;
+mod timer_queue;
 mod task_set;
-mod wake_ups;
+mod wakeups;
 mod watch;
 
 use std::io;
@@ -32,9 +32,9 @@ use tokio::time::sleep;
 use self::backlog::{Backlog, SLOW_AFTER};
 pub(crate) use self::observer::{Observer, Pace};
 pub(crate) use self::release_tasks::ReleaseTasks;
-use self::schedule::{EntryId, Schedule};
 use self::task_set::TaskSet;
-pub(crate) use self::wake_ups::WakeUps;
+use self::timer_queue::{EntryId, TimerQueue};
+pub(crate) use self::wakeups::Wakeups;
 use self::watch::Watch;
 use crate::clock::{Clock, Moment};
 use crate::lock::outage::MeteredStore;
@@ -56,7 +56,7 @@ pub enum KeeperMode {
 
 /// Work that is due at certain times, such as the renewals of a lock.
 pub(crate) trait Scheduled: Send + Sync + 'static {
-    fn slot(&self) -> &ScheduleSlot;
+    fn slot(&self) -> &TimerSlot;
     /// When this work has to run next. `None` if it has ended.
     fn due_at(&self) -> Option<Moment>;
     /// Does the part of the due work that needs no waiting. If more is to be done, such as sending
@@ -79,7 +79,7 @@ pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()
 /// Remembers which entry of the schedule belongs to one piece of work, such as a lock's renewal, so
 /// that the entry can be replaced or removed. Empty while the work has no entry.
 #[derive(Debug, Default)]
-pub(crate) struct ScheduleSlot(Mutex<Option<EntryId>>);
+pub(crate) struct TimerSlot(Mutex<Option<EntryId>>);
 
 /// The lockers' handle to the background task. After this is dropped, the task finishes the
 /// renewals and clean-ups that remain, and then ends.
@@ -95,7 +95,7 @@ struct Shared {
     /// The store's handle for renewals. It has a connection of its own, so that other work cannot
     /// delay them.
     store: Arc<dyn MeteredStore>,
-    schedule: Mutex<Schedule<Arc<dyn Scheduled>>>,
+    timers: Mutex<TimerQueue<Arc<dyn Scheduled>>>,
     backlog: Backlog,
     observers: Mutex<Vec<Arc<dyn Observer>>>,
     /// Counts the locks that are held for long: each [`LongHold`] has a clone.
@@ -118,7 +118,7 @@ impl Background {
             process: AtomicU32::new(if mode == KeeperMode::Thread { std::process::id() } else { 0 }),
             clock,
             store: store.isolated(),
-            schedule: Mutex::new(Schedule::new()),
+            timers: Mutex::new(TimerQueue::new()),
             backlog: Backlog::new(store.isolated()),
             observers: Mutex::default(),
             long_holds: Arc::default(),
@@ -143,7 +143,7 @@ impl Background {
         // and replace the correct one.
         let mut slot = scheduled.slot().0.lock();
         let Some(due) = scheduled.due_at() else { return };
-        let mut schedule = shared.schedule.lock();
+        let mut schedule = shared.timers.lock();
         let (entry, wakes) = schedule.insert(due, Arc::clone(scheduled) as _);
         let replaced = slot.replace(entry).and_then(|earlier| schedule.remove(earlier));
         drop((schedule, slot));
@@ -157,9 +157,9 @@ impl Background {
     }
 
     /// Removes the work from the schedule.
-    pub(crate) fn unschedule(&self, slot: &ScheduleSlot) {
+    pub(crate) fn unschedule(&self, slot: &TimerSlot) {
         let entry = slot.0.lock().take();
-        let removed = entry.and_then(|entry| self.0.schedule.lock().remove(entry));
+        let removed = entry.and_then(|entry| self.0.timers.lock().remove(entry));
         drop(removed);
     }
 
@@ -168,20 +168,20 @@ impl Background {
     /// If its runtime ends before the job does, another runtime calls it again.
     pub(crate) fn run(
         &self,
-        job: impl Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
+        action: impl Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
     ) -> bool {
-        let is_accepted = self.0.backlog.push(Box::new(job));
+        let is_accepted = self.0.backlog.push(Box::new(action));
         self.0.wake.notify_one();
         self.0.ensure_running();
         is_accepted
     }
 
     /// Runs a job at once, however many others run or wait.
-    pub(crate) fn run_at_once(
+    pub(crate) fn run_immediately(
         &self,
-        job: impl FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
+        action: impl FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
     ) {
-        self.0.backlog.push_urgent(Box::new(job));
+        self.0.backlog.push_urgent(Box::new(action));
         self.0.wake.notify_one();
         self.0.ensure_running();
     }
@@ -257,7 +257,7 @@ impl Shared {
 
     async fn run(&self) {
         let mut renewals = JoinSet::new();
-        let mut jobs = TaskSet::new(SLOW_AFTER);
+        let mut actions = TaskSet::new(SLOW_AFTER);
         let mut monitor = self.store.server_monitor();
         let mut following = JoinSet::new();
         let mut watch = Watch::new(Arc::clone(&self.store), self.clock.clone(), self.store_metrics.clone());
@@ -269,7 +269,7 @@ impl Shared {
                     renewals.spawn(work);
                 }
             }
-            self.backlog.start(&mut jobs);
+            self.backlog.start(&mut actions);
             let observers = std::mem::take(&mut *self.observers.lock());
             for observer in observers {
                 watch.add(observer);
@@ -281,10 +281,11 @@ impl Shared {
             }
             let now = self.clock.now();
             let (next, nothing_scheduled) = {
-                let mut schedule = self.schedule.lock();
+                let mut schedule = self.timers.lock();
                 (schedule.sleep_until_next(now), schedule.is_empty())
             };
-            let idle = nothing_scheduled && self.backlog.is_empty() && jobs.is_empty() && renewals.is_empty();
+            let idle =
+                nothing_scheduled && self.backlog.is_empty() && actions.is_empty() && renewals.is_empty();
             if idle && self.is_closed.load(Ordering::Acquire) {
                 return;
             }
@@ -294,14 +295,14 @@ impl Shared {
                 () = sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 Some(_) = renewals.join_next() => {}
                 Some(which) = OptionFuture::from(monitor.as_mut().map(ServerMonitor::changed)) => {
-                    let scheduled = self.schedule.lock().all();
+                    let scheduled = self.timers.lock().all();
                     for work in scheduled {
-                        if work.renew_now(self.clock.now(), which) && which == Recheck::OneThatFails {
+                        if work.renew_now(self.clock.now(), which) && which == Recheck::OneFailed {
                             break;
                         }
                     }
                 }
-                _ = jobs.next(), if !jobs.is_empty() => {}
+                _ = actions.next(), if !actions.is_empty() => {}
                 _ = AssertUnwindSafe(watch.handle_next_event()).catch_unwind() => {}
             }
         }
@@ -310,7 +311,7 @@ impl Shared {
     /// Takes the next entry that is due. This is a function of its own, because inside `while let`
     /// the mutex would stay locked during the body of the loop.
     fn next_due(&self, now: Moment) -> Option<Arc<dyn Scheduled>> {
-        self.schedule.lock().pop_due(now)
+        self.timers.lock().pop_due(now)
     }
 }
 

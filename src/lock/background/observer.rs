@@ -41,8 +41,8 @@ pub(crate) trait Observer: Send + Sync + 'static {
 /// How soon the watch reads a key after the store has reported a change of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    AtOnce,
-    /// The watch reads the key later, at a limited rate ([`PacedLooks`]). An observer asks for this
+    Immediate,
+    /// The watch reads the key later, at a limited rate ([`PacedReads`]). An observer asks for this
     /// when the store has reported more changes than renewals and new holders explain, because each
     /// read may itself cause the next report.
     Paced,
@@ -51,13 +51,13 @@ pub(crate) enum Pace {
 /// The observers whose keys are read at a limited rate, so that a flood of reports causes no flood
 /// of commands. Each is listed once, the oldest first.
 #[derive(Default)]
-pub(super) struct PacedLooks {
+pub(super) struct PacedReads {
     waiting: VecDeque<Weak<dyn Observer>>,
     addresses: HashSet<usize>,
     next_at: Moment,
 }
 
-impl PacedLooks {
+impl PacedReads {
     pub(super) fn add(&mut self, observer: &Arc<dyn Observer>) {
         if self.addresses.insert(Arc::as_ptr(observer).addr()) {
             self.waiting.push_back(Arc::downgrade(observer));

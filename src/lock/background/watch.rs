@@ -13,7 +13,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::observer::{Observer, Pace, PacedLooks, interested};
+use super::observer::{Observer, Pace, PacedReads, interested};
 use super::task_set::TaskSet;
 use crate::clock::{Clock, Moment};
 use crate::key::LockKey;
@@ -44,7 +44,7 @@ const IDLE: Duration = Duration::from_secs(60);
 const MIN_SWEEP: usize = 256;
 /// How many keys the watch reads at a time. Each read needs about as much memory as a held lock, so
 /// reading all keys at once would double the memory.
-const MAX_LOOKS: usize = 32;
+const MAX_READS: usize = 32;
 /// A read that takes longer than this continues, but no longer counts against the limit of
 /// concurrent reads, see [`TaskSet`]. So each batch of reads that waits for a dead node of a
 /// cluster delays the reads on other nodes only by this time.
@@ -69,11 +69,11 @@ pub(super) struct Watch {
     tasks: JoinSet<Finished>,
     /// The addresses of observers whose key could not be read. It is read again after [`CHECK_EVERY`].
     paused: HashSet<usize>,
-    looks: TaskSet<Looked>,
+    reads: TaskSet<ReadResult>,
     /// Keys that are read as soon as fewer reads are under way: after a reported change, and for
     /// new observers.
     urgent: VecDeque<(Arc<dyn Observer>, Cause)>,
-    paced: PacedLooks,
+    paced: PacedReads,
     /// Keys that are read only to make sure that no change was missed. There can be many, so they
     /// come after the urgent ones.
     checks: VecDeque<Arc<dyn Observer>>,
@@ -93,7 +93,7 @@ enum Cause {
 }
 
 /// What the store has answered about the key of an observer.
-struct Looked {
+struct ReadResult {
     observer: Arc<dyn Observer>,
     result: Result<Ownership, StoreError>,
     /// The value of `Watch::number` when the read was sent. If the watch has been reopened since,
@@ -143,9 +143,9 @@ impl Watch {
             changes,
             tasks: JoinSet::new(),
             paused: HashSet::new(),
-            looks: TaskSet::new(SLOW_AFTER),
+            reads: TaskSet::new(SLOW_AFTER),
             urgent: VecDeque::new(),
-            paced: PacedLooks::default(),
+            paced: PacedReads::default(),
             checks: VecDeque::new(),
             check_all_again: false,
         }
@@ -169,13 +169,13 @@ impl Watch {
                     }
                 }
             },
-            looked = self.looks.next(), if !self.looks.is_empty() => {
-                self.start_looks();
+            read_finished = self.reads.next(), if !self.reads.is_empty() => {
+                self.start_reads();
                 if self.checks.is_empty() && std::mem::take(&mut self.check_all_again) {
                     self.check_all();
                 }
-                if let Some(looked) = looked {
-                    self.looked(looked);
+                if let Some(read_finished) = read_finished {
+                    self.read_finished(read_finished);
                 }
             }
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => self.maintain(),
@@ -219,12 +219,12 @@ impl Watch {
 
     fn look(&mut self, observer: Arc<dyn Observer>, cause: Cause) {
         self.urgent.push_back((observer, cause));
-        self.start_looks();
+        self.start_reads();
     }
 
     fn check(&mut self, observer: Arc<dyn Observer>) {
         self.checks.push_back(observer);
-        self.start_looks();
+        self.start_reads();
     }
 
     fn check_all(&mut self) {
@@ -290,7 +290,7 @@ impl Watch {
                 for (id, observer) in of_key {
                     match observer {
                         Some(observer) => match observer.reported(self.clock.now()) {
-                            Pace::AtOnce => self.look(observer, Cause::Report),
+                            Pace::Immediate => self.look(observer, Cause::Report),
                             Pace::Paced => self.paced.add(&observer),
                         },
                         None => drop(self.observers.remove(&id)),
@@ -312,7 +312,7 @@ impl Watch {
         }
     }
 
-    fn looked(&mut self, Looked { observer, result, number }: Looked) {
+    fn read_finished(&mut self, ReadResult { observer, result, number }: ReadResult) {
         match result {
             Ok(ownership) => {
                 self.backoff = new_backoff();
@@ -360,7 +360,7 @@ impl Watch {
 
     fn close(&mut self, pause: Duration) {
         self.state = State::Closed { retry_at: self.clock.now() + pause };
-        self.start_looks();
+        self.start_reads();
         self.all_interested().iter().for_each(|observer| observer.unwatched());
         self.metrics.set_watch_up(Some(false));
     }
@@ -368,24 +368,24 @@ impl Watch {
     /// Starts the queued reads, urgent ones first, as far as the limit of concurrent reads allows.
     /// If the watch is not open, this empties both queues instead, because the watch reads all its
     /// keys when it opens.
-    fn start_looks(&mut self) {
+    fn start_reads(&mut self) {
         let State::Open { watch, .. } = &self.state else {
             self.urgent.clear();
             return self.checks.clear();
         };
-        while self.looks.quick() < MAX_LOOKS
+        while self.reads.quick() < MAX_READS
             && let Some((observer, cause)) =
                 self.urgent.pop_front().or_else(|| Some((self.checks.pop_front()?, Cause::Check)))
         {
             let watch = Arc::clone(watch);
             let number = self.number;
-            self.looks.start(Box::pin(async move {
+            self.reads.start(Box::pin(async move {
                 let token = observer.token();
                 let mut owned = observer.owned();
                 owned.token = token.as_ref().unwrap_or(owned.token);
                 owned.is_after_report = cause == Cause::Report;
                 let result = caught(watch.look(owned)).await;
-                Looked { observer, result, number }
+                ReadResult { observer, result, number }
             }));
         }
     }

@@ -14,7 +14,7 @@
 //! | lock | found by | removed by |
 //! |---|---|---|
 //! | an attempt or a hand-over may have stored the token | the [`Supervisor`], in the table | a clean-up |
-//! | granted, while the call waits for further keys or the start delay | its [`Unreturned`] | a release |
+//! | granted, while the call waits for further keys or the start delay | its [`ProvisionalLocks`] | a release |
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -27,10 +27,10 @@ use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::End;
-use super::clean_up::CleanUp;
+use super::cleanup::Cleanup;
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::background::{ScheduleSlot, Scheduled};
+use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::engine::{Engine, LockContext};
 use crate::lock::hold::{KeptLock, LockGuard};
 use crate::lock::outage::MeteredStore;
@@ -50,7 +50,7 @@ struct Supervisor {
     /// belong to other lockers of the engine, so each clean-up makes a copy that is labelled with
     /// the name of its own lock.
     metrics: LockMetrics,
-    slot: ScheduleSlot,
+    slot: TimerSlot,
     due_at: Mutex<Option<Moment>>,
 }
 
@@ -59,13 +59,13 @@ pub(super) fn supervise(context: &LockContext, now: Moment) {
     context.engine.background.schedule(&Arc::new(Supervisor {
         engine: Arc::downgrade(&context.engine),
         metrics: context.metrics.clone(),
-        slot: ScheduleSlot::default(),
+        slot: TimerSlot::default(),
         due_at: Mutex::new(Some(now + GRACE)),
     }));
 }
 
 impl Scheduled for Supervisor {
-    fn slot(&self) -> &ScheduleSlot {
+    fn slot(&self) -> &TimerSlot {
         &self.slot
     }
 
@@ -82,7 +82,7 @@ impl Scheduled for Supervisor {
         // run.
         engine.background.schedule(&self);
         for (abandoned, options) in taken_back {
-            let clean_up = CleanUp::new(&engine, &self.metrics, abandoned, &options, None);
+            let clean_up = Cleanup::new(&engine, &self.metrics, abandoned, &options, None);
             log_take_back(clean_up.metrics(), clean_up.key());
             clean_up.start(End::MaybeStored);
         }
@@ -92,13 +92,13 @@ impl Scheduled for Supervisor {
 
 /// The locks that a call has got and not returned yet, by the index of their keys. Dropping this
 /// releases them in the background. No work runs under these locks, so `max_hold` does not count yet.
-pub(crate) struct Unreturned(Arc<Shared>);
+pub(crate) struct ProvisionalLocks(Arc<Shared>);
 
 struct Shared {
     engine: Arc<Engine>,
     /// For how long after its last poll the call keeps its locks.
     patience: Duration,
-    slot: ScheduleSlot,
+    slot: TimerSlot,
     state: Mutex<State>,
 }
 
@@ -114,14 +114,14 @@ struct State {
 /// Undoes what a call has written to the store under its locks, with the store of the background task.
 type Undo = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
-impl Unreturned {
+impl ProvisionalLocks {
     pub(crate) fn new(context: &LockContext, keys: usize, options: &AcquireOptions) -> Self {
         let locks = (0..keys).map(|_| None).collect();
         let polled_at = context.engine.clock.now();
         Self(Arc::new(Shared {
             engine: Arc::clone(&context.engine),
             patience: STEP_EVERY + GRACE + options.extra_grace,
-            slot: ScheduleSlot::default(),
+            slot: TimerSlot::default(),
             state: Mutex::new(State {
                 locks,
                 polled_at,
@@ -139,9 +139,9 @@ impl Unreturned {
         guard: LockGuard,
         delay: Duration,
     ) -> Result<LockGuard, Interruption> {
-        let unreturned = Self::new(context, 1, options);
-        unreturned.put(0, guard.into_kept());
-        Ok(LockGuard::from_kept(unreturned.into_locks_after(delay).await?.remove(0)))
+        let provisional = Self::new(context, 1, options);
+        provisional.put(0, guard.into_kept());
+        Ok(LockGuard::from_kept(provisional.into_locks_after(delay).await?.remove(0)))
     }
 
     pub(crate) fn put(&self, index: usize, lock: KeptLock) {
@@ -233,7 +233,7 @@ impl Unreturned {
     }
 }
 
-impl Drop for Unreturned {
+impl Drop for ProvisionalLocks {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         let locks = std::mem::take(&mut state.locks);
@@ -245,7 +245,7 @@ impl Drop for Unreturned {
 }
 
 impl Scheduled for Shared {
-    fn slot(&self) -> &ScheduleSlot {
+    fn slot(&self) -> &TimerSlot {
         &self.slot
     }
 

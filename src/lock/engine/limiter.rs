@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::Engine;
 use crate::clock::Moment;
-use crate::lock::background::{ScheduleSlot, Scheduled};
+use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::outage::MeteredStore;
 
 /// How soon the background task looks for permits that are free or have expired, while jobs wait.
@@ -50,7 +50,7 @@ pub(super) enum Expiry {
 pub(crate) struct Limiter {
     engine: Arc<Engine>,
     expiry: Expiry,
-    slot: ScheduleSlot,
+    slot: TimerSlot,
     state: Mutex<State>,
 }
 
@@ -104,7 +104,7 @@ impl Limiter {
         Arc::new(Self {
             engine: Arc::clone(engine),
             expiry,
-            slot: ScheduleSlot::default(),
+            slot: TimerSlot::default(),
             state: Mutex::default(),
         })
     }
@@ -174,7 +174,7 @@ impl Limiter {
 }
 
 impl Scheduled for Limiter {
-    fn slot(&self) -> &ScheduleSlot {
+    fn slot(&self) -> &TimerSlot {
         &self.slot
     }
 

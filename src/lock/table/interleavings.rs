@@ -34,9 +34,9 @@ impl Model {
     }
 
     fn clean_up(&self, left: Left) {
-        let Some(Abandoned { id, record, .. }) = left.abandoned else { return };
+        let Some(Abandoned { id, token_state, .. }) = left.abandoned else { return };
         thread::yield_now();
-        self.store.lock().take_if(|holder| *holder == record.token);
+        self.store.lock().take_if(|holder| *holder == token_state.token);
         self.table.report(&id, Presence::Gone, NOW);
     }
 
@@ -55,19 +55,19 @@ impl Model {
             command_timeout: hour,
             max_waiters: 100,
         };
-        let record = TokenRecord::new(token.clone(), TaskTracker::new().token());
+        let token_state = TokenState::new(token.clone(), TaskTracker::new().token());
         let Entered { id, mut next, .. } =
-            self.table.enter(LockKey::new("k").expect("valid"), Arc::clone(&record), &options, NOW);
+            self.table.enter(LockKey::new("k").expect("valid"), Arc::clone(&token_state), &options, NOW);
         loop {
             match next.step {
                 Step::Ask => {
-                    record.begin_attempt().expect("no claim is overdue");
+                    token_state.begin_attempt().expect("no claim is overdue");
                     let holder = self.store.lock().get_or_insert(token.clone()).clone();
                     if holder == token {
-                        record.end_attempt(AttemptEnd::Granted { until: NOW + hour });
+                        token_state.end_attempt(AttemptEnd::Granted { until: NOW + hour });
                         break;
                     }
-                    record.end_attempt(AttemptEnd::Refused { is_queued: false });
+                    token_state.end_attempt(AttemptEnd::Refused { is_queued: false });
                     let error = AcquireError::Contended(Holder::new(holder, None));
                     next = self.table.refused(&id, Refusal { error, is_last: !waits }, NOW);
                     continue;
@@ -86,31 +86,31 @@ impl Model {
         }
         assert!(self.table.hold(&id, Weak::new(), None, Grant { sent: NOW, answered: NOW }));
         *self.turns.lock() += 1;
-        self.release(&id, &record);
+        self.release(&id, &token_state);
     }
 
-    fn release(&self, id: &ClaimId, record: &TokenRecord) {
+    fn release(&self, id: &ClaimId, token_state: &TokenState) {
         if chance(0.5) {
             self.table.detach(id, NOW);
         }
         let (_, receiver) = self.table.release(id, true, NOW);
         let (is_executed, is_answered) = (chance(0.8), chance(0.7));
         let mut store = self.store.lock();
-        assert_eq!(store.as_ref(), Some(&record.token), "the holder in the store");
+        assert_eq!(store.as_ref(), Some(&token_state.token), "the holder in the store");
         if is_executed || is_answered {
             *store = receiver.as_ref().filter(|_| is_executed).map(|receiver| receiver.token.clone());
         }
         drop(store);
         let result = match (is_answered, is_executed) {
-            (false, _) => HandOver::Unanswered,
-            (true, true) => HandOver::Done { sent: NOW },
-            (true, false) => HandOver::Refused,
+            (false, _) => Handover::Unanswered,
+            (true, true) => Handover::Done { sent: NOW },
+            (true, false) => Handover::Refused,
         };
         if let Some(receiver) = receiver {
             self.clean_up(self.table.handed_over(&receiver, result, NOW));
         }
         if is_answered {
-            record.not_stored();
+            token_state.not_stored();
         }
         self.leave(id);
     }

@@ -35,7 +35,7 @@ impl<H> Table<H> {
         // `place`, the claims of all keys are searched for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
-        queues.flat_map(|queue| &queue.claims).find(|claim| claim.record.token == *token)?.holder.clone()
+        queues.flat_map(|queue| &queue.claims).find(|claim| claim.token_state.token == *token)?.holder.clone()
     }
 
     /// Whether a request of this process waits for any place of the limit `key`.

@@ -7,12 +7,12 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
 use super::options::{AcquireOptions, GRACE};
-use super::record::TokenRecord;
+use super::token_state::TokenState;
 use super::{Sequence, Update};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::background::WakeUps;
+use crate::lock::background::Wakeups;
 use crate::store::Holder;
 
 pub(super) struct ClaimState<H> {
@@ -20,7 +20,7 @@ pub(super) struct ClaimState<H> {
     pub(super) number: Sequence,
     /// When the request ended, and left the removal of the token to the background.
     pub(super) detached_at: Option<Sequence>,
-    pub(super) record: Arc<TokenRecord>,
+    pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
     pub(super) wants: Places,
@@ -102,7 +102,7 @@ pub(super) struct WaitState {
     /// For a key with a limit: the subscriptions to changes of its places, inherited from the
     /// previous claim when that one got a place. If the store refuses this claim, it uses them
     /// instead of subscribing again.
-    pub(super) wake_ups: Option<WakeUps>,
+    pub(super) wakeups: Option<Wakeups>,
 }
 
 impl Places {
@@ -134,7 +134,7 @@ impl Places {
 impl<H> ClaimState<H> {
     pub(super) fn new(
         number: Sequence,
-        record: Arc<TokenRecord>,
+        token_state: Arc<TokenState>,
         wants: Places,
         options: &AcquireOptions,
     ) -> Self {
@@ -150,12 +150,12 @@ impl<H> ClaimState<H> {
             waker: None,
             awaits_predecessor: false,
             has_yielded: false,
-            wake_ups: None,
+            wakeups: None,
         };
         Self {
             number,
             detached_at: None,
-            record,
+            token_state,
             lock: options.lock,
             wants,
             place: None,
@@ -171,7 +171,7 @@ impl<H> ClaimState<H> {
         Self {
             number,
             detached_at: Some(number),
-            record: Arc::clone(&self.record),
+            token_state: Arc::clone(&self.token_state),
             lock: self.lock,
             wants: self.wants,
             place: None,

@@ -13,13 +13,13 @@ use std::time::Duration;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::fairness::ReleaseAnswer;
-use super::hand_over::{HandOver, Recipient};
+use super::handover::{Handover, Recipient};
 use super::key::TableKey;
 use super::key_queue::{KeyQueue, Presence};
 use super::options::{AcquireOptions, GRACE};
-use super::record::{Disposal, TokenRecord};
 use super::state::{ClaimState, Phase};
 use super::step::{Next, Step};
+use super::token_state::{Disposal, TokenState};
 use super::{ClaimId, State, Table, Update};
 use crate::clock::Moment;
 
@@ -31,7 +31,7 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) struct Abandoned {
     /// The entry that stays in the table until the clean-up has ended.
     pub(crate) id: ClaimId,
-    pub(crate) record: Arc<TokenRecord>,
+    pub(crate) token_state: Arc<TokenState>,
     /// The request has asked for any place of a limit, and not for one place by its name.
     pub(crate) wants_any_place: bool,
 }
@@ -68,7 +68,7 @@ impl<H> Table<H> {
                 // drain waits only for the giver: if it also waited for this claim, it would count
                 // one lock twice.
                 queue.detach(index, update);
-                return Left { abandoned: None, task: queue.claims[index].record.take_task() };
+                return Left { abandoned: None, task: queue.claims[index].token_state.take_task() };
             }
             queue.end_claim(index, id, hold, update)
         };
@@ -79,17 +79,17 @@ impl<H> Table<H> {
 
     /// Tells a request the result of the command that was to hand a lock over to it. If the request
     /// was dropped meanwhile, this ends its claim.
-    pub(crate) fn handed_over(&self, receiver: &Recipient, result: HandOver, now: Moment) -> Left {
+    pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> Left {
         let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             // The result of a hand-over can be so late that the receiving request has continued
             // without it, with a new token. So the result applies only if the token is still the
             // same.
             let claim = &queue.claims[index];
-            if claim.phase == Phase::Receiving && claim.record.token == receiver.token {
+            if claim.phase == Phase::Receiving && claim.token_state.token == receiver.token {
                 queue.receive(index, result, update);
                 if queue.claims[index].detached_at.is_some() {
                     // The request has ended, so this may be the last reference to the record.
-                    update.deferred().records.push(Arc::clone(&queue.claims[index].record));
+                    update.deferred().records.push(Arc::clone(&queue.claims[index].token_state));
                     return queue.end_claim(index, &receiver.id, None, update);
                 }
             }
@@ -98,19 +98,19 @@ impl<H> Table<H> {
         self.update(&receiver.id, now, report).unwrap_or_default()
     }
 
-    /// Lets a request continue with the new token in `record`, after its old token was taken back
+    /// Lets a request continue with the new token in `token_state`, after its old token was taken back
     /// because its future was not polled. The claim keeps its position among the waiters. Returns
     /// its next step, and the clean-up that the caller may have to start for the old token.
     pub(crate) fn restart(
         &self,
         id: &ClaimId,
-        record: Arc<TokenRecord>,
+        token_state: Arc<TokenState>,
         options: &AcquireOptions,
     ) -> (Next<H>, Left) {
         let restart = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             let left = queue.retire_token(index, &id.key, update);
             let claim = &mut queue.claims[index];
-            claim.record = record;
+            claim.token_state = token_state;
             if let Some(wait) = &mut claim.wait {
                 debug_assert_eq!(wait.options.arrived, options.arrived, "a request keeps its rank");
                 wait.options = *options;
@@ -183,14 +183,14 @@ impl<H> KeyQueue<H> {
     ) -> Left {
         let HoldEnd { is_kept, answer } = hold.unwrap_or(HoldEnd { is_kept: false, answer: None });
         let claim = &self.claims[index];
-        let (presence, left) = match claim.record.abandon(is_kept) {
+        let (presence, left) = match claim.token_state.abandon(is_kept) {
             Disposal::Nothing(task) => (Presence::Gone, Left { abandoned: None, task }),
-            Disposal::StartCleanUp => {
+            Disposal::StartCleanup => {
                 let abandoned = claim.abandoned(id.clone());
                 let presence = if is_kept { Presence::Lingering } else { Presence::Leaving };
                 (presence, Left { abandoned: Some(abandoned), task: None })
             }
-            Disposal::CleanUpRuns => {
+            Disposal::CleanupRuns => {
                 self.await_clean_up_again(index);
                 (Presence::Gone, Left::default())
             }
@@ -208,14 +208,14 @@ impl<H> KeyQueue<H> {
         update: &mut Update<'_>,
     ) -> Left {
         let claim = &self.claims[index];
-        let Some(wait) = claim.wait.as_ref().filter(|_| !claim.record.is_abandoned()) else {
+        let Some(wait) = claim.wait.as_ref().filter(|_| !claim.token_state.is_abandoned()) else {
             return Left::default();
         };
         if claim.phase == Phase::Receiving {
             // A hand-over to this claim has no result in time, because the future that sends it is
             // no longer polled. Treat it as unanswered.
             let id = claim.id(key);
-            self.receive(index, HandOver::Unanswered, update);
+            self.receive(index, Handover::Unanswered, update);
             let request_was_dropped = self.claims[index].detached_at.is_some();
             return if request_was_dropped {
                 self.end_claim(index, &id, None, update)
@@ -223,8 +223,11 @@ impl<H> KeyQueue<H> {
                 Left::default()
             };
         }
-        if !claim.record.traces().may_hold_lock() {
-            return Left { abandoned: None, task: is_draining.then(|| claim.record.take_task()).flatten() };
+        if !claim.token_state.traces().may_hold_lock() {
+            return Left {
+                abandoned: None,
+                task: is_draining.then(|| claim.token_state.take_task()).flatten(),
+            };
         }
         if update.now < wait.overdue_at + wait.options.extra_grace {
             return Left::default();
@@ -235,15 +238,15 @@ impl<H> KeyQueue<H> {
 
     /// Leaves the token of the claim at `index` to a clean-up, if it needs one. The claim stays.
     fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> Left {
-        match self.claims[index].record.abandon(false) {
+        match self.claims[index].token_state.abandon(false) {
             Disposal::Nothing(task) => Left { abandoned: None, task },
-            Disposal::StartCleanUp => {
+            Disposal::StartCleanup => {
                 let entry = self.claims[index].leaving(update.counts.next_sequence());
                 let abandoned = entry.abandoned(entry.id(key));
                 self.claims.push(entry);
                 Left { abandoned: Some(abandoned), task: None }
             }
-            Disposal::CleanUpRuns => {
+            Disposal::CleanupRuns => {
                 self.await_clean_up_again(index);
                 Left::default()
             }
@@ -254,9 +257,9 @@ impl<H> KeyQueue<H> {
     /// is already running. The request's last attempt may only now have stored that token again.
     /// This makes the next request for the key wait until the clean-up has sent one more release.
     fn await_clean_up_again(&mut self, index: usize) {
-        let record = Arc::clone(&self.claims[index].record);
+        let token_state = Arc::clone(&self.claims[index].token_state);
         for entry in &mut self.claims {
-            if entry.phase == Phase::Lingering && Arc::ptr_eq(&entry.record, &record) {
+            if entry.phase == Phase::Lingering && Arc::ptr_eq(&entry.token_state, &token_state) {
                 entry.phase = Phase::Leaving;
             }
         }
@@ -265,7 +268,7 @@ impl<H> KeyQueue<H> {
 
 impl<H> ClaimState<H> {
     fn abandoned(&self, id: ClaimId) -> Abandoned {
-        Abandoned { id, record: Arc::clone(&self.record), wants_any_place: self.wants.has_limit() }
+        Abandoned { id, token_state: Arc::clone(&self.token_state), wants_any_place: self.wants.has_limit() }
     }
 
     /// The id that finds this claim in the table. It names the key that the claim wants, so it does

@@ -38,9 +38,9 @@ impl Rig {
             command_timeout: SECOND,
             max_waiters,
         };
-        let record = TokenRecord::new(OwnerToken::random(), TaskTracker::new().token());
+        let token_state = TokenState::new(OwnerToken::random(), TaskTracker::new().token());
         let Entered { id, next, .. } =
-            self.0.enter(LockKey::new(name).expect("valid"), record, &options, now);
+            self.0.enter(LockKey::new(name).expect("valid"), token_state, &options, now);
         (id, next.step)
     }
 
@@ -136,7 +136,7 @@ fn claims_that_take_no_step_are_passed_by_the_first_waiter_that_does() {
 #[test]
 fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_refused() {
     for (result, has_lock) in
-        [(HandOver::Done { sent: NOW }, true), (HandOver::Unanswered, true), (HandOver::Refused, false)]
+        [(Handover::Done { sent: NOW }, true), (Handover::Unanswered, true), (Handover::Refused, false)]
     {
         let rig = Rig::new();
         let (giver, receiver) = rig.hand_over();
@@ -144,7 +144,7 @@ fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_r
         let abandoned = rig.0.handed_over(&receiver, result, NOW).abandoned;
         assert_eq!(abandoned.is_some(), has_lock, "{result:?}");
         if let Some(abandoned) = abandoned {
-            assert_eq!(abandoned.record.traces().giver.is_some(), result == HandOver::Unanswered);
+            assert_eq!(abandoned.token_state.traces().giver.is_some(), result == Handover::Unanswered);
             rig.0.report(&abandoned.id, Presence::Gone, NOW);
         }
         rig.leave(&giver);
@@ -156,7 +156,7 @@ fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_r
 fn lock_that_is_not_taken_in_time_is_taken_back_and_cannot_be_taken_afterwards() {
     let rig = Rig::new();
     let (giver, receiver) = rig.hand_over();
-    assert!(rig.0.handed_over(&receiver, HandOver::Done { sent: NOW }, NOW).abandoned.is_none());
+    assert!(rig.0.handed_over(&receiver, Handover::Done { sent: NOW }, NOW).abandoned.is_none());
     rig.leave(&giver);
     let (abandoned, next) = rig.0.take_back(NOW + GRACE / 2, false);
     assert_eq!((abandoned.len(), next), (0, Some(NOW + GRACE)));
@@ -181,11 +181,11 @@ fn late_result_of_a_hand_over_does_not_count_for_the_next_token_of_its_receiver(
     rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
     let (next_giver, _) = rig.enter_at("a", SECOND * 60, 3, late);
     assert!(rig.0.hold(&next_giver, Weak::new(), None, Grant { sent: late, answered: late }));
-    let record = TokenRecord::new(OwnerToken::random(), TaskTracker::new().token());
-    let _ = rig.0.restart(&first.id, record, &AcquireOptions { since: late, ..first.options });
+    let token_state = TokenState::new(OwnerToken::random(), TaskTracker::new().token());
+    let _ = rig.0.restart(&first.id, token_state, &AcquireOptions { since: late, ..first.options });
     assert!(rig.0.release(&next_giver, true, late).1.is_some());
-    let _ = rig.0.handed_over(&first, HandOver::Done { sent: NOW }, late);
-    assert!(matches!(rig.0.step(&first.id, late).step, Step::Wait { reason: WaitReason::HandOver, .. }));
+    let _ = rig.0.handed_over(&first, Handover::Done { sent: NOW }, late);
+    assert!(matches!(rig.0.step(&first.id, late).step, Step::Wait { reason: WaitReason::Handover, .. }));
 }
 
 #[test]
@@ -221,10 +221,10 @@ fn snapshot_shows_position_and_refusals() {
     let rig = Rig::new();
     let seen = || rig.0.snapshot().0.iter().map(|seen| (seen.position, seen.refusals)).collect::<Vec<_>>();
     let (first, _) = rig.enter("a");
-    let (beside, _) = rig.enter_at("a", Duration::ZERO, 3, NOW);
+    let (companion_key, _) = rig.enter_at("a", Duration::ZERO, 3, NOW);
     let _waiters = [rig.enter("a"), rig.enter("a")];
     (0..2).for_each(|_| drop(rig.0.refused(&first, Refusal { error: contended(), is_last: false }, NOW)));
     assert_eq!(seen(), [(0, 2), (0, 0), (1, 0), (2, 0)]);
-    [first, beside].iter().for_each(|id| rig.leave(id));
+    [first, companion_key].iter().for_each(|id| rig.leave(id));
     assert_eq!(seen(), [(0, 0), (1, 0)]);
 }

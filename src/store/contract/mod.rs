@@ -43,7 +43,7 @@
 //! Each function panics if the store does not meet the requirement. The message describes the difference.
 
 mod claim;
-mod clean_up;
+mod cleanup;
 mod exclusion;
 mod expiry;
 mod fencing;
@@ -51,7 +51,7 @@ mod holders;
 mod places;
 mod release;
 
-pub use self::clean_up::*;
+pub use self::cleanup::*;
 pub use self::exclusion::*;
 pub use self::expiry::*;
 pub use self::fencing::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::{Value, from_redis_value};
 
-use super::check::Examination;
+use super::check::StartupCheck;
 use super::protocol::request::{Command, Request};
 use super::protocol::topology::shard;
 use super::store::RedisStore;
@@ -47,7 +47,7 @@ impl RedisStore {
                 // millisecond.
                 let scan = ["SCAN", &cursor, "MATCH", &pattern, "COUNT", "1000"];
                 let reply =
-                    self.router.run(&of_master, LIMIT, &Request::new(Command::Questions(&[&scan]))).await;
+                    self.router.run(&of_master, LIMIT, &Request::new(Command::Queries(&[&scan]))).await;
                 let reply = reply.map_err(|error| self.scan_error(error))?;
                 let (next, found): (String, Vec<Vec<u8>>) = from_redis_value(reply.value.clone())
                     .map_err(|_| self.scan_error(reply.unexpected("a reply")))?;
@@ -65,7 +65,7 @@ impl RedisStore {
     /// keys to send it to every master.
     async fn key_of_each_master(&self, prefix: &str) -> Result<Vec<LockKey>, StoreError> {
         let check = Check::new(prefix.as_bytes());
-        let examination = Examination { store: self, router: &self.router, check };
+        let examination = StartupCheck { store: self, router: &self.router, check };
         let (mut topology, mut keys) = examination.topology().await?;
         if self.router.is_one_address() && self.finds_cluster(&keys[0]).await {
             (topology, keys) = examination.topology().await?;
@@ -84,7 +84,7 @@ impl RedisStore {
     /// a key in each range of slots that `CLUSTER SLOTS` lists. Random keys might cause no redirect
     /// if the node owns nearly all slots, and the scan would then miss the other masters.
     async fn finds_cluster(&self, key: &LockKey) -> bool {
-        let question = Request::new(Command::Questions(&[&["CLUSTER", "SLOTS"]]));
+        let question = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"]]));
         let answer = self.router.run(key, LIMIT, &question).await.map(|reply| reply.value);
         let Ok(Value::Array(shards)) = answer else { return false };
         for (slots, _) in shards.into_iter().filter_map(shard) {

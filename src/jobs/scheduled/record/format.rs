@@ -16,7 +16,7 @@ use crate::store::labelled;
 
 const FORMAT: &str = "3";
 /// Only the first crash is treated differently, so one digit is enough.
-const MOST_CRASHES: u8 = 9;
+const MAX_CRASHES: u8 = 9;
 
 labelled! {
     /// How the last try has ended.
@@ -85,7 +85,7 @@ impl Record {
     }
 
     pub(crate) fn crashed(self) -> Self {
-        Self { state: TryState::Crashed, crashes: self.crashes.saturating_add(1).min(MOST_CRASHES), ..self }
+        Self { state: TryState::Crashed, crashes: self.crashes.saturating_add(1).min(MAX_CRASHES), ..self }
     }
 
     /// Whether the job has succeeded for `tick`, or for a later one.

@@ -13,7 +13,7 @@ use crate::clock::{WallTime, from_unix_millis, unix_millis};
 use crate::jobs::schedule::{DAY, Schedule};
 use crate::jobs::scheduled::CLOCK_DIFFERENCE;
 use crate::key::LockKey;
-use crate::lock::{LockContext, Locker, Unreturned};
+use crate::lock::{LockContext, Locker, ProvisionalLocks};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
 use crate::telemetry::{Details, Event, JobMetrics};
 
@@ -21,10 +21,10 @@ use crate::telemetry::{Details, Event, JobMetrics};
 /// long outage of all instances.
 const SPARE_DAYS: u32 = 7;
 /// The longest time for which a store has to keep a key, as for `HeldLock::hold_at_least`.
-const MOST_DAYS: u32 = 400;
+const MAX_DAYS: u32 = 400;
 /// How often one call reads the record again after another instance has changed it. Each change is
 /// progress of the job, so this limit matters only if the store answers wrongly.
-const MOST_READS: usize = 8;
+const MAX_READS: usize = 8;
 
 /// What the mark of a tick shows.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -137,7 +137,7 @@ impl Reconciler {
     /// Reads the record and corrects it. In the result, a try is running only if it holds its mark.
     /// `awaited` is the tick that this instance follows or waits for; earlier ones can no longer start.
     pub(crate) async fn reconcile(&mut self, awaited: Option<WallTime>) -> Result<Version, StoreError> {
-        for _ in 0..MOST_READS {
+        for _ in 0..MAX_READS {
             self.known = None;
             let Some(version) = self.write_pending().await? else { continue };
             let Checked::UpToDate = self.restore_success(&version) else { continue };
@@ -150,7 +150,7 @@ impl Reconciler {
 
     /// Writes how the last try of this instance has ended. After an error, the next `reconcile` does so.
     pub(crate) async fn flush(&mut self) {
-        for _ in 0..MOST_READS {
+        for _ in 0..MAX_READS {
             if self.pending.is_none() || self.write_pending().await.is_err() {
                 return;
             }
@@ -280,7 +280,7 @@ impl Reconciler {
         &mut self,
         version: &Version,
         (tick, number): (u64, u32),
-        locks: &Unreturned,
+        locks: &ProvisionalLocks,
         may_wait: impl Fn() -> bool,
     ) -> Result<bool, StoreError> {
         const PAUSE: Duration = Duration::from_millis(50);
@@ -341,7 +341,7 @@ impl Reconciler {
         let until_next = self.schedule.after(now).ok().and_then(|next| next.duration_since(now).ok());
         let needed = until_next.unwrap_or_default().saturating_add(self.schedule.start_within);
         let days = u32::try_from(needed.as_secs().div_ceil(DAY.as_secs())).unwrap_or(u32::MAX);
-        Version::new(record, days.saturating_add(SPARE_DAYS).min(MOST_DAYS))
+        Version::new(record, days.saturating_add(SPARE_DAYS).min(MAX_DAYS))
     }
 
     async fn replace(&self, old: &Version, new: &Version) -> Result<bool, StoreError> {

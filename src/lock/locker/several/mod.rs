@@ -25,7 +25,7 @@ use super::acquire::{StartDelay, acquire};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Unreturned;
+use crate::lock::claim::ProvisionalLocks;
 use crate::lock::hold::KeptLock;
 use crate::lock::table::{AcquireOptions, IfHeld};
 use crate::store::{StoreError, StoreErrorKind};
@@ -50,7 +50,7 @@ struct Several<'a> {
     locker: &'a Locker,
     /// Each key once. Those of one limit are next to each other, and the one with the limit is last.
     keys: &'a [Key<'a>],
-    locks: &'a Unreturned,
+    locks: &'a ProvisionalLocks,
     options: AcquireOptions,
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn acquire_all(
     loop {
         // Room for one lock more than there are keys. The last entry is for the gate, the lock that
         // lets only one call at a time wait for several places of a limit.
-        let locks = Unreturned::new(context, keys.len() + 1, &options);
+        let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
         let several = Several { locker, keys: &keys, locks: &locks, options };
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Whether the store still sends one optional command, and whether that command has ever worked.
 #[derive(Default)]
-pub(crate) struct Optional {
+pub(crate) struct Capability {
     has_worked: AtomicBool,
     is_off: AtomicBool,
 }
 
-impl Optional {
+impl Capability {
     pub(crate) fn is_on(&self) -> bool {
         !self.is_off.load(Ordering::Relaxed)
     }

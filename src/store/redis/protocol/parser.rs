@@ -5,16 +5,16 @@ use redis::{ErrorKind, PushKind, RedisError, RedisResult, Value, parse_redis_val
 
 /// The deepest nesting of arrays that the parser accepts. No reply to our commands is nested as
 /// deeply, so a deeper one counts as malformed.
-const MOST_NESTED: usize = 8;
+const MAX_DEPTH: usize = 8;
 /// The maximum number of values that one reply may contain, so that an endless reply cannot use up
 /// the memory. `CLUSTER SLOTS` of the largest possible cluster returns a third as many.
-const MOST_VALUES: usize = 1 << 20;
+const MAX_VALUES: usize = 1 << 20;
 /// The maximum number of elements for which memory is reserved when an array begins. The announced
 /// length is not trusted, because the elements may never arrive.
-const MOST_RESERVED: usize = 8;
+const MAX_RESERVED: usize = 8;
 /// The limit on the size of a reply, in bytes. This is the length of the longest string that Redis
 /// stores.
-const MOST_BYTES: usize = 512 * 1024 * 1024;
+const MAX_REPLY_BYTES: usize = 512 * 1024 * 1024;
 
 /// The longest line that the parser accepts, in bytes. It is generous, because an error message can
 /// repeat the arguments of its command.
@@ -27,7 +27,7 @@ pub(crate) struct Parser {
     /// The nested arrays that are still being read, the outermost first. Each has its constructor,
     /// the number of values that it still lacks, and the values so far.
     arrays: Vec<(Shape, usize, Vec<Value>)>,
-    /// How many values of the current reply were read so far, to enforce `MOST_VALUES`.
+    /// How many values of the current reply were read so far, to enforce `MAX_VALUES`.
     values: usize,
     bytes: usize,
 }
@@ -45,8 +45,8 @@ impl Parser {
             let reply = match item {
                 Item::Value(value) => self.add(value),
                 Item::Array(shape, 0) => self.add(shape(Vec::new())),
-                Item::Array(shape, length) if self.arrays.len() < MOST_NESTED => {
-                    self.arrays.push((shape, length, Vec::with_capacity(length.min(MOST_RESERVED))));
+                Item::Array(shape, length) if self.arrays.len() < MAX_DEPTH => {
+                    self.arrays.push((shape, length, Vec::with_capacity(length.min(MAX_RESERVED))));
                     None
                 }
                 Item::Array(..) => return Err(malformed()),
@@ -55,7 +55,7 @@ impl Parser {
                 (self.values, self.bytes) = (0, 0);
                 return Ok(reply);
             }
-            if self.values > MOST_VALUES || self.bytes > MOST_BYTES {
+            if self.values > MAX_VALUES || self.bytes > MAX_REPLY_BYTES {
                 return Err(malformed());
             }
         }
@@ -156,7 +156,7 @@ fn number(text: &[u8]) -> RedisResult<i64> {
 
 fn length(text: &[u8]) -> RedisResult<usize> {
     let length = usize::try_from(number(text)?).ok();
-    length.filter(|length| *length <= MOST_BYTES).ok_or_else(malformed)
+    length.filter(|length| *length <= MAX_REPLY_BYTES).ok_or_else(malformed)
 }
 
 fn malformed() -> RedisError {

@@ -30,7 +30,7 @@ const KEPT: Duration = Duration::from_secs(30);
 const MOST: usize = 16_384;
 /// How many releases are sent to the new master at a time: enough to send all within a second, and
 /// few enough that requests on the same connection are hardly delayed.
-const AT_A_TIME: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 /// The timeout of one repeated release. It is generous, because no request waits for it.
 const LIMIT: Duration = Duration::from_secs(1);
 /// A new master can refuse commands at first. A failed release is then retried after `PAUSE`, until
@@ -80,7 +80,7 @@ impl Ended {
                     _ => commands::release(owned),
                 };
                 match server.run(server.patience(LIMIT), &request).await {
-                    Err(error) if error.kind().may_heal() && now.since(started) < GIVE_UP => {
+                    Err(error) if error.kind().is_retryable_release() && now.since(started) < GIVE_UP => {
                         sleep(PAUSE).await;
                     }
                     // The release succeeded, or retrying is pointless. A lock that was not released
@@ -89,6 +89,6 @@ impl Ended {
                 }
             }
         };
-        stream::iter(locks).for_each_concurrent(AT_A_TIME, end).await;
+        stream::iter(locks).for_each_concurrent(MAX_CONCURRENT, end).await;
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join};
 use tokio::time::sleep;
 
-use super::cluster::{ASK, Cluster, LastAnswer};
+use super::cluster::{ASK, Cluster, SharedSlotMap};
 use super::sentinels::Sentinels;
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::monitor::Monitored;
-use crate::store::redis::connection::failover::replacement::delay_of_standby;
+use crate::store::redis::connection::failover::replacement::standby_start_delay;
 use crate::store::redis::connection::link::Reply;
 use crate::store::redis::connection::open::connector::Connector;
 use crate::store::redis::node::Node;
@@ -38,14 +38,14 @@ const IDLE: Duration = Duration::from_secs(60);
 pub(crate) enum Router {
     /// The URL names a single server. If that server turns out to be a cluster node, the `Cluster`
     /// is created and routes the commands from then on.
-    One(Arc<Node>, Arc<OnceLock<Arc<Cluster>>>, LastAnswer),
+    One(Arc<Node>, Arc<OnceLock<Arc<Cluster>>>, SharedSlotMap),
     Master(Arc<Sentinels>),
     Cluster(Arc<Cluster>),
 }
 
 impl Router {
     pub(crate) fn one(connector: Connector) -> Self {
-        Self::One(Node::new(connector, &Arc::default()), Arc::default(), LastAnswer::default())
+        Self::One(Node::new(connector, &Arc::default()), Arc::default(), SharedSlotMap::default())
     }
 
     /// Creates a router for the same servers that opens its own connections. The closure
@@ -186,8 +186,8 @@ impl Monitored for Router {
         self.connector().replacements().start_delay()
     }
 
-    fn delay_of_standby(&self, found_held_at: Moment, answered_by: Moment) -> Duration {
-        delay_of_standby(found_held_at, answered_by)
+    fn standby_start_delay(&self, found_held_at: Moment, answered_by: Moment) -> Duration {
+        standby_start_delay(found_held_at, answered_by)
     }
 
     fn follow(&self) -> BoxFuture<'static, ()> {
@@ -220,6 +220,6 @@ impl Monitored for Router {
     }
 }
 
-fn cluster_of(server: &Node, answer: &LastAnswer) -> Arc<Cluster> {
+fn cluster_of(server: &Node, answer: &SharedSlotMap) -> Arc<Cluster> {
     Cluster::new(vec![server.connector().clone()], Arc::clone(server.reconnects()), Arc::clone(answer))
 }

@@ -346,7 +346,7 @@ impl Sentinels {
 
     async fn ask_one(&self, sentinel: &Arc<Node>, limit: Duration) -> Result<Address, StoreError> {
         let question = ["SENTINEL", "GET-MASTER-ADDR-BY-NAME", &self.group];
-        let reply = sentinel.run(limit, &Request::new(Command::Questions(&[&question]))).await;
+        let reply = sentinel.run(limit, &Request::new(Command::Queries(&[&question]))).await;
         let reply = reply.map_err(|error| error.in_step("asking a sentinel for the master"))?;
         match &reply.value {
             Value::Nil => {
@@ -376,7 +376,7 @@ impl Sentinels {
         drop(choice);
         let server = Node::new(self.servers.to(&address), &self.reconnects);
         if let Some(former) = &*master {
-            former.server.note_successor();
+            former.server.count_master_change();
             let ended = Arc::clone(&self.ended);
             let clock = self.clock.clone();
             let server = Arc::clone(&server);
@@ -400,7 +400,7 @@ async fn ask_while_used(sentinels: Weak<Sentinels>) {
 /// Asks a sentinel for the master names that it knows, to list them in an error message. `None` if
 /// the sentinel refuses the command or does not answer.
 async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
-    let question = Request::new(Command::Questions(&[&["SENTINEL", "MASTERS"]]));
+    let question = Request::new(Command::Queries(&[&["SENTINEL", "MASTERS"]]));
     let reply = sentinel.run(limit, &question).await.ok()?;
     let groups: Vec<HashMap<String, String>> = from_redis_value(reply.value).ok()?;
     Some(groups.into_iter().filter_map(|mut group| group.remove("name")).collect())

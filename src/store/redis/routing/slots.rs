@@ -118,7 +118,7 @@ impl Slots {
         // keys again, now on their new masters.
         former.retain(|former| !self.owners.iter().flatten().any(|owner| Arc::ptr_eq(owner, former)));
         for former in former {
-            former.note_successor();
+            former.count_master_change();
             former.close();
         }
     }
@@ -130,7 +130,7 @@ fn find(nodes: &[Arc<Node>], connector: &Connector) -> Option<Arc<Node>> {
 
 /// Asks one node for the slot map, and for whether it considers the cluster healthy.
 pub(crate) async fn owners(node: &Arc<Node>, limit: Duration) -> Result<(Vec<Shard>, bool), StoreError> {
-    let questions = Request::new(Command::Questions(&[&["CLUSTER", "SLOTS"], &["CLUSTER", "INFO"]]));
+    let questions = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"], &["CLUSTER", "INFO"]]));
     let mut reply = node.run(limit, &questions).await?;
     let replies: Result<[Value; 2], _> = match std::mem::take(&mut reply.value) {
         Value::Array(replies) => replies.try_into(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::RedisStore;
 use crate::key::LockKey;
 use crate::log;
-use crate::store::redis::clean_up::note_if_unanswered;
+use crate::store::redis::cleanup::note_if_unanswered;
 use crate::store::redis::commands::{self, Set};
 use crate::store::redis::connection::link::Reply;
 use crate::store::redis::routing::budget::Budget;

@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use super::replacement::{ReplacementSign, Server};
+use super::replacement::{FailoverSign, Server};
 use crate::clock::{Clock, Moment};
-use crate::store::redis::connection::transport::reply_counter::Silence;
+use crate::store::redis::connection::transport::reply_counter::ReplySnapshot;
 
 /// The maximum time to wait for older connections to receive their replies. Even on a busy machine,
 /// a runtime reads its replies sooner than this.
-const PATIENCE: Duration = Duration::from_millis(250);
+const MAX_REPLY_WAIT: Duration = Duration::from_millis(250);
 /// How often the older connections are checked for replies while `FirstAttempt::end` waits. This
 /// sends no command.
 const CHECK_EVERY: Duration = Duration::from_millis(1);
@@ -36,7 +36,7 @@ pub(crate) trait Older {
     /// Returns a snapshot of the reply count, with which the caller can detect the next reply.
     /// Returns `None` unless the connection is open, awaits a reply, and has answered no command
     /// sent after `since`.
-    fn silence_since(&self, since: Moment) -> Option<Silence>;
+    fn silence_since(&self, since: Moment) -> Option<ReplySnapshot>;
     /// Makes `silence_since` ignore the commands that were sent so far.
     fn forget_silence(&self);
     /// Whether the server or a proxy has just closed the connection, although it was not idle.
@@ -47,7 +47,7 @@ pub(crate) struct FirstAttempt<'a, C> {
     opened_at: Moment,
     older: &'a [Weak<C>],
     /// The older connections that were waiting for a reply when the attempt was sent.
-    waiting: Vec<(Weak<C>, Silence)>,
+    waiting: Vec<(Weak<C>, ReplySnapshot)>,
     give_up: Moment,
 }
 
@@ -60,7 +60,7 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
             |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
         // Wait for at most half of the timeout. At 60% of it, the attempt would be resent on
         // another connection, which would have to wait for the same older connections.
-        let give_up = Clock::system().now() + PATIENCE.min(timeout / 2);
+        let give_up = Clock::system().now() + MAX_REPLY_WAIT.min(timeout / 2);
         Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
     }
 
@@ -73,9 +73,9 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
         // failover before it drops a closed connection, so in this order one of the two checks sees
         // it.
         let was_closed = older.iter().filter_map(Weak::upgrade).any(|older| older.was_closed_in_use());
-        let mut is_in_doubt = server.extend_doubt(opened_at);
+        let mut is_in_doubt = server.extend_suspicion(opened_at);
         if was_closed && !is_in_doubt {
-            server.suspect(opened_at, ReplacementSign::Closed);
+            server.suspect(opened_at, FailoverSign::Closed);
             is_in_doubt = true;
         }
         loop {
@@ -84,7 +84,7 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
                 break;
             }
             if Clock::system().now() >= give_up {
-                server.suspect(opened_at, ReplacementSign::Silent);
+                server.suspect(opened_at, FailoverSign::Silent);
                 break;
             }
             sleep(CHECK_EVERY).await;

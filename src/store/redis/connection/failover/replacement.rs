@@ -7,7 +7,7 @@
 //! the same.
 //!
 //! **Only a connection that may lead to a new server causes a start delay.** That is a connection
-//! which was opened after a [`ReplacementSign`], or any connection to a replica that was promoted.
+//! which was opened after a [`FailoverSign`], or any connection to a replica that was promoted.
 //! Other connections still lead to the old server. The delay lasts **for 0.5 s, counted from the
 //! first lock command that the server has executed on such a connection.** It cannot start earlier:
 //! until then the server may still be loading its data, and holders cannot notice their loss. Once
@@ -20,7 +20,7 @@
 //!
 //! A closed idle connection is not a sign of a failover, because many providers close idle ones. A
 //! standby instance has such a connection, so it applies its own start delay, see
-//! [`delay_of_standby`]. The store cannot ask the server whether it has restarted: the documented
+//! [`standby_start_delay`]. The store cannot ask the server whether it has restarted: the documented
 //! permissions allow no `INFO`, and a marker key would survive in snapshots and replicas.
 
 use std::collections::HashMap;
@@ -49,7 +49,7 @@ const EVERY_CONNECTION: Moment = Moment::ORIGIN;
 /// An observation which suggests that the server was restarted or replaced, so that newer
 /// connections may lead to a server without our locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReplacementSign {
+pub(crate) enum FailoverSign {
     /// The server closed a connection that was in use, not idle.
     Closed,
     /// A connection has left a command unanswered although a newer connection works. This is the
@@ -66,7 +66,7 @@ pub(crate) enum ReplacementSign {
     Promoted,
 }
 
-impl ReplacementSign {
+impl FailoverSign {
     fn as_str(self) -> &'static str {
         match self {
             Self::Closed => "a connection was closed",
@@ -132,7 +132,7 @@ struct State {
 struct Suspicion {
     /// Connections that were opened at or after this time may lead to a new server.
     since: Moment,
-    evidence: ReplacementSign,
+    evidence: FailoverSign,
 }
 
 /// The start delay: the period, ending at `until`, in which holders of lost locks may still be
@@ -157,7 +157,7 @@ pub(crate) enum Executed {
 /// acquired it. `first_attempt_at` is when the connection that granted the lock answered its first
 /// attempt. If that is after `found_held_at`, the connection is new, and the lock may be free only
 /// because the server was replaced.
-pub(crate) fn delay_of_standby(found_held_at: Moment, first_attempt_at: Moment) -> Duration {
+pub(crate) fn standby_start_delay(found_held_at: Moment, first_attempt_at: Moment) -> Duration {
     if first_attempt_at > found_held_at {
         (first_attempt_at + START_DELAY).since(Clock::system().now())
     } else {
@@ -210,7 +210,7 @@ impl Server {
 
     /// Records a sign that the server was replaced. Connections that are opened from `since` on may
     /// lead to the new server. Of several signs, the one with the earliest `since` is kept.
-    pub(crate) fn suspect(&self, since: Moment, evidence: ReplacementSign) {
+    pub(crate) fn suspect(&self, since: Moment, evidence: FailoverSign) {
         let mut state = self.state.lock();
         if state.suspicion.is_none_or(|earlier| since < earlier.since) {
             state.suspicion = Some(Suspicion { since, evidence });
@@ -222,7 +222,7 @@ impl Server {
     /// connection opened at `opened_at`, and returns `true`. Call this for a connection's first
     /// attempt to acquire a lock: the connection may have reached the new server before the sign of
     /// the failover was noticed.
-    pub(crate) fn extend_doubt(&self, opened_at: Moment) -> bool {
+    pub(crate) fn extend_suspicion(&self, opened_at: Moment) -> bool {
         let now = Clock::system().now();
         let State { suspicion, delay, .. } = &mut *self.state.lock();
         let since = match (suspicion, delay) {
@@ -236,7 +236,7 @@ impl Server {
 
     /// Records a sign that the server was replaced. It affects only connections that are opened
     /// from now on, because open ones still lead to the old server.
-    pub(crate) fn suspect_from_now(&self, evidence: ReplacementSign) {
+    pub(crate) fn suspect_from_now(&self, evidence: FailoverSign) {
         self.suspect(Clock::system().now(), evidence);
     }
 
@@ -252,7 +252,7 @@ impl Server {
         known.truncate(MAX_ADDRESSES);
         drop(state);
         if has_moved {
-            self.suspect_from_now(ReplacementSign::OtherAddress);
+            self.suspect_from_now(FailoverSign::OtherAddress);
         }
     }
 
@@ -261,17 +261,17 @@ impl Server {
     /// immediately.
     pub(crate) fn promoted(&self) {
         // A connection from the time when the server was a replica now leads to the new master.
-        self.suspect(EVERY_CONNECTION, ReplacementSign::Promoted);
+        self.suspect(EVERY_CONNECTION, FailoverSign::Promoted);
         self.request_recheck();
     }
 
     /// Called after each lock command that the server executed, on a connection that was opened at
     /// `opened_at`. Does nothing in the usual case. If the server may have been replaced,
-    /// `apply_rule` decides whether new work has to wait.
+    /// `update_start_delay` decides whether new work has to wait.
     #[inline]
     pub(crate) fn executed(&self, opened_at: Moment, command: Executed) {
         if self.is_in_doubt.load(Ordering::Acquire) {
-            self.apply_rule(opened_at, command);
+            self.update_start_delay(opened_at, command);
         }
     }
 
@@ -280,7 +280,7 @@ impl Server {
     /// delay to end only if such a connection executes an attempt to acquire a lock during the
     /// delay.
     #[cold]
-    fn apply_rule(&self, opened_at: Moment, command: Executed) {
+    fn update_start_delay(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
         let mut state = self.state.lock();
         let running = state.delay.filter(|delay| now < delay.until);

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use super::hello::Hello;
 use super::stage::Stage;
 use crate::store::ChangeSink;
-use crate::store::redis::connection::capability::Optional;
+use crate::store::redis::connection::capability::Capability;
 use crate::store::redis::connection::config::settings::{self, Settings};
 use crate::store::redis::connection::failover::replacement::{Replacements, Server};
 use crate::store::redis::connection::link::Link;
@@ -63,7 +63,7 @@ pub(crate) struct Shared {
     spares: Mutex<Vec<Spare>>,
     replacements: Replacements,
     pub(crate) fastest_handshake: Mutex<Option<Duration>>,
-    pub(crate) hello: Arc<Optional>,
+    pub(crate) hello: Arc<Capability>,
     /// Whether the server in the URL reported the role of a replica in the last handshake.
     pub(crate) is_replica: Arc<AtomicBool>,
 }
@@ -206,8 +206,8 @@ impl Connector {
     /// otherwise, because a demoted master can keep its connections and can even accept writes.
     pub(crate) async fn confirm_role(self) {
         let Some(link) = self.borrow() else { return };
-        let Some(question) = link.role_question else { return };
-        let reply = timeout(ROLE, link.request(&Request::new(Command::Questions(&[question])), ROLE)).await;
+        let Some(question) = link.role_query else { return };
+        let reply = timeout(ROLE, link.request(&Request::new(Command::Queries(&[question])), ROLE)).await;
         if let Ok(Ok(reply)) = reply
             && Hello::read(reply.value).is_replica() == Some(true)
         {

@@ -17,7 +17,7 @@ use super::tcp;
 use crate::clock::Clock;
 use crate::log;
 use crate::store::redis::connection::config::settings::Settings;
-use crate::store::redis::connection::failover::replacement::ReplacementSign;
+use crate::store::redis::connection::failover::replacement::FailoverSign;
 use crate::store::redis::connection::link::{Link, Transport};
 use crate::store::redis::connection::transport::pipe::Pipe;
 use crate::store::redis::connection::transport::redis_rs::Multiplexed;
@@ -56,10 +56,10 @@ impl Connector {
     /// and the first of them to succeed or fail decides the result.
     pub(crate) async fn open(&self, limit: Duration, progress: &Progress) -> Result<Arc<Link>, StoreError> {
         let started = Clock::system().now();
-        let (first, further) = self.greetings();
+        let (first, extra) = self.greetings();
         let race = async {
             let mut first_handshake = pin!(self.negotiate(first, progress).fuse());
-            let mut further_handshake = pin!(Fuse::terminated());
+            let mut extra_handshake = pin!(Fuse::terminated());
             let mut greeting = first;
             let mut pause = FIRST_PAUSE;
             let mut has_room = true;
@@ -67,17 +67,17 @@ impl Connector {
                 let result = tokio::select! {
                     biased;
                     result = &mut first_handshake => result,
-                    result = &mut further_handshake => result,
+                    result = &mut extra_handshake => result,
                     () = sleep(pause.max(self.usual_handshake())), if has_room => {
                         if self.usual_handshake().is_zero() {
                             pause = (pause * 2).min(LAST_PAUSE);
                         }
-                        further_handshake.set(self.negotiate(greeting, progress).fuse());
-                        greeting = further;
+                        extra_handshake.set(self.negotiate(greeting, progress).fuse());
+                        greeting = extra;
                         continue;
                     }
                 };
-                let has_other = !first_handshake.is_terminated() || !further_handshake.is_terminated();
+                let has_other = !first_handshake.is_terminated() || !extra_handshake.is_terminated();
                 match result {
                     // The server is at its connection limit, perhaps because our other handshake
                     // took the last free connection. Wait for that handshake, and start no more.
@@ -102,7 +102,7 @@ impl Connector {
             // another of our connections, assume that it is full and not restarting.
             && !self.links().iter().any(|link| link.is_good() && link.is_in_use())
         {
-            self.server().suspect_from_now(ReplacementSign::RefusedConnection);
+            self.server().suspect_from_now(FailoverSign::RefusedConnection);
         }
         let link = Arc::new(link.map_err(|error| self.explain(error, progress.stage()).never_sent())?);
         let took = Clock::system().now().since(started);
@@ -205,7 +205,7 @@ impl Connector {
         let mut link = Link::new(transport, Arc::clone(&server), greeted.round_trip);
         server.connected();
         link.connection_id = greeted.hello.connection_id();
-        link.role_question = greeted.role_question;
+        link.role_query = greeted.role_query;
         link.tracking = self.changes.as_ref().map(|_| {
             let message = "the server does not accept HELLO 3 or CLIENT TRACKING";
             let tracking = tracking.ok_or_else(|| StoreError::new(StoreErrorKind::NoPermission, message))?;

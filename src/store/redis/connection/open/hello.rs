@@ -41,7 +41,7 @@ pub(crate) struct Greeted {
     /// The `HELLO` command with which the store later asks whether the server is still a master.
     /// Set only if the server said that it is one. The command has the same arguments as in the
     /// greeting, so that it does not change the connection's protocol version.
-    pub(crate) role_question: Option<&'static [&'static str]>,
+    pub(crate) role_query: Option<&'static [&'static str]>,
     /// The error with which the server refused `HELLO` or `CLIENT TRACKING`. Locks still work on
     /// the connection.
     pub(crate) refusal: Option<StoreError>,
@@ -51,8 +51,8 @@ fn send<'a>(
     transport: &'a Transport,
     words: &[&str],
 ) -> impl Future<Output = Result<Value, StoreError>> + use<'a> {
-    let call = Call { number: 0, in_full: false, is_native: true };
-    transport.send(&Request::new(Command::Questions(&[words])), call)
+    let call = Call { number: 0, as_source: false, is_native: true };
+    transport.send(&Request::new(Command::Queries(&[words])), call)
 }
 
 pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -> Result<(), StoreError> {
@@ -105,8 +105,8 @@ pub(crate) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
         None => {}
     }
     let hello = Hello::read(reply);
-    let role_question = greeting.hello().filter(|_| hello.is_replica() == Some(false));
-    Ok(Greeted { round_trip, hello, role_question, refusal: refused })
+    let role_query = greeting.hello().filter(|_| hello.is_replica() == Some(false));
+    Ok(Greeted { round_trip, hello, role_query, refusal: refused })
 }
 
 /// Tests a connection with a command that changes nothing: `hello` if it is given, because `HELLO`

@@ -1,13 +1,13 @@
-//! Compares a new connection with the one that it replaces, to find a [sign](ReplacementSign) that
+//! Compares a new connection with the one that it replaces, to find a [sign](FailoverSign) that
 //! the server was restarted or replaced in between.
 //!
 //! A connection is compared only with its own predecessor. The ids of two arbitrary connections can
 //! be unrelated, because each proxy of a hosting provider numbers its connections on its own.
 
 use crate::clock::{Clock, Moment};
-use crate::store::redis::connection::failover::replacement::ReplacementSign;
+use crate::store::redis::connection::failover::replacement::FailoverSign;
 use crate::store::redis::connection::link::Link;
-use crate::store::redis::connection::transport::reply_counter::Silence;
+use crate::store::redis::connection::transport::reply_counter::ReplySnapshot;
 
 /// What is known about a connection that is being replaced. It is kept until the new connection is
 /// open, and then shows whether the server may have changed.
@@ -19,7 +19,7 @@ pub(crate) struct Predecessor {
     /// Shows whether the old connection has received any reply since the store began to replace it.
     /// Set if the connection was awaiting a reply at that time. Always set for an open connection
     /// of the `redis` crate, which does not reveal whether it awaits one.
-    silence: Option<Silence>,
+    silence: Option<ReplySnapshot>,
     /// The id that the server had given the old connection, set only if the server closed it. If
     /// the new connection does not have a higher id, the server restarted.
     closed_id: Option<i64>,
@@ -39,14 +39,14 @@ impl Predecessor {
             // of in `compare`: while a restart is suspected, `Node::keep_open` retries a failed
             // connect without its usual pause, so holders notice lost locks sooner.
             if link.is_in_use() {
-                link.server.suspect(noted_at, ReplacementSign::Closed);
-            } else if self.silence.as_ref().is_some_and(Silence::lasts) {
+                link.server.suspect(noted_at, FailoverSign::Closed);
+            } else if self.silence.as_ref().is_some_and(ReplySnapshot::lasts) {
                 // The connection stopped answering and was then closed, so no reply can arrive any
                 // more. Record this sign of a failover now: a command may borrow another new
                 // connection before this one's replacement is open.
-                link.server.suspect(noted_at, ReplacementSign::Silent);
+                link.server.suspect(noted_at, FailoverSign::Silent);
             }
-        } else if !self.silence.as_ref().is_some_and(Silence::lasts) {
+        } else if !self.silence.as_ref().is_some_and(ReplySnapshot::lasts) {
             self.silence = link.transport.silence();
         }
     }
@@ -59,9 +59,9 @@ impl Predecessor {
         // like a restart.
         let ids = self.closed_id.zip(successor.connection_id).filter(|(old, _)| *old > 0);
         let evidence = if self.silence.is_some_and(|silence| silence.lasts()) {
-            ReplacementSign::Silent
+            FailoverSign::Silent
         } else if ids.is_some_and(|(old, new)| new <= old) {
-            ReplacementSign::LowerId
+            FailoverSign::LowerId
         } else {
             return;
         };

@@ -22,7 +22,7 @@ const LINGER: Duration = Duration::from_secs(5);
 /// Whether `link` answers a harmless command within `limit`.
 pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
     let sent = link.ask();
-    let answer = timeout(limit, ask_harmless(&link.transport, link.role_question)).await;
+    let answer = timeout(limit, ask_harmless(&link.transport, link.role_query)).await;
     answer.is_ok_and(|answer| answer.inspect(|_| link.answered(sent)).is_ok())
 }
 

@@ -28,7 +28,7 @@ use tokio::time::{Sleep, sleep};
 use tokio_util::io::{poll_read_buf, poll_write_buf};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::reply_counter::{AnswerCount, Silence};
+use super::reply_counter::{ReplyCount, ReplySnapshot};
 use super::task::spawn;
 use super::tracking::Tracking;
 use crate::store::redis::protocol::parser::Parser;
@@ -65,7 +65,7 @@ pub(crate) struct Pipe {
 struct Shared {
     queue: Mutex<SendQueue>,
     driver: AtomicWaker,
-    answered: AnswerCount,
+    answered: ReplyCount,
 }
 
 #[derive(Default)]
@@ -138,10 +138,10 @@ impl Pipe {
     /// Takes a snapshot of how many requests this connection has answered. The caller checks it
     /// later to find out whether the connection has stopped answering. Returns `None` if no request
     /// waits for a reply, because an idle connection gives no answers either.
-    pub(crate) fn silence(&self) -> Option<Silence> {
+    pub(crate) fn silence(&self) -> Option<ReplySnapshot> {
         let sent = self.shared.queue.lock().sent;
         let answered = self.shared.answered.get();
-        (answered < sent).then(|| Silence::new(&self.shared.answered, answered))
+        (answered < sent).then(|| ReplySnapshot::new(&self.shared.answered, answered))
     }
 
     /// Sends the commands of one request together. `write` appends them to the buffer, and returns

@@ -16,7 +16,7 @@ use redis::{
 };
 use tokio::net::lookup_host;
 
-use super::reply_counter::{AnswerCount, Silence};
+use super::reply_counter::{ReplyCount, ReplySnapshot};
 use super::tracking::Tracking;
 use crate::store::StoreError;
 use crate::store::redis::connection::config::settings::Options;
@@ -28,13 +28,13 @@ const QUEUE: usize = 1 << 20;
 
 pub(crate) type Pool = bb8::Pool<RedisConnectionManager>;
 
-pub(crate) struct Multiplexed(MultiplexedConnection, AnswerCount);
+pub(crate) struct Multiplexed(MultiplexedConnection, ReplyCount);
 
 impl Multiplexed {
     pub(crate) async fn from_pool(pool: &Pool) -> RedisResult<Self> {
         let mut connection = pool.dedicated_connection().await?;
         connection.set_response_timeout(Duration::MAX);
-        Ok(Self(connection, AnswerCount::default()))
+        Ok(Self(connection, ReplyCount::default()))
     }
 
     /// Connects and logs in.
@@ -77,14 +77,14 @@ impl Multiplexed {
             info => Client::open(info),
         };
         let connection = client?.get_multiplexed_async_connection_with_config(&config).await?;
-        Ok(Self(connection, AnswerCount::default()))
+        Ok(Self(connection, ReplyCount::default()))
     }
 
     /// Takes a snapshot of the reply count, which later shows whether this connection has answered
     /// anything in the meantime. The `redis` crate hides the replies to cancelled commands, so a
     /// slow connection can be mistaken for an unresponsive one.
-    pub(crate) fn silence(&self) -> Silence {
-        Silence::new(&self.1, self.1.get())
+    pub(crate) fn silence(&self) -> ReplySnapshot {
+        ReplySnapshot::new(&self.1, self.1.get())
     }
 
     /// Whether the connection is closed. The `redis` crate has no method for this, so this starts a

@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Counts the requests that a connection has answered.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct AnswerCount(Arc<AtomicU64>);
+pub(crate) struct ReplyCount(Arc<AtomicU64>);
 
 /// A snapshot of how many requests a connection had answered at one moment. While that count stays
 /// the same, the connection is silent. The snapshot does not keep the connection open.
 #[derive(Debug)]
-pub(crate) struct Silence {
-    count: AnswerCount,
+pub(crate) struct ReplySnapshot {
+    count: ReplyCount,
     began_at: u64,
 }
 
-impl AnswerCount {
+impl ReplyCount {
     pub(crate) fn add_one(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -28,9 +28,9 @@ impl AnswerCount {
     }
 }
 
-impl Silence {
+impl ReplySnapshot {
     /// Starts to observe a connection that has answered `began_at` requests so far.
-    pub(crate) fn new(count: &AnswerCount, began_at: u64) -> Self {
+    pub(crate) fn new(count: &ReplyCount, began_at: u64) -> Self {
         Self { count: count.clone(), began_at }
     }
 

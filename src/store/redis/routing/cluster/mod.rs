@@ -36,9 +36,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// The timeout for asking a nearby node for the slot map. Distant nodes get more time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
 /// How long a query for the slot map that failed, or found the cluster down, counts as evidence of
-/// an outage. If a command starts within this time and fails, `judged` reports an outage of the
+/// an outage. If a command starts within this time and fails, `classify_outage` reports an outage of the
 /// whole cluster, unless a node has reported a healthy cluster meanwhile.
-const VERDICT: Duration = Duration::from_secs(2);
+const OUTAGE_WINDOW: Duration = Duration::from_secs(2);
 /// How many redirects one command follows immediately. More mean that the nodes disagree about the
 /// slot's owner, so the command pauses before each subsequent retry.
 const REDIRECTS: u32 = 2;
@@ -46,7 +46,7 @@ const REDIRECTS: u32 = 2;
 /// The latest slot map, shared by all routers of a store: requests, renewals and the watch each
 /// have their own router. A renewal thus finds the master of its key without asking for the map
 /// itself, which could fail if the nodes accept no more connections.
-pub(crate) type LastAnswer = Arc<Mutex<Option<Arc<Vec<Shard>>>>>;
+pub(crate) type SharedSlotMap = Arc<Mutex<Option<Arc<Vec<Shard>>>>>;
 
 pub(crate) struct Cluster {
     /// The connectors for the nodes that the URL lists.
@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
     /// The nodes in the URL, used only to ask for the slot map. Their connections are closed once a
     /// map has arrived, so that the next query resolves their names again and finds replaced nodes.
     by_name: Vec<Arc<Node>>,
-    last_answer: LastAnswer,
+    shared_slot_map: SharedSlotMap,
     state: Mutex<State>,
     pub(crate) reconnects: Reconnects,
     /// Set when a server in the URL answers that it has cluster support disabled. A store with a
@@ -78,7 +78,11 @@ struct State {
 
 impl Cluster {
     /// Creates the router for a cluster. `entries` are the nodes in the URL, and must not be empty.
-    pub(crate) fn new(entries: Vec<Connector>, reconnects: Reconnects, last_answer: LastAnswer) -> Arc<Self> {
+    pub(crate) fn new(
+        entries: Vec<Connector>,
+        reconnects: Reconnects,
+        shared_slot_map: SharedSlotMap,
+    ) -> Arc<Self> {
         let by_name = entries.iter().map(|entry| Node::new(entry.apart(), &Arc::default())).collect();
         let nodes = entries.iter().map(|entry| Node::new(entry.clone(), &reconnects)).collect();
         let state = State {
@@ -93,7 +97,7 @@ impl Cluster {
         Arc::new(Self {
             entries,
             by_name,
-            last_answer,
+            shared_slot_map,
             state,
             reconnects,
             is_standalone,
@@ -108,7 +112,11 @@ impl Cluster {
     /// A router for the same cluster that opens its own connections, and shares the slot map with
     /// this one.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Arc<Self> {
-        Self::new(self.entries.iter().map(connector).collect(), Arc::default(), Arc::clone(&self.last_answer))
+        Self::new(
+            self.entries.iter().map(connector).collect(),
+            Arc::default(),
+            Arc::clone(&self.shared_slot_map),
+        )
     }
 
     /// Whether the server in the URL answered that it is not a cluster node. It never was one, or a
@@ -194,7 +202,7 @@ impl Cluster {
                 // Refresh the slot map in the background. This command may have had no time for
                 // that, and the next one would go to the same failing node.
                 drop(self.ask_others(&server));
-                return Err(self.judged(of_node(error, &server), budget.started));
+                return Err(self.classify_outage(of_node(error, &server), budget.started));
             }
         }
     }
@@ -203,12 +211,12 @@ impl Cluster {
     /// counts as an outage only if a recent query for the slot map failed or found the cluster
     /// down. An application may let requests run without their lock during an outage, and the
     /// failure of a single node must not trigger that.
-    fn judged(&self, error: StoreError, started: Moment) -> StoreError {
+    fn classify_outage(&self, error: StoreError, started: Moment) -> StoreError {
         let question = self.connector().usual_handshake() * 2;
         let state = self.state.lock();
         match state.failed_at {
             _ if state.worked_at + question >= started => error.key_only(),
-            Some(at) if at + question + VERDICT >= started => error,
+            Some(at) if at + question + OUTAGE_WINDOW >= started => error,
             _ => error.inconclusive(),
         }
     }

@@ -36,7 +36,7 @@ impl Cluster {
     /// map.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
-        let last = self.last_answer.lock().clone();
+        let last = self.shared_slot_map.lock().clone();
         if let Some(last) =
             last.filter(|last| state.answer.as_ref().is_none_or(|known| !Arc::ptr_eq(known, last)))
         {
@@ -53,7 +53,7 @@ impl Cluster {
         // earlier holders can notice their loss. The redirected command is sent immediately, before
         // a new map could confirm the failover. A master that was merely added to the cluster
         // therefore causes this delay too, once.
-        let last = self.last_answer.lock().clone();
+        let last = self.shared_slot_map.lock().clone();
         if last
             .zip(owner.connector().address())
             .is_some_and(|(last, address)| !masters(&last).contains(address))
@@ -61,7 +61,7 @@ impl Cluster {
             owner.connector().server().promoted();
         }
         // Fetch the whole slot map in the background, because other slots have probably moved too.
-        if self.claim_question() {
+        if self.try_start_query() {
             let cluster = Arc::clone(self);
             detach(async move { cluster.ask(vec![owner], ASK).await });
         }
@@ -89,7 +89,7 @@ impl Cluster {
     /// Asks the nodes other than `suspect` for the slot map, in the background. Returns `None` if
     /// another task is asking already, or has just done so.
     pub(super) fn ask_others(self: &Arc<Self>, suspect: &Arc<Node>) -> Option<JoinHandle<()>> {
-        self.claim_question().then(|| {
+        self.try_start_query().then(|| {
             let cluster = Arc::clone(self);
             let mut nodes = self.state.lock().slots.nodes.clone();
             nodes.retain(|node| !Arc::ptr_eq(node, suspect));
@@ -100,7 +100,7 @@ impl Cluster {
 
     /// Returns whether the caller may ask for the slot map now, and if so keeps other callers from
     /// asking for a while. Otherwise each failing command would send its own query.
-    fn claim_question(&self) -> bool {
+    fn try_start_query(&self) -> bool {
         let now = self.clock.now();
         let mut state = self.state.lock();
         let may_ask = now >= state.ask_at;
@@ -172,7 +172,7 @@ impl Cluster {
             *address = node.connector().to(address).address().cloned().unwrap_or_default();
         }
         state.slots.learn(&shards, self.connector());
-        let mut last = self.last_answer.lock();
+        let mut last = self.shared_slot_map.lock();
         if last.as_deref() != Some(&shards) {
             let before = last.as_deref().map(|last| masters(last)).unwrap_or_default();
             let now = masters(&shards);

@@ -8,7 +8,7 @@ use super::*;
 
 /// The connection must give up on an endless reply before it has read this many bytes. No real
 /// reply to our commands is as large.
-const MOST_READ: usize = 64 * 1024 * 1024;
+const MAX_READ: usize = 64 * 1024 * 1024;
 
 fn pipe() -> (Pipe, DuplexStream) {
     let (client, server) = duplex(64 * 1024);
@@ -61,7 +61,7 @@ async fn endless_reply_closes_the_connection() {
         let mut written = 0;
         while server.write_all(rest.as_bytes()).await.is_ok() {
             written += rest.len();
-            assert!(written < MOST_READ, "{start:?}: {written} bytes were read");
+            assert!(written < MAX_READ, "{start:?}: {written} bytes were read");
         }
         command.await.expect_err("no reply");
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::claim::{Claim, LIMIT, LONG, drop_after};
 use crate::store::{Acquire, Attempt, LockStore, Release, Renewal, StoreErrorKind};
 
-const MOST_POLLS: usize = 200;
+const MAX_POLLS: usize = 200;
 
 /// A cleanup after a finished acquire releases the lock.
 pub async fn a_clean_up_releases_a_lock_that_was_acquired<S: LockStore>(store: &S) {
@@ -20,7 +20,7 @@ pub async fn a_clean_up_releases_a_lock_that_was_acquired<S: LockStore>(store: &
 
 /// A cleanup frees the lock after an acquire was dropped while its command was in flight.
 pub async fn a_clean_up_covers_an_acquire_that_was_dropped<S: LockStore>(store: &S) {
-    for polls in 1..MOST_POLLS {
+    for polls in 1..MAX_POLLS {
         let claim = Claim::on(store, "clean-up-dropped");
         let answer = drop_after(polls, store.acquire(claim.attempt(LONG))).await;
         if answer.is_some() {
@@ -28,7 +28,7 @@ pub async fn a_clean_up_covers_an_acquire_that_was_dropped<S: LockStore>(store: 
         }
         claim.clean_up_unknown().await;
     }
-    panic!("an acquire did not end within {MOST_POLLS} polls");
+    panic!("an acquire did not end within {MAX_POLLS} polls");
 }
 
 /// A cleanup frees the lock after an acquire timed out.
@@ -64,7 +64,7 @@ pub async fn a_clean_up_of_an_unknown_token_does_not_free_the_lock<S: LockStore>
 pub async fn a_future_dropped_at_any_poll_leaves_the_store_usable<S: LockStore>(store: &S) {
     for operation in 0..8 {
         let mut ended = false;
-        for polls in 1..MOST_POLLS {
+        for polls in 1..MAX_POLLS {
             let claim = Claim::on(store, "dropped");
             claim.lock(LONG).await;
             let owned = claim.owned();
@@ -89,6 +89,6 @@ pub async fn a_future_dropped_at_any_poll_leaves_the_store_usable<S: LockStore>(
                 break;
             }
         }
-        assert!(ended, "operation {operation} did not end within {MOST_POLLS} polls");
+        assert!(ended, "operation {operation} did not end within {MAX_POLLS} polls");
     }
 }

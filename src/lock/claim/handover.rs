@@ -1,13 +1,13 @@
 //! Hands a lock over to the next request of this process, with one command.
 //!
-//! `table/hand_over.rs` chooses the receiver. This file sends the command, and reports its result.
+//! `table/handover.rs` chooses the receiver. This file sends the command, and reports its result.
 
 use super::End;
-use super::clean_up::CleanUp;
+use super::cleanup::Cleanup;
 use crate::clock::Moment;
 use crate::lock::engine::LockContext;
 use crate::lock::outage::MeteredStore;
-use crate::lock::table::{HandOver, Recipient};
+use crate::lock::table::{Handover, Recipient};
 use crate::store::{Owned, Release, StoreError};
 
 /// Tells the request that receives a lock whether the hand-over has worked. It does so when
@@ -15,7 +15,7 @@ use crate::store::{Owned, Release, StoreError};
 struct ResultGuard<'a> {
     context: &'a LockContext,
     receiver: &'a Recipient,
-    result: HandOver,
+    result: Handover,
 }
 
 impl Drop for ResultGuard<'_> {
@@ -24,7 +24,7 @@ impl Drop for ResultGuard<'_> {
         let left = engine.table.handed_over(self.receiver, self.result, engine.clock.now());
         // The receiver's request was dropped while the command was under way.
         if let Some(abandoned) = left.abandoned {
-            CleanUp::new(engine, metrics, abandoned, &self.receiver.options, None).start(End::MaybeStored);
+            Cleanup::new(engine, metrics, abandoned, &self.receiver.options, None).start(End::MaybeStored);
         }
     }
 }
@@ -37,10 +37,10 @@ pub(crate) async fn hand_over(
     receiver: Box<Recipient>,
     sent: Moment,
 ) -> Result<Release, StoreError> {
-    let mut guard = ResultGuard { context, receiver: &receiver, result: HandOver::Unanswered };
+    let mut guard = ResultGuard { context, receiver: &receiver, result: Handover::Unanswered };
     match store.hand_over(owned, &receiver.token, receiver.options.ttl).await {
         Ok(Release::Released) => {
-            guard.result = HandOver::Done { sent };
+            guard.result = Handover::Done { sent };
             drop(guard);
             context.metrics.handed_over();
             context.metrics.log().debug(owned.key, format_args!("lock handed over within this process"));
@@ -48,11 +48,11 @@ pub(crate) async fn hand_over(
         }
         Err(error) if error.is_unresolved() => Err(error),
         Err(_) => {
-            guard.result = HandOver::Refused;
+            guard.result = Handover::Refused;
             store.release(owned).await
         }
         Ok(release) => {
-            guard.result = HandOver::Refused;
+            guard.result = Handover::Refused;
             Ok(release)
         }
     }

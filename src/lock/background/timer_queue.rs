@@ -21,7 +21,7 @@ pub(super) struct EntryId {
 }
 
 #[derive(Debug)]
-pub(super) struct Schedule<T> {
+pub(super) struct TimerQueue<T> {
     entries: BTreeMap<EntryId, T>,
     next_number: NonZeroU64,
     /// When the entry that was inserted last is due.
@@ -30,7 +30,7 @@ pub(super) struct Schedule<T> {
     sleeps_until: Option<Moment>,
 }
 
-impl<T> Schedule<T> {
+impl<T> TimerQueue<T> {
     pub(super) const fn new() -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn entries_are_returned_in_order_when_due() {
-        let mut schedule = Schedule::new();
+        let mut schedule = TimerQueue::new();
         schedule.insert(Moment(20), "b");
         schedule.insert(Moment(10), "a");
         let (removed, _) = schedule.insert(Moment(15), "removed");
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn only_an_entry_due_before_the_end_of_sleep_wakes() {
-        let mut schedule = Schedule::new();
+        let mut schedule = TimerQueue::new();
         assert!(schedule.insert(Moment(20), ()).1, "nothing was scheduled");
         schedule.sleep_until_next(Moment::ORIGIN);
         assert!(!schedule.insert(Moment(20), ()).1);
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn entries_that_come_and_go_wake_once() {
-        let mut schedule = Schedule::new();
+        let mut schedule = TimerQueue::new();
         let mut wakes = 0;
         for now in (0..100).map(Moment) {
             let (id, wakes_now) = schedule.insert(now + Duration::from_nanos(1000), ());

@@ -47,7 +47,7 @@ pub(super) async fn clean_up(
     attempts.dedup_by_key(|sent| sent.link.as_ptr());
     // Send the script as source text. The replies on these connections may never arrive, so the
     // cleanup cannot wait for `NOSCRIPT` and then send the script again.
-    let release = &release.in_full();
+    let release = &release.as_source();
     let answers =
         join_all(attempts.iter().map(|sent| timeout(limit, release_after_attempt(sent, release, limit))))
             .await;

@@ -1,7 +1,7 @@
 //! Chooses the receiver of a hand-over, and gives it the result.
 //!
 //! The giver chooses the first waiter, which is then `Receiving`, sends one command, and reports the
-//! result (`claim/hand_over.rs`). The receiver takes the lock with its next step, without a command.
+//! result (`claim/handover.rs`). The receiver takes the lock with its next step, without a command.
 //!
 //! If the receiver's request is dropped while the command is under way, its claim stays until the
 //! result is known, because a release could overtake the hand-over. If the request is no longer
@@ -25,7 +25,7 @@ pub(crate) struct Recipient {
 
 /// The result of a hand-over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum HandOver {
+pub(crate) enum Handover {
     Done {
         sent: Moment,
     },
@@ -60,7 +60,7 @@ impl<H> KeyQueue<H> {
         if self.is_behind_overdue(next, now) {
             return None;
         }
-        let giver_record = Arc::clone(&self.claims[index].record);
+        let giver_token_state = Arc::clone(&self.claims[index].token_state);
         let claim = &mut self.claims[next];
         let wait = claim.wait.as_mut()?;
         let options = wait.options;
@@ -69,27 +69,27 @@ impl<H> KeyQueue<H> {
         // only then reports the result.
         let longest = options.command_timeout * 2;
         claim.phase = Phase::Receiving;
-        claim.record.begin_hand_over(giver_record, now + longest + options.ttl);
+        claim.token_state.begin_hand_over(giver_token_state, now + longest + options.ttl);
         wait.overdue_at = now + longest;
         let id = ClaimId { key: giver.key.clone(), number: claim.number };
-        Some(Box::new(Recipient { id, token: claim.record.token.clone(), options }))
+        Some(Box::new(Recipient { id, token: claim.token_state.token.clone(), options }))
     }
 
     /// Tells a waiting request whether the previous holder in this process has passed its lock on
     /// to it. If not, the request asks the store itself next.
-    pub(super) fn receive(&mut self, index: usize, result: HandOver, update: &mut Update<'_>) {
+    pub(super) fn receive(&mut self, index: usize, result: Handover, update: &mut Update<'_>) {
         let claim = &mut self.claims[index];
         debug_assert_eq!(claim.phase, Phase::Receiving, "a hand-over has one result");
         claim.start_asking(update);
         let Some(wait) = &mut claim.wait else { return };
         wait.steps_by(update.now);
         match result {
-            HandOver::Done { sent } => wait.handed_over_at = Some(sent),
-            HandOver::Refused => claim.record.not_stored(),
-            HandOver::Unanswered => {}
+            Handover::Done { sent } => wait.handed_over_at = Some(sent),
+            Handover::Refused => claim.token_state.not_stored(),
+            Handover::Unanswered => {}
         }
-        if result != HandOver::Unanswered {
-            update.deferred().records.extend(claim.record.hand_over_answered());
+        if result != Handover::Unanswered {
+            update.deferred().records.extend(claim.token_state.hand_over_answered());
         }
         // Record that the lock is held. Otherwise a new request with no `max_wait` would ask the
         // store itself, and could get the lock before this waiting one.

@@ -21,7 +21,7 @@ use crate::key::LockKey;
 use crate::lock::backoff::Backoff;
 use crate::lock::engine::Engine;
 use crate::lock::outage::{MeteredStore, PROBE_EVERY};
-use crate::lock::table::{Abandoned, AcquireOptions, ClaimId, Presence, TokenRecord, Traces};
+use crate::lock::table::{Abandoned, AcquireOptions, ClaimId, Presence, TokenState, Traces};
 use crate::store::queue::PassOn;
 use crate::store::{Attempt, Owned, Release, StoreError, Unanswered};
 use crate::telemetry::LockMetrics;
@@ -45,11 +45,11 @@ const LONGEST_OUTAGE: Duration = Duration::from_secs(3600);
 
 /// The background job that removes one token from the store. When it is dropped, the token's entry
 /// leaves the table.
-pub(super) struct CleanUp {
+pub(super) struct Cleanup {
     engine: Arc<Engine>,
     metrics: LockMetrics,
     id: ClaimId,
-    record: Arc<TokenRecord>,
+    token_state: Arc<TokenState>,
     /// The request has asked for any place of a limit, and not for one place by its name.
     wants_any_place: bool,
     /// If the lock has to stay held after its work, as for a finished job: until when. See
@@ -65,7 +65,7 @@ pub(super) struct CleanUp {
 /// One try of a clean-up to remove its token from the store. It works with a copy of what was known
 /// about the token when the try began.
 struct Pass<'a> {
-    job: &'a CleanUp,
+    job: &'a Cleanup,
     store: &'a dyn MeteredStore,
     traces: Traces,
     /// When the clean-up stops trying, because everything that it would remove has expired by then.
@@ -76,17 +76,17 @@ struct Pass<'a> {
     stored: Option<Arc<()>>,
 }
 
-impl CleanUp {
+impl Cleanup {
     /// `metrics` can be those of any locker of the engine. They get the name in `options`.
     #[cold]
     pub(super) fn new(
         engine: &Arc<Engine>,
         metrics: &LockMetrics,
-        Abandoned { id, record, wants_any_place }: Abandoned,
+        Abandoned { id, token_state, wants_any_place }: Abandoned,
         options: &AcquireOptions,
         kept_until: Option<Moment>,
     ) -> Self {
-        record.ensure_task(|| engine.shutdown.tasks.token());
+        token_state.ensure_task(|| engine.shutdown.tasks.token());
         Self {
             engine: Arc::clone(engine),
             metrics: if metrics.name() == options.lock {
@@ -95,7 +95,7 @@ impl CleanUp {
                 metrics.renamed(options.lock)
             },
             id,
-            record,
+            token_state,
             wants_any_place,
             kept_until,
             ttl: options.ttl,
@@ -122,7 +122,7 @@ impl CleanUp {
             Box::pin(async move { job.run(&*store, end, started).await })
         });
         if !is_accepted {
-            this.record.end_clean_up(&Traces::default());
+            this.token_state.end_clean_up(&Traces::default());
             this.metrics.clean_up_dropped(this.key());
         }
     }
@@ -132,12 +132,12 @@ impl CleanUp {
     /// attempt ends, the clean-up therefore starts a second try.
     async fn run(&self, store: &dyn MeteredStore, end: End, mut started: Moment) {
         let (traces, result) = loop {
-            let (traces, attempt_ended) = self.record.traces_to_remove();
+            let (traces, attempt_ended) = self.token_state.traces_to_remove();
             let pass = Pass::new(self, store, traces, started);
             tokio::select! {
                 biased;
                 Some(()) = OptionFuture::from(attempt_ended.as_ref().map(|ended| ended.notified())) => {}
-                result = pass.run(end) => if self.record.end_clean_up(&pass.traces) {
+                result = pass.run(end) => if self.token_state.end_clean_up(&pass.traces) {
                     break (pass.traces, result);
                 }
             }
@@ -162,15 +162,15 @@ impl CleanUp {
     }
 }
 
-impl Drop for CleanUp {
+impl Drop for Cleanup {
     fn drop(&mut self) {
         self.report(Presence::Gone);
-        drop(self.record.take_task());
+        drop(self.token_state.take_task());
     }
 }
 
 impl<'a> Pass<'a> {
-    fn new(job: &'a CleanUp, store: &'a dyn MeteredStore, traces: Traces, started: Moment) -> Self {
+    fn new(job: &'a Cleanup, store: &'a dyn MeteredStore, traces: Traces, started: Moment) -> Self {
         let mut give_up = traces.stored_until.get().map_or(started, |until| until.max(started));
         if traces.may_arrive || traces.is_asking {
             give_up = give_up.max(started + job.ttl);
@@ -208,7 +208,7 @@ impl<'a> Pass<'a> {
     }
 
     async fn remove_from(&self, place: &LockKey) -> Result<(), StoreError> {
-        let mut owned = Owned::new(place, &self.job.record.token, self.job.command_timeout);
+        let mut owned = Owned::new(place, &self.job.token_state.token, self.job.command_timeout);
         owned.pass_on = self.store.has_queue().then_some(&PassOn::CLEAN_UP);
         if let Some(giver) = &self.traces.giver {
             // Another request, the giver, has sent a command that hands its lock over to this
@@ -243,7 +243,7 @@ impl<'a> Pass<'a> {
         if self.traces.is_asking {
             return repeated.await.map(|()| true);
         }
-        let unanswered = &self.job.record.unanswered;
+        let unanswered = &self.job.token_state.unanswered;
         // `store.clean_up` sends a release on the connection of the unanswered attempt, so the
         // store executes it after that attempt. Its answer proves that the attempt cannot arrive
         // any more, and saves repeating the release for a whole ttl. So this release gets a long
@@ -286,7 +286,7 @@ impl<'a> Pass<'a> {
             self.job.report(Presence::Lingering);
             let now = self.job.now();
             if now >= *first_answer.get_or_insert(now) + DRAIN_WAITS {
-                drop(self.job.record.take_task());
+                drop(self.job.token_state.take_task());
             }
             if self.gives_up() {
                 return Ok(());
@@ -297,7 +297,7 @@ impl<'a> Pass<'a> {
 
     /// Sends [`give_back`] until the store answers, the error is permanent, or the clean-up gives up.
     async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
-        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.job.record.token.seed());
+        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.job.token_state.token.seed());
         loop {
             let result = match give_back(self.store, owned, kept_until, self.job.now()).await {
                 Ok(Release::Missing) => self.keep_after_expiry(owned, kept_until).await,
@@ -308,7 +308,7 @@ impl<'a> Pass<'a> {
                     self.count_removal(owned, release);
                     return Ok(());
                 }
-                Err(error) if !error.kind().may_heal() || self.gives_up() => return Err(error),
+                Err(error) if !error.kind().is_retryable_release() || self.gives_up() => return Err(error),
                 Err(_) => self.pause(backoff.next_delay()).await,
             }
         }
@@ -333,8 +333,8 @@ impl<'a> Pass<'a> {
     /// removed. The first such removal is logged and counted in the metrics, unless the token was
     /// only waiting in the store's queue.
     fn count_removal(&self, owned: Owned<'_>, release: Release) -> bool {
-        let CleanUp { record, metrics, was_removed, .. } = self.job;
-        let is_removal = release.has_ended_lock() && *owned.token == record.token;
+        let Cleanup { token_state, metrics, was_removed, .. } = self.job;
+        let is_removal = release.has_ended_lock() && *owned.token == token_state.token;
         if is_removal {
             let is_first = !was_removed.swap(true, Ordering::Relaxed);
             if is_first && self.traces.may_hold_lock() {
@@ -349,7 +349,7 @@ impl<'a> Pass<'a> {
     async fn pause(&self, pause: Duration) {
         sleep(pause).await;
         let job = self.job;
-        while job.now() < self.give_up && job.engine.availability.fails_at_once(job.now()).is_some() {
+        while job.now() < self.give_up && job.engine.availability.fails_fast(job.now()).is_some() {
             sleep(PROBE_EVERY).await;
         }
     }
@@ -365,7 +365,7 @@ impl<'a> Pass<'a> {
         let now = self.job.now();
         let are_too_many =
             backlog.is_congested() && (self.stored.is_none() || backlog.has_many_stored_tokens());
-        now >= self.give_up || are_too_many && availability.fails_at_once(now).is_none()
+        now >= self.give_up || are_too_many && availability.fails_fast(now).is_none()
     }
 }
 

@@ -26,7 +26,7 @@ const FREE_WHILE_BUSY: u32 = 1024;
 
 /// Wakes one waiting request when a key that it wants changes in the store. The keys are watched as
 /// long as this exists.
-pub(crate) struct WakeUps {
+pub(crate) struct Wakeups {
     signals: Arc<Signals>,
     places: Vec<Arc<Place>>,
 }
@@ -67,7 +67,7 @@ enum Known {
     Free,
 }
 
-impl WakeUps {
+impl Wakeups {
     pub(crate) fn new(key: &LockKey, token: &OwnerToken, timeout: Duration) -> Self {
         let places = key.places();
         let signals = Arc::new(Signals {
@@ -183,10 +183,10 @@ impl Observer for Place {
         // and the key is read at once.
         let last = std::mem::replace(&mut *self.reported_at.lock(), now);
         if now.since(last) >= PACED_EVERY * 2 {
-            return Pace::AtOnce;
+            return Pace::Immediate;
         }
         match free_reports.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)) {
-            Ok(_) => Pace::AtOnce,
+            Ok(_) => Pace::Immediate,
             Err(_) => Pace::Paced,
         }
     }
@@ -195,7 +195,7 @@ impl Observer for Place {
         let mut state = self.state.lock();
         // The answer to a read can arrive after the watch connection has closed. The state must
         // then stay `Unwatched`. Otherwise the request would rely on reports that no longer come,
-        // and `WakeUps::watch` would skip this key.
+        // and `Wakeups::watch` would skip this key.
         if *state != Known::Unwatched {
             *state = if ownership == Ownership::Free { Known::Free } else { Known::Taken };
         }

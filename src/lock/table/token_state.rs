@@ -15,7 +15,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use crate::clock::{Moment, OptionalMoment};
 use crate::store::{OwnerToken, Unanswered};
 
-pub(crate) struct TokenRecord {
+pub(crate) struct TokenState {
     pub(crate) token: OwnerToken,
     /// The connections that may still deliver an attempt with this token.
     pub(crate) unanswered: Unanswered,
@@ -48,7 +48,7 @@ pub(crate) struct Traces {
     pub(crate) stored_until: OptionalMoment,
     /// The token that was handing its lock over to this one, without an answer. That command can
     /// still succeed as long as the key contains the giver's token.
-    pub(crate) giver: Option<Arc<TokenRecord>>,
+    pub(crate) giver: Option<Arc<TokenState>>,
     /// Who is responsible for the token now. The field is here and not in [`State`], where
     /// alignment would make it cost eight bytes.
     user: User,
@@ -60,7 +60,7 @@ pub(crate) struct Traces {
 enum User {
     #[default]
     Request,
-    CleanUp,
+    Cleanup,
     /// The clean-up has ended. The request, if it still exists, must not use the token again.
     Nobody,
 }
@@ -85,10 +85,10 @@ pub(super) enum Disposal {
     /// No clean-up is needed, because the store cannot have the token. A drain waits for the token
     /// until the caller drops the `TaskTrackerToken` in this variant.
     Nothing(Option<TaskTrackerToken>),
-    StartCleanUp,
+    StartCleanup,
     /// No new clean-up is needed, because one that removes this token from the store is running
     /// already.
-    CleanUpRuns,
+    CleanupRuns,
 }
 
 impl Traces {
@@ -108,7 +108,7 @@ impl Traces {
     }
 }
 
-impl TokenRecord {
+impl TokenState {
     pub(crate) fn new(token: OwnerToken, task: TaskTrackerToken) -> Arc<Self> {
         let state = State { traces: Traces::default(), task: Some(task), attempt_ended: None };
         Arc::new(Self { token, unanswered: Unanswered::new(), state: Mutex::new(state) })
@@ -211,11 +211,11 @@ impl TokenRecord {
     /// job: the clean-up then extends the lock.
     pub(super) fn abandon(&self, is_kept: bool) -> Disposal {
         let mut state = self.state.lock();
-        if state.traces.user == User::CleanUp {
-            Disposal::CleanUpRuns
+        if state.traces.user == User::Cleanup {
+            Disposal::CleanupRuns
         } else if is_kept || state.traces.exist() {
-            state.traces.user = User::CleanUp;
-            Disposal::StartCleanUp
+            state.traces.user = User::Cleanup;
+            Disposal::StartCleanup
         } else {
             state.traces.user = User::Nobody;
             Disposal::Nothing(state.task.take())
