@@ -1,4 +1,4 @@
-//! Runs the fill of a cache.
+//! Runs a *fill*: the user's function that computes a missing cache value.
 
 use std::panic::resume_unwind;
 use std::pin::pin;
@@ -18,8 +18,8 @@ use crate::telemetry::Event;
 /// is the default `max_wait`.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// When this is dropped before the fill has returned, it logs that the fill has panicked or was
-/// dropped.
+/// Logs that the function which fills the cache panicked or was dropped, if this guard is dropped
+/// before that function returns.
 struct Running<'a>(Option<&'a HeldLock>);
 
 impl Drop for Running<'_> {
@@ -36,7 +36,8 @@ fn log(held: &HeldLock, event: Event) {
     held.hold().context().metrics.log().of_key(event, held.key());
 }
 
-/// Runs `fill`, and logs why its waiters may get no value.
+/// Runs `fill`, and logs if it is slow, fails or is dropped, because other callers are waiting for
+/// its value.
 pub(super) async fn reported<T, E>(
     held: &HeldLock,
     fill: impl Future<Output = Result<T, E>>,
@@ -51,8 +52,8 @@ pub(super) async fn reported<T, E>(
         }
     };
     running.0.take();
-    // The error is logged, because only the caller that has started the fill gets it, and that
-    // caller may be gone.
+    // The error is logged, because only the caller that started the fill gets it, and that caller
+    // may be gone.
     result.inspect_err(|_| log(held, Event::FillFailed))
 }
 

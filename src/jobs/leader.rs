@@ -1,4 +1,4 @@
-//! Work that runs on one instance at a time: [`Locker::run_as_leader`].
+//! Leader election, for work that runs on one instance at a time: [`Locker::run_as_leader`].
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
@@ -19,7 +19,7 @@ use crate::telemetry::Event;
 /// store does not report changes of keys. The instance may ask for days, so the interval is not
 /// shorter. It notices a free lock after at most this time.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after an error of the store. During an outage, acquisitions fail at once, so a loop
+/// The pause after a store error. During an outage, acquisitions fail immediately, so a loop
 /// without a pause would spin.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// If a leader's work continues for this long after a shutdown, that is logged: the work probably
@@ -27,8 +27,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 const SLOW_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Runs `work` on one instance at a time. Call it on every instance: the others stand by,
-    /// also while the store is down, and one of them takes over when the leader ends.
+    /// Leader election: runs `work` on one instance at a time. Call it on every instance: the
+    /// others stand by, even while the store is down, and one of them takes over when the leader
+    /// ends.
     ///
     /// ```
     /// use std::time::Duration;
@@ -58,23 +59,25 @@ impl Locker {
     /// | event | effect |
     /// |---|---|
     /// | the lock is lost | `work` is dropped, and called again when this instance leads again |
-    /// | `work` returns, also an error | the lock is released; the result is `Some(output)` |
+    /// | `work` returns, even with an error | the lock is released; the result is `Some(output)` |
     /// | `work` panics | the lock is released; the panic continues in the caller |
     /// | [`drain`](Self::drain) or `shutdown` on the leader | [`Leadership`] reports it; `work` must return |
-    /// | `work` has not returned at the limit of `drain` | it is dropped; the result is `None` |
+    /// | `work` has not returned when `drain` times out | it is dropped; the result is `None` |
     /// | `drain`, `shutdown` or the signal of [`serve_until`](Self::serve_until) on a standby | the result is `None` |
     ///
-    /// After a return or a panic, this instance does not stand by until you call this again. A
-    /// return after the lock was lost counts as a loss, and its output is dropped.
+    /// After a return or a panic, this instance does not stand by until you call this again. If
+    /// `work` returns after the lock was lost, its output is dropped, and the instance stands by as
+    /// after any loss.
     ///
-    /// If the leader is killed, its lock expires after the ttl. The settings `max_wait`,
-    /// `max_hold` and `on_lost` do not apply. Use one [name](Self::with_name) for each key: the
-    /// gauge `tower_lock_leader` and its alert distinguish names, not keys.
+    /// If the leader is killed, its lock expires after the TTL. The settings `max_wait`, `max_hold`
+    /// and `on_lost` do not apply. Use one [name](Self::with_name) for each key: the gauge
+    /// `tower_lock_leader` and its alert distinguish names, not keys.
     ///
     /// # Cancel safety
     ///
     /// Can be dropped at any time: `work` is dropped and the lock is released. Tasks that `work`
     /// has spawned continue, as they do after a loss; keep them in a `JoinSet` to stop them too.
+    #[doc(alias = "leader election")]
     pub async fn run_as_leader<F: Future>(
         &self,
         key: &LockKey,
@@ -87,7 +90,8 @@ impl Locker {
             // waiting, that loop would block its thread.
             yield_now().await;
             let guard = signalled.run_until_cancelled(candidate.stand_by(key)).await?;
-            // The lock and the signal can arrive at the same time.
+            // The shutdown signal may have arrived just as the lock was acquired. Do not start to
+            // lead then.
             if signalled.is_cancelled() {
                 return None;
             }
@@ -108,7 +112,7 @@ impl Locker {
                     }
                     candidate.metrics().log().of_key(Event::Resigned, held.key());
                 }
-                // The result is ignored: if the store does not answer, the background task repeats
+                // The result is ignored: if the store does not answer, the background task retries
                 // the release.
                 let _ = guard.release().await;
                 return Some(output);
@@ -126,8 +130,8 @@ impl Locker {
     }
 
     fn lock_of_leader(&self, key: &LockKey) -> Option<HeldLock> {
-        // The list is copied first. Checking a lock can report its loss, which runs code of the
-        // application, and that must not happen while the list is borrowed.
+        // The list is copied first. Checking a lock can report its loss, which runs application
+        // code, and that must not happen while the list is borrowed.
         let leaders = self.context.engine.leaders.borrow().clone();
         leaders.iter().filter_map(Weak::upgrade).map(HeldLock::new).find(|held| self.holds(held, key))
     }
@@ -168,7 +172,7 @@ impl Locker {
     }
 
     /// Returns a copy of this locker for a leader. It has no `max_hold`, because a leader keeps its
-    /// lock for ever, and it reports the metrics of leaders.
+    /// lock forever, and it reports the metrics of leaders.
     fn candidate(&self) -> Self {
         let mut context = LockContext::clone(&self.context);
         // Removing `max_hold` cannot make valid settings invalid, so the fallback is never used.
@@ -217,7 +221,8 @@ impl Drop for Term {
     }
 }
 
-/// What the work of [`Locker::run_as_leader`] gets: its lock, and notice of a shutdown.
+/// Passed to the work of [`Locker::run_as_leader`]. Provides the leader's lock, and reports a
+/// shutdown.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     held: HeldLock,
@@ -234,7 +239,8 @@ impl Leadership {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }
 
-    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or at once if it was called before.
+    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or immediately if it was
+    /// called before.
     ///
     /// # Cancel safety
     ///

@@ -1,7 +1,8 @@
-//! Work outside of requests: scheduled jobs, leaders, and fills of a cache.
+//! Work outside of requests: scheduled jobs, leader election, and protection from cache stampedes.
+//! The glossary is in `lock/mod.rs`.
 //!
-//! All of them hold ordinary locks, so renewal, loss and clean-up are the same as for a request.
-//! They differ in how they wait. None of them wants the lock for its own sake, so they do not queue
+//! All of them hold ordinary locks, so renewal, loss and cleanup are the same as for a request.
+//! They differ in how they wait. They only need some instance to do the work, so they do not queue
 //! behind each other:
 //!
 //! | | if the lock is held |
@@ -11,10 +12,10 @@
 //! | [`leader`] | the instance waits until the lock is free, and tries again |
 //! | [`single_flight`] | the same, but it first looks the value up |
 //!
-//! So all instances continue at the same time, and `max_waiters` does not apply. A leader has no
-//! metrics for waiting and holding, because it does both for days.
+//! All waiting instances therefore wake up together, and `max_waiters` does not apply. A leader has
+//! no metrics for waiting and holding, because it does both for days.
 
-// The page of `Locker` lists its methods in the order of these modules.
+// Rustdoc lists the methods of `Locker` in the order in which these modules are declared.
 mod scheduled;
 mod run_once;
 mod leader;

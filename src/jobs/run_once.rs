@@ -14,8 +14,9 @@ impl Locker {
     /// Runs `work` unless another instance runs it or has run it less than `at_least` ago. Call it on every instance.
     /// For a periodic job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
-    /// **Use a key that nothing else locks.** If a request holds the lock, the job is skipped too, and the result is `None`. A job
-    /// that must not run beside the requests for an order locks the order in `work`, with [`with_lock`](Self::with_lock).
+    /// **Use a key that nothing else locks.** If a request holds the lock, the job is skipped too,
+    /// and the result is `None`. A job that must not run concurrently with the requests for an
+    /// order locks the order in `work`, with [`with_lock`](Self::with_lock).
     ///
     /// ```
     /// use std::time::Duration;
@@ -37,10 +38,11 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// If `work` returns an error, panics or is dropped, the lock is released at once. An error is logged, without its text. If
-    /// its process is killed, the lock expires after its ttl. Then the next call on any instance runs the job. After a success,
-    /// the lock stays held until `at_least` has passed since it was acquired, see [`HeldLock::hold_at_least`]. An error inside
-    /// `Ok`, as `timeout(limit, job())` returns it, counts as a success.
+    /// If `work` returns an error, panics or is dropped, the lock is released immediately. An error
+    /// is logged, without its text. If its process is killed, the lock expires after its TTL. Then
+    /// the next call on any instance runs the job. After a success, the lock stays held until
+    /// `at_least` has passed since it was acquired, see [`HeldLock::hold_at_least`]. An error
+    /// inside `Ok`, as `timeout(limit, job())` returns it, counts as a success.
     ///
     /// # How long is `at_least`?
     ///
@@ -58,8 +60,9 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// As [`acquire`](Self::acquire), but a lock that is held is not an error. If the store cannot be used, this retries for
-    /// up to `max_wait`. [`AcquireError::Lost`] if the lock was lost and `work` was stopped.
+    /// Same as [`acquire`](Self::acquire), but a lock that is held is not an error. If the store
+    /// cannot be used, this retries for up to `max_wait`. [`AcquireError::Lost`] if the lock was
+    /// lost and `work` was stopped.
     ///
     /// # Cancel safety
     ///
@@ -96,7 +99,7 @@ impl Locker {
             }
             Err(_) => self.metrics().log().of_key(Event::JobFailed, guard.held().key()),
         }
-        // The result is ignored: if the store does not answer, the background task repeats the
+        // The result is ignored: if the store does not answer, the background task retries the
         // release.
         let _ = guard.release().await;
         if result.is_err() {

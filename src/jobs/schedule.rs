@@ -1,4 +1,4 @@
-//! When a job is due: [`Schedule`]. This file only calculates; it reads no clock and sends nothing.
+//! When a job is due: [`Schedule`]. This module is pure computation, without a clock or I/O.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,7 +18,8 @@ const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
 /// even a punctual run would count as missed.
 const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
 pub(super) const DEFAULT_MAX_TRIES: u32 = 10;
-/// How many ticks one search reads. After a long pause, a short period can have billions.
+/// The maximum number of ticks that one search iterates over. After a long pause, a schedule with a
+/// short period can have billions of past ticks.
 const MAX_STEPS: usize = 10_000;
 
 type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
@@ -39,6 +40,7 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 /// # Ok::<_, tower_redis_lock::ConfigError>(())
 /// ```
 #[derive(Clone)]
+#[doc(alias = "cron")]
 pub struct Schedule {
     next_after: Arc<NextAfter>,
     /// Whether the schedule was made by [`Schedule::every`]. Its function is our own, and needs
@@ -51,10 +53,10 @@ pub struct Schedule {
     not_before: Option<WallTime>,
 }
 
-/// Why a schedule has no further tick.
+/// Why a schedule has no more ticks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoTick {
-    /// The schedule has ended: the user's function has returned `None` instead of a next time.
+    /// The schedule ended: the user's function returned `None` instead of a next time.
     Ended,
     /// The function does not give a usable time now. The text says why.
     Broken(&'static str),
@@ -90,7 +92,8 @@ impl Schedule {
             return Err(ConfigError::new("period", "must be 1 ms to 366 days"));
         }
         let schedule = Self::from_fn(move |time| {
-            // With an offset, a test's clock that starts in 1970 asks for an earlier time.
+            // The time can be before 1970 if a test's clock starts at the epoch and the schedule's
+            // offset is subtracted from it.
             if let Some(epoch) = from_1970(Duration::ZERO).filter(|epoch| time < *epoch) {
                 return Some(epoch);
             }
@@ -101,14 +104,14 @@ impl Schedule {
         Ok(Self { is_periodic: true, ..schedule })
     }
 
-    /// Ticks from a function that returns the first tick after the given time, or `None` if there is
-    /// no further one. Use it for cron expressions and time zones, as in the
-    /// [guide](crate::guide::jobs#a-time-of-day).
+    /// Creates a schedule from a function that returns the first tick after the given time, or
+    /// `None` if there are no more ticks. Use it for cron expressions and time zones, as in the
+    /// [guide](crate::guide::jobs#cron-and-time-zones).
     ///
-    /// The function is called often, also with times in the past. It has to give the same ticks on all
-    /// instances, whichever time it is asked for: `|time| Some(time + HOUR)` does not, and is logged as
-    /// an error. So is a function that reads the clock instead of its argument, panics, or returns no
-    /// later time.
+    /// The function is called often, including with times in the past. It has to give the same
+    /// ticks on all instances, whichever time it is asked for: `|time| Some(time + HOUR)` does not,
+    /// and is logged as an error. An error is also logged if the function reads the clock instead
+    /// of its argument, panics, or returns no later time.
     pub fn from_fn(next_after: impl Fn(WallTime) -> Option<WallTime> + Send + Sync + 'static) -> Self {
         Self {
             next_after: Arc::new(next_after),
@@ -127,29 +130,33 @@ impl Schedule {
         Self { offset, ..self }
     }
 
-    /// For how long after its tick a run may start, or be repeated after a failure. Default: an hour.
+    /// For how long after its tick a run may start, or be retried after a failure. Default: an
+    /// hour.
     ///
-    /// This *window* always ends with the next tick. A value below 0.1 s counts as 0.1 s. If the window is
-    /// shorter than a second, a slow store can delay the start of a run until 1 s after its tick.
+    /// This *window* always ends at the next tick at the latest. A value below 0.1 s counts as
+    /// 0.1 s. If the window is shorter than a second, a slow store can delay the start of a run
+    /// until 1 s after its tick.
     ///
-    /// The locks of a run expire after half of the window, if that is less than the ttl, so that a run
-    /// whose process is killed can be repeated. With a value below a minute, a long run therefore
-    /// survives only a shorter outage of the store.
+    /// The locks of a run use half of the window as their TTL, if that is less than the configured
+    /// TTL, so that a run can be retried after its process is killed. With a value below a minute,
+    /// a long run therefore loses its lock sooner during an outage of the store.
     ///
-    /// A killed run is repeated only if its locks expire within the window. The job does not shorten
-    /// the ttl below 3 s, so a window of a few seconds is often too short for that.
+    /// A killed run is repeated only if its locks expire within the window. The job does not
+    /// shorten the TTL below 3 s, so a window of a few seconds is often too short for that.
     #[must_use]
     pub fn start_within(self, start_within: Duration) -> Self {
         Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
     }
 
-    /// How often the work of one tick may start, on all instances together. Default: 10.
+    /// How many times the work of one tick may start, on all instances together. Default: 10.
     ///
-    /// Every start counts, also that of a run which crashes or is stopped by a deployment. With 1, a
-    /// run that has sent half of its e-mails is not repeated. Zero is logged as an error, and counts as 1.
+    /// Every start counts, even if the run crashes or is stopped by a deployment. With 1, a run
+    /// that has sent half of its emails is not repeated. Zero is logged as an error, and counts
+    /// as 1.
     ///
-    /// The store counts the tries of only one tick. If an instance whose clock is ahead has begun the next
-    /// tick, the others assume that theirs has had one try. A limit above 1 can then be exceeded.
+    /// The store counts the tries of only one tick. If an instance whose clock is ahead has begun
+    /// the next tick, the others assume that their own tick has had one try. A limit above 1 can
+    /// then be exceeded.
     ///
     /// After a failure, the job pauses for a tenth of the [window](Self::start_within). If that
     /// leaves no time for `max_tries` tries, the pause is shorter.
@@ -161,8 +168,9 @@ impl Schedule {
     /// Starts a run only while fewer than `max_concurrent` runs of the job's
     /// [name](crate::Locker::with_name) are in progress in this process. Default: no limit.
     ///
-    /// Use it if [many jobs](crate::guide::jobs#a-job-for-each-tenant) share a tick and a resource, such
-    /// as a connection pool. A waiting job holds no lock and uses no try, so another instance can run it.
+    /// Use it if [many jobs](crate::guide::jobs#a-job-for-each-tenant) share a tick and a resource,
+    /// such as a connection pool. A waiting job holds no lock and uses none of its `max_tries`, so
+    /// another instance can run it.
     ///
     /// A tick that is still waiting at the end of [`start_within`](Self::start_within) is missed, and the
     /// log names this limit. The jobs that were last tried longest ago start first.
@@ -174,11 +182,12 @@ impl Schedule {
         Self { max_concurrent: Some(max_concurrent), ..self }
     }
 
-    /// Leaves out the ticks before `time`: they neither run nor count as missed. Default: none.
+    /// Skips the ticks before `time`: they neither run nor count as missed. Default: none.
     ///
-    /// Without it, a new job runs at once if its last tick was less than
-    /// [`start_within`](Self::start_within) ago. Give all instances the same time, such as that at
-    /// which a tenant was last activated. With `SystemTime::now()`, a restart would drop a tick that is due.
+    /// Without it, a new job runs immediately if its last tick was less than
+    /// [`start_within`](Self::start_within) ago. Give all instances the same time, such as the time
+    /// when a tenant was last activated. With `SystemTime::now()`, a restart would drop a tick that
+    /// is due.
     ///
     /// A second call replaces the time. To [change the schedule](crate::guide::jobs#change-a-schedule)
     /// of a tenant's job, pass the later of the two times, as in `activated_at.max(midnight)`.
@@ -267,7 +276,8 @@ impl Schedule {
         ticks.take(MAX_STEPS).take_while(|tick| *tick < end).count()
     }
 
-    /// What is wrong with the function that has returned `tick`, a time after `now`.
+    /// Checks the user's schedule function for common mistakes, and describes the first one found.
+    /// `tick` is what the function returned for `now`.
     pub(super) fn fault(&self, now: WallTime, tick: WallTime) -> Option<&'static str> {
         // A function that reads the clock returns this tick whichever time it is given. When the
         // tick is due, the function returns the next one, so the job would never run.
@@ -281,7 +291,7 @@ impl Schedule {
     }
 }
 
-/// A microsecond is a step that the clocks of all systems can express.
+/// Returns `time` minus one microsecond, a step that every platform's clock can represent.
 pub(super) fn just_before(time: WallTime) -> WallTime {
     time.checked_sub(Duration::from_micros(1)).unwrap_or(time)
 }

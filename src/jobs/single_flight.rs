@@ -1,4 +1,5 @@
-//! One caller fills a cache, and the others wait for its value: [`Locker::single_flight`].
+//! Prevents cache stampedes. One caller fills a cache, and the others wait for its value:
+//! [`Locker::single_flight`].
 
 use std::future::Future;
 use std::time::Duration;
@@ -19,8 +20,9 @@ use crate::telemetry::{AcquisitionOutcome, Details, Event};
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 impl Locker {
-    /// Returns a value from your cache. If it is missing, one caller of all instances runs `fill`,
-    /// and the others wait and then look it up, all at the same time. A hit takes no lock.
+    /// Returns a value from your cache, and prevents a cache stampede. If the value is missing,
+    /// only one caller across all instances runs `fill`, and the others wait and then look it up,
+    /// all at the same time. A hit takes no lock.
     ///
     /// - `look_up` reads the cache, and returns `None` for a miss. It is called several times.
     /// - `fill` computes the value, **stores it where `look_up` finds it**, and returns it.
@@ -50,13 +52,14 @@ impl Locker {
     ///
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
-    /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over at once. If its
-    /// process is killed, that happens when the lock expires. Callers wait for up to `max_wait`, 1 s by
-    /// default. **So choose a `max_wait` above the ttl plus the time of a fill.**
+    /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over
+    /// immediately. If its process is killed, that happens when the lock expires. Callers wait for
+    /// up to `max_wait`, 1 s by default. **So choose a `max_wait` above the TTL plus the time of a
+    /// fill.**
     ///
     /// # Errors
     ///
-    /// The inner error is that of this caller's own `look_up` or `fill`. The outer one is:
+    /// The inner error comes from this caller's own `look_up` or `fill`. The outer one is:
     ///
     /// - [`AcquireError::Contended`] if there is no value after `max_wait`,
     /// - [`AcquireError::QueueFull`] if 10,000 callers of this process wait for the key, or 50,000
@@ -68,6 +71,7 @@ impl Locker {
     /// # Cancel safety
     ///
     /// Can be dropped at any time: `fill` is dropped and the lock is released.
+    #[doc(alias = "singleflight")]
     pub async fn single_flight<T, E, L, F>(
         &self,
         key: &LockKey,
@@ -115,12 +119,14 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// As [`single_flight`](Self::single_flight). After `limit`, or `max_hold` if that is shorter, the fill is dropped,
-    /// and its caller gets [`LostReason::MaxHold`]. A panic of the fill continues in its caller.
+    /// Same as [`single_flight`](Self::single_flight). After `limit`, or `max_hold` if that is
+    /// shorter, the fill is dropped, and its caller gets [`LostReason::MaxHold`]. A panic of the
+    /// fill continues in its caller.
     ///
     /// # Cancel safety
     ///
     /// Can be dropped at any time. A fill that has started continues, and keeps the lock.
+    #[doc(alias = "singleflight")]
     pub async fn single_flight_to_end<T, E, L, F>(
         &self,
         key: &LockKey,
@@ -152,9 +158,9 @@ impl Locker {
             // The future for a cache miss is boxed, so that it does not enlarge the future of every
             // call. Most calls find the value in the cache.
             None => match Box::pin(self.after_miss(key, &mut look_up, fill)).await {
-                // After an error such as a store failure, the value may be in the cache all the
-                // same, so read the cache once more. That is not needed if the lock was busy: the
-                // caller has then just read the cache.
+                // After an error such as a store failure, the value may be in the cache anyway, so
+                // read the cache once more. That is not needed if the lock was busy: the caller has
+                // then just read the cache.
                 Err(error) if !error.is_busy() => look_up().await.ok().flatten().map(Ok).ok_or(error),
                 result => result,
             },
@@ -205,7 +211,7 @@ impl Locker {
             match self.wait_until(give_up, caller.wait(engine, has_waited)).await? {
                 Some(Woken::Filled(announced)) => filled = announced,
                 Some(woken) => {
-                    // During an outage, the attempt fails at once, and reports the error.
+                    // During an outage, the attempt fails immediately, and reports the error.
                     let permit = if let Woken::Permit(permit) = woken { Some(permit) } else { None };
                     let options = self.context.skipping(give_up.since(engine.clock.now()));
                     match self.run_acquisition(key, options).await {
@@ -215,9 +221,9 @@ impl Locker {
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
                     match self.wait_until(until, until_vacant(&self.context, key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
-                        // The wait has ended only because this caller's permit to try the lock has
-                        // expired. Another caller still holds the lock and runs the fill, so wait
-                        // again without reading the cache.
+                        // The wait ended only because this caller's permit to try the lock expired.
+                        // Another caller still holds the lock and runs the fill, so wait again
+                        // without reading the cache.
                         None if until < give_up => continue,
                         None => {}
                     }
@@ -254,7 +260,7 @@ impl Locker {
         Ok(result)
     }
 
-    /// `None` if `event` has not happened by `give_up`.
+    /// Awaits `event`. Returns `None` at the deadline `give_up`, and an error at shutdown.
     async fn wait_until<F: Future>(
         &self,
         give_up: Moment,

@@ -1,9 +1,10 @@
-//! A call that waits for another process to give a lock up: a leader's standby, or a scheduled job.
+//! A standby: a leader candidate or scheduled job that waits for another process to release a lock.
 //!
-//! A standby asks the store so rarely that its connection counts as idle. If that connection is
-//! closed because the server was replaced, the store sees no sign of that, and the standby would take
-//! the lost lock while its holder still works. So **a standby that gets the lock over a newer
-//! connection waits for the start delay,** also without a sign. Other calls are not delayed.
+//! A standby sends commands so rarely that its connection counts as idle, and the store does not
+//! treat a closed idle connection as a sign of a failover. After a failover, the standby could thus
+//! acquire the lost lock while the old holder is still working. To prevent that, **a standby that
+//! acquires the lock on a newer connection always waits for the start delay.** Other calls are not
+//! delayed.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,7 +18,7 @@ pub(super) struct Standby {
     locker: Locker,
     key: LockKey,
     /// When this call first waited for the lock. The store compares that with the age of its
-    /// connections, so it is a time of the system's clock.
+    /// connections, so it is read from the system clock, not the locker's.
     found_held_at: OnceLock<Moment>,
 }
 

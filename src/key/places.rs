@@ -38,6 +38,7 @@ impl LockKey {
     /// [Fencing tokens](crate::HeldLock::fencing_token) do not order the writes of several holders: each place has its own
     /// numbers.
     #[must_use]
+    #[doc(alias = "semaphore")]
     pub fn at_most(mut self, limit: NonZeroU8) -> Self {
         Arc::make_mut(&mut self.0).limit = Some(limit);
         self

@@ -1,7 +1,8 @@
-//! Pauses between attempts: they double up to a limit, and each is cut to a random 10 to 100 %.
+//! Exponential backoff with jitter: the pauses between attempts double up to a limit, and each is
+//! cut to a random 10 to 100 %.
 //!
-//! Random pauses spread waiters with the fewest attempts; see "Exponential Backoff and Jitter", M. Brooker, AWS Architecture
-//! Blog, 2015.
+//! Jitter keeps waiters from retrying in lockstep, so they need fewer attempts; see "Exponential
+//! Backoff and Jitter", M. Brooker, AWS Architecture Blog, 2015.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! What a job needs before a try: a permit to run, a permit to send commands, and its key.
+//! Acquires what a job needs before it can run: a `max_concurrent` permit, a permit to send
+//! commands, and the lock on its key.
 //!
 //! The job takes them in this order, so it holds no lock while it waits for `max_concurrent`. The
 //! exception is a key that requests hold: the job queues for that first, so that other jobs can run.
@@ -18,7 +19,8 @@ use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
 use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
 
-/// The job reads its record once more, and counts the tick as missed unless another instance ran it.
+/// The status when it is too late to start the run. The job then reads its stored record once more,
+/// and counts the tick as missed unless another instance ran it.
 const TOO_LATE: Status = Status::Paused(Duration::ZERO);
 /// A job that waits for `max_concurrent` reads its record this often, to learn of runs on other
 /// instances: if Redis lost its data, the job would repeat a run that it has not seen. With many jobs
@@ -29,7 +31,8 @@ const READ_INTERVAL_PER_JOB: Duration = Duration::from_millis(5);
 pub(super) struct Admitted {
     pub(super) key: LockGuard,
     pub(super) run_permit: Permit,
-    /// `None` if the job has queued for its key.
+    /// The permit to send commands. `None` if the job queued for its key behind requests, which
+    /// needs no permit.
     pub(super) store_permit: Option<Permit>,
 }
 
@@ -38,13 +41,14 @@ impl Job {
         self.max_concurrent.map_or(usize::MAX, |limit| limit.max(1) as usize)
     }
 
-    /// Whether the job's name has more jobs than may run concurrently.
+    /// Whether more jobs share this job's name than `max_concurrent` allows to run concurrently.
     pub(super) fn competes_to_run(&self) -> bool {
         self.group.size() > self.run_limit()
     }
 
-    /// All instances sort the jobs of a tick alike, so each instance soon sees the runs of the others.
-    /// An instance that has not seen a success would repeat the run if Redis lost its data.
+    /// The job's priority for `tick`. All instances put jobs that are due together in the same
+    /// order, so each instance soon sees the runs of the others. An instance that has not seen a
+    /// success would repeat the run if Redis lost its data.
     pub(super) fn priority_for(&self, tick: &Tick) -> Priority {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
         let tiebreak = hasher.hash_one((self.key.as_bytes(), unix_millis(tick.due)));
@@ -52,7 +56,8 @@ impl Job {
         Priority::Due { last_tried: self.record.last_tried().unwrap_or(u64::MAX), tiebreak }
     }
 
-    /// Continues with the job's key and permits, or breaks with the tick's new status. Cancel safe.
+    /// Acquires the job's permits and locks its key. Returns `Break` with the tick's new status if
+    /// the job cannot run now. Cancel safe.
     pub(super) async fn admit(
         &mut self,
         followed: &mut Followed,
@@ -73,7 +78,7 @@ impl Job {
         Continue(Admitted { key: key_or_status(key, followed)?, run_permit, store_permit })
     }
 
-    /// Waits until `max_concurrent` allows a run, but not beyond the tick's window.
+    /// Waits until `max_concurrent` allows a run, or until it is too late to start this tick.
     async fn run_permit(&mut self, followed: &mut Followed) -> ControlFlow<Status, Permit> {
         let limit = self.run_limit();
         if !self.competes_to_run()
@@ -99,15 +104,17 @@ impl Job {
         if let Some(run_permit) = self.group.runs.try_acquire(self.run_limit()) {
             return Continue(Admitted { key, run_permit, store_permit: None });
         }
-        // The requests get the key back while the job waits to run. The job then queues again and keeps
-        // its permit for a short time, or it would never have both the key and the permit.
+        // Release the key, so that requests can use it while the job waits for a `max_concurrent`
+        // permit. The job then holds that permit for a short time while it queues for the key
+        // again, or it would never have both.
         drop(key);
         let run_permit = self.run_permit(followed).await?;
         let key = self.queue_for_key(followed, READ_EVERY).await?;
         Continue(Admitted { key, run_permit, store_permit: None })
     }
 
-    /// Requests hand the key from one to the next, so the job only gets it if it waits among them.
+    /// Queues for the job's key like a request. Requests pass a busy lock directly to the next
+    /// waiter, so a job that only polled would never find it free.
     async fn queue_for_key(
         &mut self,
         followed: &Followed,
@@ -116,8 +123,9 @@ impl Job {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
         // The job is one waiter, and must not be refused because requests have used up `max_waiters`.
         let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
-        // While other jobs may want to queue, this one takes turns with them. A few keys that are held
-        // for hours would otherwise keep all other jobs out of their queues.
+        // Only a few jobs may queue for their keys at a time, so this job leaves its queue after a
+        // while if that limit is reached. A few keys that are held for hours would otherwise keep
+        // all other jobs from queueing.
         let queueing = Arc::clone(&self.group.queueing);
         let turn_ends = async {
             sleep(READ_EVERY).await;
@@ -133,7 +141,8 @@ impl Job {
         }
     }
 
-    /// Returns when another instance has begun a try, so that this one leaves the queue.
+    /// Polls the job's record until another instance has started the job, so that this instance can
+    /// stop waiting.
     async fn until_tried_elsewhere(&mut self, followed: &Followed, read_every: Duration) -> Status {
         loop {
             sleep(read_every).await;

@@ -1,4 +1,5 @@
-//! Follows one tick until it has succeeded on some instance, or its window has closed.
+//! Tracks one tick (a time at which the job is due) until it succeeds on some instance, or it is
+//! too late to start.
 //!
 //! Thousands of jobs can wait here. So the futures that send commands, which are large, are boxed, and
 //! are created only when the job has its permit.
@@ -26,9 +27,9 @@ use crate::lock::{Locker, Permit, Priority};
 use crate::store::StoreError;
 use crate::telemetry::{Details, Event};
 
-/// A job with a short window gets a shorter ttl than its locker, but not less than this. With the
-/// default `command_timeout`, two renewals can time out in each third of this ttl. With a shorter
-/// ttl, a brief stall of Redis would make runs lose their lock.
+/// A job with a short start window gets a shorter TTL than its locker, but not less than this. With
+/// the default `command_timeout`, two renewals can time out in each third of this TTL. With a
+/// shorter TTL, a brief stall of Redis would make runs lose their lock.
 const SHORTEST_TTL: Duration = Duration::from_secs(3);
 const AT_LIMIT: &str = "the job waited for max_concurrent until start_within had passed: raise one of them";
 
@@ -69,8 +70,8 @@ impl Job {
                 self.time_left(&tick).map(|_| Status::Paused(followed.retries.pause))
             });
             let Some(next) = next else { return };
-            // A job keeps its priority only until it has tried once and knows the result. Jobs that poll
-            // would otherwise keep passing those that have not tried yet.
+            // A job keeps its priority only until it has tried once and knows the result. Jobs that
+            // poll would otherwise keep overtaking jobs that have not tried yet.
             if !matches!(
                 (status, next),
                 (Status::Unread, Status::Open) | (Status::Open, Status::HolderUnknown)
@@ -81,8 +82,8 @@ impl Job {
         }
     }
 
-    /// Tries the tick, or waits and then reads its status. Returns `None` if the job has done all that
-    /// it can for the tick.
+    /// Tries to run the job for this tick, or waits and then reads its status. Returns `None` if
+    /// the job has done all that it can for the tick.
     async fn step<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
@@ -130,7 +131,8 @@ impl Job {
             return timeout(limit.min(time_left), vacant).await.is_ok();
         }
         followed.standby.found_held();
-        // Read again before the window closes, or a run that fails elsewhere would not be retried here.
+        // Wake up while there is still time to start the job, so that this instance can retry a run
+        // that failed on another one.
         sleep(limit.min(followed.retries.pause.max(followed.retry_after)).min(time_left)).await;
         false
     }
@@ -142,11 +144,12 @@ impl Job {
             _ => self.group.store_permit(followed.priority).await,
         };
         match Box::pin(self.read_status(followed, permit)).await {
-            // The key can be free for a moment and be taken again before the job asks, so the job
-            // queues for it after any refusal.
+            // No run is in progress, so assume that a request held the key, and queue for it. Even
+            // if the key is free now, another request could take it before the job does.
             Ok(Status::Open) if status == Status::HolderUnknown => Status::HeldByNonJob,
-            // The instance of that try was killed, and its mark expires a little later than its key.
-            // Without a pause, the job would find the key vacant again and again.
+            // The job's key is free, but the run still appears active: its process was killed, and
+            // its per-tick lock (the mark) expires slightly after the key. Pause, or the job would
+            // spin until then.
             Ok(next @ (Status::ThisTickRunning | Status::OtherTickRunning)) if is_vacant => {
                 sleep(
                     followed.retries.poll_interval().min(self.time_left(&followed.tick).unwrap_or_default()),
@@ -155,9 +158,11 @@ impl Job {
                 next
             }
             Ok(next) => next,
-            // The window may close during the outage, but the running try can still succeed.
+            // The store is failing and it is too late to start a run. Do not count the tick as
+            // missed yet, because the run on the other instance can still succeed.
             Err(_) if status == Status::ThisTickRunning && self.time_left(&followed.tick).is_none() => status,
-            // The job must not take a permit from others, only to find its cluster node down.
+            // Other jobs are waiting for a `max_concurrent` permit. Retry later instead of taking
+            // one, because this job's cluster node may be down.
             Err(_) if self.group.runs.has_waiters() => followed.later(),
             // The next attempt to acquire the key finds out whether the store is down, and logs it.
             Err(_) => Status::Open,
@@ -175,7 +180,8 @@ impl Job {
         if !matches!(status, Status::Open | Status::Paused(_)) {
             return Ok(status);
         }
-        // Instances of version 0.1.3 write only the mark.
+        // Also check the per-tick lock (the mark), because instances of version 0.1.3 do not write
+        // the job's record.
         Ok(match self.record.mark(unix_millis(due)).await? {
             MarkState::Free => status,
             MarkState::Held => Status::ThisTickRunning,
@@ -201,25 +207,25 @@ impl Job {
         }
     }
 
-    /// For how long a run of `tick` may still start. `None` if its window has closed.
+    /// How much time is left to start a run of `tick`. `None` if it is too late.
     pub(super) fn time_left(&mut self, tick: &Tick) -> Option<Duration> {
         Some(tick.time_left(self.ticker.now())).filter(|left| !left.is_zero())
     }
 
-    /// Returns a copy of the locker whose ttl is half the window, so that the locks of a killed
-    /// instance expire in time for another try. The ttl is at least `SHORTEST_TTL` and three
-    /// `command_timeout`s, but never longer than the locker's own.
+    /// Returns a copy of the locker whose TTL is half of the tick's start window, so that the locks
+    /// of a killed instance expire in time for another try. The TTL is at least `SHORTEST_TTL` and
+    /// three `command_timeout`s, but never longer than the locker's own.
     fn locker_for(&self, tick: &Tick) -> Locker {
         let settings = self.locker.settings();
         let shortest = SHORTEST_TTL.max(settings.command_timeout() * 3);
-        // If even the shortest ttl outlasts the window, the locks only have to expire before they
-        // block further ticks.
+        // If even the shortest TTL is longer than the start window, a killed run cannot be retried
+        // anyway. Its locks then only have to expire before they block later ticks.
         let span = if tick.window > shortest { tick.window } else { tick.period.unwrap_or(Duration::MAX) };
         let ttl = (span / 2).max(shortest);
         if ttl >= settings.ttl() {
             return self.locker.clone();
         }
-        // The builder rounds the ttl down to whole milliseconds. The ttl can then be less than
+        // The builder rounds the TTL down to whole milliseconds. The TTL can then be less than
         // three `command_timeout`s, which the builder refuses. In that case the job uses the
         // locker's settings unchanged.
         self.locker.with_settings(settings.to_builder().ttl(ttl).build().unwrap_or_else(|_| settings.clone()))

@@ -1,4 +1,4 @@
-//! What one instance knows about the tick that it follows.
+//! The state that one instance keeps while it handles one tick (due time) of a job.
 
 use std::time::Duration;
 
@@ -7,37 +7,37 @@ use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
 use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, ProvisionalLocks};
 
-/// The tick that this instance follows.
+/// The tick (due time) that this instance is trying to run, or whose result it is waiting for.
 pub(super) struct Followed {
     pub(super) tick: Tick,
-    /// The job's locker, with the ttl for this tick.
+    /// The job's locker, with the TTL for this tick.
     pub(super) locker: Locker,
     pub(super) standby: Standby,
     pub(super) retries: RetryPolicy,
     /// The priority of the job's next commands.
     pub(super) priority: Priority,
-    /// The pause after an error of the store, or between two polls of a held key.
+    /// The pause after a store error, or between two polls of a held key.
     pub(super) retry_after: Duration,
     /// The last time that the job wanted to start, `max_concurrent` prevented it.
     pub(super) was_at_limit: bool,
 }
 
-/// What this instance knows about the tick that it follows.
+/// The status of the job's current tick, as far as this instance knows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Status {
-    /// The job has to read its record before its first try.
+    /// The job has to read its record from the store before it tries to run.
     Unread,
-    /// This instance may try now.
+    /// This instance may try to run the job now.
     Open,
-    /// The job's key was held, and the job does not know by what.
+    /// The job's key was locked, and it is not yet known whether a run or another caller holds it.
     HolderUnknown,
-    /// The job's key is held, but by no run. The next try queues for it.
+    /// A request or a manual run holds the job's key, so the job queues for it next.
     HeldByNonJob,
-    /// A try of this tick is running on another instance.
+    /// Another instance is running the job for this tick.
     ThisTickRunning,
-    /// A try of another tick is running.
+    /// The job is running for a different tick.
     OtherTickRunning,
-    /// The job asks again after this time.
+    /// The job reads its status again after this time.
     Paused(Duration),
     Succeeded,
 }

@@ -19,8 +19,8 @@ use crate::key::LockKey;
 use crate::lock::{Engine, JobGroup, Locker, Priority};
 use crate::telemetry::{Details, Event, JobMetrics};
 
-/// The time in which a task that was aborted is dropped. A job that replaces another one with the
-/// same key is reported only if the other one still exists after this time.
+/// How long an aborted task may take to be dropped. A job that replaces another one with the same
+/// key is reported as a duplicate only if the other one still exists after this time.
 const ABORT_GRACE: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
@@ -30,10 +30,11 @@ pub(super) struct Job {
     pub(super) metrics: JobMetrics,
     pub(super) ticker: Ticker,
     pub(super) record: Reconciler,
-    /// Cancelled when no further run may begin.
+    /// Cancelled at shutdown, after which no new run may start.
     pub(super) signalled: CancellationToken,
-    /// The last try of this instance has failed, so it leaves the next tick to the others for a moment.
-    /// With one try for each tick, a broken instance could otherwise lose one tick after the other.
+    /// The last run on this instance failed, so it starts the next tick slightly late to let
+    /// another instance go first. With `max_tries(1)`, a broken instance could otherwise take and
+    /// fail every tick.
     pub(super) has_failed: bool,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
@@ -43,7 +44,7 @@ pub(super) struct Job {
 impl Job {
     pub(super) fn new(locker: Locker, key: &LockKey, schedule: Schedule) -> Self {
         let engine = &locker.context.engine;
-        // The key without its prefix has no limit either. With a limit, runs would overlap.
+        // `without_prefix` also removes an `at_most` limit, which would allow runs to overlap.
         let key = locker.context.prefixed(key).without_prefix();
         let signalled = engine.shutdown.signalled.clone();
         let metrics = JobMetrics::new(
@@ -99,7 +100,8 @@ impl Job {
         }
     }
 
-    /// Enters the job in the list of its engine, and logs mistakes in how it was started.
+    /// Registers the job with its engine, and logs configuration mistakes: a limit of zero, or a
+    /// duplicate key.
     async fn register(&self) -> Registered {
         if self.max_tries == 0 {
             self.metrics.log(Event::ScheduleBroken, &"max_tries is 0, and counts as 1");
@@ -118,10 +120,10 @@ impl Job {
     }
 }
 
-/// Reads the record until it shows the end of every earlier tick: when the job starts, after an
-/// outage, and while a run continues after its window. Without this, the gauges would be outdated
-/// until the next tick, and a run that is killed meanwhile would go unnoticed. If no tick is
-/// `awaited`, the job is about to end, and gives up at an error.
+/// Polls the job's record until it shows the result of every earlier tick. This is needed when the
+/// job starts, after an outage, and while a run continues after its window. Without this, the
+/// gauges would be outdated until the next tick, and a run that is killed meanwhile would go
+/// unnoticed. If no tick is `awaited`, the job is about to end, and gives up at an error.
 async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) {
     let mut pause = POLL_INTERVAL;
     while record.settled().is_none() {

@@ -5,15 +5,16 @@
 //! | key | is | afterwards |
 //! |---|---|---|
 //! | the job's *key* | a lock during each run, so that runs do not overlap | free |
-//! | the *mark* of a tick | a lock during each try of that tick, which shows that the try is alive | after a success, kept as finished |
+//! | the *mark* of a tick | a lock during each try of that tick, which shows that its process is alive | after a success, kept as finished |
 //! | the *record* | the newest success, and the tries of the newest tick | kept for a week after the next tick |
 //!
 //! **A try is counted in the record before its work begins,** so a run that kills its process counts
 //! too. **A tick does not run if the job has succeeded for it, or for a later one,** so a changed
 //! schedule repeats nothing.
 //!
-//! Each instance follows a tick until it has seen how it has ended, so all have the same gauges, and
-//! another one repeats a run that was killed. Version 0.1.3 knows only the key and the marks.
+//! Every instance tracks a tick until it knows the result. All instances therefore export the same
+//! gauges, and any of them can retry a run that was killed. Version 0.1.3 uses only the key and the
+//! marks.
 //!
 //! # The states of a tick on one instance
 //!
@@ -69,9 +70,9 @@ use crate::clock::WallTime;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, Locker};
 
-/// By how much the clocks of the instances may differ. A finished mark is kept for this long after
-/// its window, for an instance whose clock is behind. A record whose tick is further in the future
-/// comes from a wrong clock.
+/// The maximum clock skew between instances. The mark of a successful tick is kept this long after
+/// the tick's window, so that an instance whose clock is behind does not run it again. A record
+/// that is more than this far in the future was written with a wrong clock.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
 impl Locker {
@@ -96,9 +97,9 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// `name` identifies the job on all instances, and is its label `lock` in metrics and logs. Each tick
-    /// runs once, and runs do not overlap. A run holds the key [`LockKey::of_job`]. For a job of each
-    /// tenant, use [`run_on_schedule_for`](Self::run_on_schedule_for).
+    /// `name` identifies the job on all instances, and is its label `lock` in metrics and logs.
+    /// Each tick runs once, and runs do not overlap. A run holds the key [`LockKey::of_job`]. For
+    /// one job per tenant, use [`run_on_schedule_for`](Self::run_on_schedule_for).
     ///
     /// | event | effect |
     /// |---|---|
@@ -106,31 +107,33 @@ impl Locker {
     /// | several ticks were missed | only the newest one runs |
     /// | the schedule is changed | no tick runs that is older than the last success |
     /// | `work` returns an error or panics | that is logged; after [a pause](Schedule::max_tries), it is tried again, on another instance if there is one |
-    /// | the process is killed | another one logs it when the locks have expired, and tries again. After a further crash, it pauses first |
+    /// | the process is killed | another instance logs it when the locks have expired, and tries again. After another crash, it pauses first |
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
     /// | [`max_tries`](Schedule::max_tries) tries have begun | the tick is given up, and counts as missed when `start_within` has passed |
     /// | the signal of [`serve_until`](Self::serve_until) | no run starts; the future ends with the current run |
-    /// | [`drain`](Self::drain) or `shutdown` | the same, and [`Run`] reports it. `serve_until` drains at most a tenth of its limit after the signal |
-    /// | the schedule has no further tick | the future ends |
+    /// | [`drain`](Self::drain) or `shutdown` | the same, and [`Run`] reports it. `serve_until` drains within a tenth of its timeout after the signal |
+    /// | the schedule has no more ticks | the future ends |
     ///
-    /// The *window* of a tick is `start_within`, or the time until the next tick if that is shorter. The
-    /// locks of a killed process expire after half of the window, or after the ttl if that is shorter.
-    /// The job never shortens the ttl below 3 s or three `command_timeout`s. If the window is no longer than
-    /// that, a killed run is not repeated, and its locks expire after half of the period instead.
+    /// The *window* of a tick is `start_within`, or the time until the next tick if that is
+    /// shorter. The locks of a killed process expire after half of the window, or after the TTL if
+    /// that is shorter. The job never shortens the TTL below 3 s or three `command_timeout`s. If
+    /// the window is no longer than that, a killed run is not repeated, and its locks expire after
+    /// half of the period instead.
     ///
-    /// A run holds two locks, the key and a mark of its tick, so the log of a drain or of a loss has two
-    /// lines for it.
+    /// A run holds two locks: the job's key, and a lock for its tick. A drain or a loss therefore
+    /// logs two lines for one run.
     ///
     /// A run that hangs prevents all later ones. To limit it, set
     /// [`max_hold`](crate::LockSettingsBuilder::max_hold), which counts as a failure.
     ///
     /// # When a tick can run twice
     ///
-    /// - A run is interrupted, by a crash, a loss of its lock or the limit of a drain. It starts again,
-    ///   unless `max_tries` is 1.
+    /// - A run is interrupted, by a crash, a loss of its lock or a drain that times out. It starts
+    ///   again, unless `max_tries` is 1.
     /// - Redis loses its data during a run or at its end, or cannot be reached then.
-    /// - Redis loses its data after a run, and an instance comes to the tick only then, within
-    ///   `start_within`: it has just started, was paused, had other jobs to run first, or its clock is behind.
+    /// - Redis loses its data after a run, and an instance reaches the tick only then, within
+    ///   `start_within`: it has just started, was paused, had other jobs to run first, or its clock
+    ///   is behind.
     /// - The clocks of two instances differ by more than 5 minutes.
     ///
     /// If a second run costs money, also record [`Run::due`] in the transaction of the work.
@@ -140,6 +143,7 @@ impl Locker {
     /// Can be dropped at any time: `work` is dropped and its locks are released. The job then has no
     /// deadline in the metrics of this process. Other instances treat a dropped run as a crash.
     #[must_use = "the job runs only while this future is polled: pass it to `tokio::spawn`"]
+    #[doc(alias = "cron")]
     pub fn run_on_schedule<W, F, E>(
         &self,
         name: &'static str,
@@ -174,22 +178,26 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// Each run holds `key`, so a run by hand or a request that takes it never overlaps with a run. Such
-    /// users delay a tick, and the job waits its turn among them. A [limit](LockKey::at_most) of the key
-    /// is ignored: a run holds only the first place, so it does not exclude requests that use the limit.
+    /// Each run holds `key`, so a manual run or a request that takes it never overlaps with a run.
+    /// Such callers delay a tick, and the job waits its turn among them. A
+    /// [limit](LockKey::at_most) of the key is ignored: a run holds only the first place (permit),
+    /// so it does not exclude requests that use the limit.
     ///
     /// The label `lock` in metrics and logs is the [name](Self::with_name) of this locker. Choose one that
     /// no route has. All keys of a name share its series: the gauges show the key with the earliest
     /// deadline, and log lines have the [digest](Self::shown_key) of the key.
     ///
-    /// Only a few dozen jobs of a name send commands concurrently, so thousands with the same tick start
-    /// a little late, and requests are not refused. [`Schedule::max_concurrent`] limits their work too.
+    /// Only a few dozen jobs with the same name send commands concurrently, so thousands with the
+    /// same tick start a little late, and requests are not refused. [`Schedule::max_concurrent`]
+    /// limits their work too.
     ///
-    /// Two jobs with the same key take each other's ticks. On one locker, that is logged as an error.
+    /// Two jobs with the same key count as one job, so a run of one can make the other skip its
+    /// tick. On one locker, that is logged as an error.
     ///
     /// # Cancel safety
     ///
-    /// As [`run_on_schedule`](Self::run_on_schedule). To remove a job, drop or abort it on every instance.
+    /// Same as [`run_on_schedule`](Self::run_on_schedule). To remove a job, drop or abort it on
+    /// every instance.
     #[must_use = "the job runs only while this future is polled: pass it to `tokio::spawn`"]
     pub fn run_on_schedule_for<W, F, E>(
         &self,
@@ -202,13 +210,14 @@ impl Locker {
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        // The error becomes text at once, so that neither it nor its type has to be `Send`.
+        // The error becomes text immediately, so that neither it nor its type has to be `Send`.
         let work = move |run| work(run).map(|result| result.map_err(|error| describe(&error.into())));
         Job::new(self.clone(), key, schedule).run(work)
     }
 }
 
-/// What the work of [`Locker::run_on_schedule`] gets: its tick, its lock, and notice of a shutdown.
+/// Passed to the work of [`Locker::run_on_schedule`]. Provides the run's due time and lock, and
+/// reports a shutdown.
 #[derive(Clone, Debug)]
 pub struct Run {
     due: WallTime,
@@ -216,7 +225,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// The tick that this run is for. It is the same on all instances, also if the run is late or repeated.
+    /// The tick that this run is for. It is the same on all instances, even if the run is late or
+    /// repeated.
     pub fn due(&self) -> WallTime {
         self.due
     }
@@ -232,7 +242,8 @@ impl Run {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }
 
-    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or at once if it was called before.
+    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or immediately if it was
+    /// called before.
     ///
     /// # Cancel safety
     ///

@@ -1,4 +1,4 @@
-//! When this instance may start the next try of a tick. This file only calculates.
+//! Computes when this instance may retry a job's tick. This module does no I/O.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest time between two reads of the record while another instance runs the job. The end of
 /// the run usually frees the job's key, but other users of the key can take it immediately.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
-/// However high `max_tries` is, a failing job pauses for this long, or for a tenth of its window.
+/// The shortest pause between retries, however high `max_tries` is. If a tenth of the start window
+/// is shorter, that is the minimum instead.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
-/// The instance whose try has failed waits a tenth longer than the others, so that one of them gets
-/// the next try: the cause may be its own, such as a full disk. The lower limit of that time covers a
-/// few round trips, and the upper one keeps the last try of a single instance within the window.
+/// The instance whose try failed waits 10 % longer than the others, so that one of them gets the
+/// next try: the cause may be local, such as a full disk. The lower limit of that time covers a few
+/// round trips, and the upper one keeps the last try of a single instance within the window.
 const MIN_EXTRA_DELAY: Duration = Duration::from_millis(25);
 const MAX_EXTRA_DELAY: Duration = Duration::from_secs(2);
 
@@ -24,7 +25,7 @@ pub(super) struct RetryPolicy {
     max_tries: u32,
     /// How long all instances wait after a failure.
     pub(super) pause: Duration,
-    /// The last try of this instance. It limits the tries also if the store loses the record.
+    /// This instance's last try. It enforces `max_tries` even if the store loses the job's record.
     own: Option<OwnTry>,
 }
 
@@ -41,7 +42,7 @@ impl RetryPolicy {
         Self { tick: unix_millis(tick.due), max_tries: max_tries.max(1), pause, own: None }
     }
 
-    /// The pause between two questions to the store, while it fails or reports no changes.
+    /// The polling interval while the store is failing, or if it does not report key changes.
     pub(super) fn poll_interval(&self) -> Duration {
         self.pause.clamp(MIN_EXTRA_DELAY, POLL_INTERVAL)
     }
@@ -52,14 +53,15 @@ impl RetryPolicy {
         Duration::from_millis(jobs as u64).min(self.pause).clamp(self.poll_interval(), READ_EVERY)
     }
 
-    /// How much longer than the others this instance waits after its own try has failed.
+    /// How much longer than the others this instance waits after its own try failed.
     pub(super) fn extra_delay(&self) -> Duration {
         (self.pause / 10).clamp(MIN_EXTRA_DELAY, MAX_EXTRA_DELAY)
     }
 
     /// The number of tries that have begun on all instances.
     pub(super) fn count(&self, record: Option<Record>) -> u32 {
-        // If a later tick has replaced the count of this one, assume that this one had a try too.
+        // The record counts only the tries of the newest tick. If that is a later tick, assume that
+        // ours was tried once.
         let recorded =
             record.map_or(0, |record| if record.tick > self.tick { 1 } else { record.tries_of(self.tick) });
         recorded.max(self.own.map_or(0, |own| own.number))
@@ -69,19 +71,20 @@ impl RetryPolicy {
         number >= self.max_tries
     }
 
-    /// Notes that the try `number` of this instance has ended at `now`, without a success.
+    /// Notes that the try `number` of this instance ended at `now`, without a success.
     pub(super) fn ended(&mut self, number: u32, state: TryState, now: Moment) {
         let pause = if state == TryState::Stopped { self.poll_interval() } else { self.pause };
         self.own = Some(OwnTry { number, pauses_until: now + pause });
     }
 
-    /// How long this instance has to wait before the next try, if `record` was written `age` ago and
-    /// no try is running. `Duration::MAX` if the tick gets no further try.
+    /// How long this instance has to wait before the next try, if `record` was written `age` ago
+    /// and no try is running. `Duration::MAX` if the tick must not be tried again.
     pub(super) fn wait(&self, record: Option<Record>, age: Duration, clock: &Clock) -> Duration {
         let count = self.count(record);
-        // Only the newest tick runs, because two ticks would keep resetting each other's tries. But a
-        // later tick that is not due here comes from a clock that is ahead. If the work always fails on
-        // that instance, the job would never run, so this instance may try if it has not tried yet.
+        // Only the newest tick runs, because two ticks would keep resetting each other's tries. But
+        // a later tick that is not yet due by the local clock comes from a clock that is ahead. If
+        // the work always fails on that instance, the job would never run, so this instance may try
+        // if it has not tried yet.
         let is_superseded = record.is_some_and(|record| {
             record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(clock.wall_time()))
         });
@@ -90,13 +93,13 @@ impl RetryPolicy {
         }
         let pause = match record.filter(|record| record.tick == self.tick) {
             Some(Record { state: TryState::Failed, .. }) => self.pause,
-            // One crash is usually a machine that has died. After a second one, the work itself
+            // One crash is usually a machine that died. After a second one, the work itself
             // probably kills its process, and would kill one instance after the other.
             Some(Record { state: TryState::Crashed, crashes: 2.., .. }) => self.pause,
             _ => Duration::ZERO,
         };
         let Some(own) = self.own else { return pause.saturating_sub(age) };
-        // The more recently an instance has tried, the longer it waits, so all take turns.
+        // The more recently an instance tried, the longer it waits, so all take turns.
         let extra_delay = self.extra_delay() / (count - own.number + 1);
         let by_record =
             if record.is_some() { (pause + extra_delay).saturating_sub(age) } else { Duration::ZERO };

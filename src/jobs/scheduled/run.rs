@@ -1,8 +1,8 @@
-//! One try of a tick: takes the mark, counts the try, runs the work, and records its
-//! end.
+//! One try to run a job: acquires the per-tick lock (the *mark*), counts the try in the job's
+//! record, runs the work, and stores the result.
 //!
-//! Before and after the work, the locks are [`ProvisionalLocks`]. If the job's runtime is blocked then, they
-//! are taken back, so that the other instances can continue.
+//! Before and after the work, the locks are [`ProvisionalLocks`]. If the job's runtime is blocked
+//! then, the background task releases them, so that the other instances can continue.
 
 use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -26,13 +26,15 @@ use crate::jobs::schedule::Tick;
 use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, ProvisionalLocks};
 use crate::telemetry::{Details, Event, RunOutcome};
 
-/// The indexes of the two locks of a try.
+/// The indexes of the job's key and of the per-tick lock (the mark) in `ProvisionalLocks`.
 const KEY: usize = 0;
 const MARK: usize = 1;
-/// A try that begins within a shorter window may start its run until this long after its tick. The
-/// commands before a run would otherwise use up the window, and on a distant store no tick would run.
+/// Even if the start window is shorter, a try that began in time may start its work up to this long
+/// after the tick. Otherwise the commands before a run could use up the window, and with a
+/// high-latency store the job would never run.
 const MIN_START_WINDOW: Duration = Duration::from_secs(1);
-/// The runs of a job with a shorter period are logged at `debug`, because they would fill the log.
+/// The runs of a job with a period shorter than this are logged at `debug`, because they would fill
+/// the log.
 const FREQUENT: Duration = Duration::from_secs(60);
 
 /// When the work of a tick may start. The shutdown signal closes the window early.
@@ -48,7 +50,7 @@ impl StartWindow {
     }
 }
 
-/// How work ended that was not stopped. The text is for the log.
+/// The result of work that ended by itself instead of being stopped. The text is for the log.
 enum WorkEnd {
     Success,
     Error(String),
@@ -56,7 +58,7 @@ enum WorkEnd {
 }
 
 impl Job {
-    /// Runs the work, if no other instance does or has done so.
+    /// Runs the work for this tick, unless another instance is running it or has completed it.
     pub(super) async fn try_tick<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
@@ -79,7 +81,8 @@ impl Job {
         let Ok([key, mark]) = <[KeptLock; 2]>::try_from(locks) else {
             return followed.later();
         };
-        // The store may have been slow, or the runtime blocked for a moment.
+        // Check the deadline and both locks again, because the store may have been slow or the
+        // runtime briefly blocked.
         let status =
             if self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held() {
                 self.run_work(followed, number, [key.held(), mark.held()], work).await
@@ -104,8 +107,8 @@ impl Job {
         }
     }
 
-    /// Takes the mark and counts the try, while the job's `key` is held. Continues with the number of
-    /// the try, or breaks with the status that rules a try out.
+    /// Acquires the per-tick lock (the mark) and counts the try, while the job's `key` is held.
+    /// Returns `Continue` with the number of the try, or `Break` with the status that prevents it.
     async fn begin(
         &mut self,
         followed: &Followed,
@@ -114,7 +117,8 @@ impl Job {
     ) -> ControlFlow<Status, u32> {
         let (due, window) = (followed.tick.due, self.start_window(&followed.tick));
         let tick = unix_millis(due);
-        // The record has usually not changed since the last tick. If it has, counting the try fails.
+        // Use the cached record to save a read: it rarely changes between ticks. If it did change,
+        // the compare-and-swap in `count_try` fails, and the loop reads it again.
         let is_open = |version: &_| self.status_by(version, followed) == Status::Open;
         let mut known = self.record.settled().cloned().filter(is_open);
         for _ in 0..2 {
@@ -155,7 +159,8 @@ impl Job {
         Break(followed.later())
     }
 
-    /// Runs the work under the job's key and the mark, and notes, counts and logs how it has ended.
+    /// Runs the work under both of the job's locks, and reports the result to the reconciler, the
+    /// metrics and the log.
     async fn run_work<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
@@ -171,7 +176,7 @@ impl Job {
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let run = Run { due: tick.due, held: key.clone() };
-        // The call is inside the future, because it can panic too.
+        // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
         let work = async move {
             AssertUnwindSafe(work)
@@ -233,16 +238,17 @@ impl Job {
         followed.later()
     }
 
-    /// Thousands of runs can end together, so their last commands need a permit too. The wait ends with
-    /// the drain, or a store that hangs would keep the process alive for minutes.
+    /// Thousands of runs can end together, so their last commands need a permit too. The wait is
+    /// cancelled when a drain ends or times out, or a store that hangs would keep the process alive
+    /// for minutes.
     async fn permit_to_finish(&self) -> Option<Permit> {
         let closed = &self.locker.context.engine.shutdown.closed;
         closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
     }
 
-    /// Writes the record, and then releases the mark and the key. In this order, no instance finds a
-    /// running try without its mark, or a free key before the result. Returns whether the store had
-    /// lost the mark.
+    /// Writes the result to the record, and then releases the per-tick lock (the mark) and the
+    /// job's key. In any other order, another instance could mistake the run for a crash, or find
+    /// the key free before the result is stored. Returns whether the store had lost the mark.
     async fn finish(&mut self, locks: &ProvisionalLocks) -> bool {
         let finish = async {
             let _permit = self.permit_to_finish().await;
@@ -252,7 +258,7 @@ impl Job {
                 has_lost_mark = matches!(mark.release().await, Err(LockError::Lost(_)));
             }
             if let Some(key) = locks.take([KEY]).pop() {
-                // If the store does not answer, the background task repeats the release.
+                // If the store does not answer, the background task retries the release.
                 let _ = key.release().await;
             }
             has_lost_mark
@@ -260,7 +266,8 @@ impl Job {
         locks.while_polled(finish).await.unwrap_or(false)
     }
 
-    /// Writes the mark of a tick that has succeeded again, or instances of version 0.1.3 would repeat it.
+    /// Restores the lost mark (per-tick lock) of a successful tick. Instances of version 0.1.3
+    /// check only the mark, and would run the tick again.
     async fn mark_again(&mut self, followed: &Followed) {
         let _permit = self.permit_to_finish().await;
         let context = &followed.locker.context;
@@ -274,8 +281,9 @@ impl Job {
     }
 }
 
-/// Keeps the mark as finished after its release, until no instance can start its tick any more. If the
-/// job is dropped now or the store does not answer, the background task finishes the mark.
+/// Keeps the per-tick lock (the mark) in the store as proof of success, until no instance can start
+/// that tick any more. If the job is dropped now or the store does not answer, the background task
+/// completes the write.
 fn keep_mark(mark: &HeldLock, time_left: Option<Duration>) {
     let held_for = mark.hold().context().engine.clock.now().since(mark.hold().starts_at());
     mark.hold_at_least(held_for + time_left.unwrap_or_default() + CLOCK_DIFFERENCE);

@@ -10,7 +10,8 @@ use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 
 /// A timer ignores changes of the wall clock and a suspended machine, so the clock is read this often.
 const READ_EVERY: Duration = Duration::from_secs(1);
-/// The wall clock counts as set if it has moved this much more or less than the monotonic clock.
+/// The wall clock is assumed to have been adjusted if it moved this much more or less than the
+/// monotonic clock.
 const SET_BY: Duration = Duration::from_secs(1);
 /// After the wall clock was set back, the job pauses until the clock has passed the last handled
 /// tick, so that no tick runs twice. If that tick is more than this far in the future, we assume
@@ -60,7 +61,7 @@ impl Ticker {
         }
     }
 
-    /// Reads the wall clock, and logs it if that was set since the last call.
+    /// Reads the wall clock, and logs if the clock was adjusted since the last call.
     pub(super) fn now(&mut self) -> WallTime {
         let (wall, monotonic) = (self.clock.wall_time(), self.clock.now());
         let unobserved = monotonic.since(self.read.1);
@@ -74,7 +75,8 @@ impl Ticker {
             self.metrics.log(Event::ClockSet, &format_args!("{direction} by {distance:.1?}"));
         }
         if self.handled.duration_since(wall).is_ok_and(|ahead| ahead > LONGEST_CATCH_UP) {
-            // The clock may have been corrected just after the last reading, so the ticks since count.
+            // The clock may have been corrected right after the previous reading, so treat the
+            // ticks since that reading as not yet handled.
             self.handled = wall.checked_sub(unobserved).unwrap_or(wall);
             self.started = self.started.min(self.handled);
         }
@@ -110,13 +112,13 @@ impl Ticker {
         }
     }
 
-    /// Takes back a tick that is no longer due, because the clock was set back before the tick
+    /// Requeues a tick that is no longer due, because the clock was set back before the tick
     /// succeeded. [`next`](Self::next) returns it again when its time comes.
     pub(super) fn put_back(&mut self, tick: &Tick) {
         self.handled = self.handled.min(just_before(tick.due));
     }
 
-    /// Counts the ticks that have passed while this process was in a run or paused.
+    /// Counts as missed the ticks that passed while this process was running the job or was paused.
     fn count_missed_before(&mut self, end: WallTime) {
         let start = self.handled.max(self.started);
         let missed = self.schedule.count_between(start, end);

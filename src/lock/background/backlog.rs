@@ -1,4 +1,5 @@
-//! Releases and clean-ups that no request waits for.
+//! The queue of background actions: releases and cleanups that run without a request waiting for
+//! them.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -15,42 +16,42 @@ use tokio::time::timeout;
 use super::task_set::{CONGESTED, TaskSet};
 use crate::lock::outage::MeteredStore;
 
-/// How many jobs run at a time. The number is limited, so that the clean-ups of many dropped
+/// How many actions run at a time. The number is limited, so that the cleanups of many dropped
 /// requests do not delay renewals.
 const MAX_RUNNING: usize = 256;
-/// A job that takes longer than this continues, but no longer counts against the limit of running
-/// jobs, see [`TaskSet`]. A healthy server answers within this time, even from another region, so
-/// such a job probably waits for a dead one.
+/// An action that takes longer than this continues, but no longer counts against the limit of
+/// running actions, see [`TaskSet`]. A healthy server answers within this time, even from another
+/// region, so such an action probably waits for a dead one.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
-/// How many jobs may wait, which needs about 50 MB. Further ones are dropped, and the locks that
-/// they would have released expire with their ttl.
+/// The maximum number of queued actions, which need about 50 MB. Additional actions are dropped,
+/// and the locks that they would have released expire after their TTL.
 const MAX_WAITING: usize = 100_000;
-/// When this many background jobs wait, new acquisitions pause before they ask the store. Each
-/// request that is cancelled after it has asked the store can add one more job. With the pause,
-/// clients that cancel their requests at once do so before that point, and add none.
+/// When this many actions are queued, new acquisitions pause before they contact the store. This is
+/// backpressure: a request that is cancelled after it sent a command can queue one more cleanup,
+/// but a request that is cancelled during the pause queues none.
 const CROWDED: usize = 1_000;
-/// For how long an acquisition pauses at most while the backlog is crowded: half of the default
-/// `max_wait`.
+/// The longest time that an acquisition pauses while too many actions are queued: half of the
+/// default `max_wait`.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Creates the future of a background job. If the runtime ends before that future does, this is
-/// called again, so that another runtime finishes the job.
+/// Creates the future of a background action. If the runtime ends before that future does, this is
+/// called again, so that another runtime finishes the action.
 type Action = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 type UrgentJob = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 pub(crate) struct Backlog {
-    /// The store's handle for these jobs. It has a connection that renewals do not use.
+    /// The store's handle for these actions. It has a connection that renewals do not use.
     store: Arc<dyn MeteredStore>,
     waiting: Arc<Mutex<VecDeque<Action>>>,
     urgent: Mutex<Vec<UrgentJob>>,
     is_crowded: AtomicBool,
-    /// Whether thousands of jobs wait for a server that does not answer, see
+    /// Whether thousands of actions wait for a server that does not answer, see
     /// [`TaskSet::is_congested`].
     is_congested: AtomicBool,
-    /// Counts the running clean-ups whose token is known to be in the store. Each of them holds a
+    /// Counts the running cleanups whose token is known to be in the store. Each of them holds a
     /// clone of this `Arc`.
     stored_tokens: Arc<()>,
-    /// Wakes the acquisitions that have paused because too many background jobs were waiting.
+    /// Wakes the acquisitions that paused because too many background actions were waiting.
     relieved: Notify,
 }
 
@@ -67,7 +68,8 @@ impl Backlog {
         }
     }
 
-    /// Returns `false` if too many jobs wait. Then the job is dropped, after the mutex was unlocked.
+    /// Queues an action. If the queue is full, this unlocks the mutex, drops the action and returns
+    /// `false`.
     pub(super) fn push(&self, action: Action) -> bool {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= MAX_WAITING {
@@ -81,7 +83,8 @@ impl Backlog {
         true
     }
 
-    /// Adds a job that starts at once, and does not count against the limit of running jobs.
+    /// Adds an action that starts immediately, and does not count against the limit of running
+    /// actions.
     pub(super) fn push_urgent(&self, action: UrgentJob) {
         self.urgent.lock().push(action);
     }
@@ -98,8 +101,8 @@ impl Backlog {
                 let mut waiting = self.waiting.lock();
                 (waiting.pop_front(), waiting.len())
             };
-            // Acquisitions continue only when half of the jobs are gone. With one threshold, they
-            // would pause and continue again with each job.
+            // Resume acquisitions only when the queue has shrunk to half of the threshold. With a
+            // single threshold, they would pause and resume with every action.
             if left < CROWDED / 2 && self.is_crowded.load(Ordering::Relaxed) {
                 self.is_crowded.store(false, Ordering::Relaxed);
                 self.relieved.notify_waiters();
@@ -108,38 +111,38 @@ impl Backlog {
             let work = AssertUnwindSafe(action(Arc::clone(&self.store)));
             let mut started = Started { action: Some(action), waiting: Arc::clone(&self.waiting) };
             running.start(Box::pin(async move {
-                // A job that panics, for example in a metrics recorder, counts as ended, and is not
-                // put back.
+                // An action that panics, for example in a metrics recorder, counts as ended, and is
+                // not requeued.
                 let _ = work.catch_unwind().await;
                 started.end();
             }));
         }
     }
 
-    /// Whether so many jobs wait for a server that does not answer that they may soon delay others.
+    /// Whether actions that are stuck on an unresponsive server are close to delaying other
+    /// actions.
     pub(crate) fn is_congested(&self) -> bool {
         self.is_congested.load(Ordering::Relaxed)
     }
 
-    /// Counts one clean-up of a token that is known to be in the store, until the result is
-    /// dropped.
+    /// Counts one cleanup of a token that is known to be in the store, until the result is dropped.
     pub(crate) fn count_stored_token(&self) -> Arc<()> {
         Arc::clone(&self.stored_tokens)
     }
 
-    /// Whether thousands of running clean-ups have a token that is probably in the store. These
-    /// clean-ups give up last when the backlog is congested: only if this is true, because stopping
-    /// all others would then not be enough.
+    /// Whether thousands of running cleanups are removing a token that is probably in the store.
+    /// Under overload, such cleanups give up only if this is true, because stopping all other
+    /// cleanups would then not be enough.
     pub(crate) fn has_many_stored_tokens(&self) -> bool {
         Arc::strong_count(&self.stored_tokens) > CONGESTED
     }
 
-    /// Whether so many jobs wait that new acquisitions have to pause.
+    /// Whether so many actions wait that new acquisitions have to pause.
     pub(crate) fn is_crowded(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed)
     }
 
-    /// Waits until fewer jobs wait, for at most [`LONGEST_PAUSE`].
+    /// Waits until the queue of actions has shrunk, for at most [`LONGEST_PAUSE`].
     pub(crate) async fn until_relieved(&self) {
         let relieved = self.relieved.notified();
         if self.is_crowded() {
@@ -152,7 +155,8 @@ impl Backlog {
     }
 }
 
-/// Puts a job back if it is dropped with its runtime, so that another runtime continues.
+/// Requeues an unfinished action when its runtime shuts down, so that another runtime can finish
+/// it.
 struct Started {
     action: Option<Action>,
     waiting: Arc<Mutex<VecDeque<Action>>>,

@@ -1,11 +1,13 @@
-//! Background work: renews held locks, releases dropped ones, and watches keys.
+//! The background task: renews held locks, releases dropped ones, and watches keys.
 //!
-//! By default this runs on a thread of its own, with a small runtime and connections of its own, so a handler that blocks
-//! all threads of the application's runtime does not stop renewal. Its work is: [`Scheduled`] work that is
-//! due at some time, jobs in the [`Backlog`], and [`Observer`]s of keys. They can come from any thread, also without a runtime.
+//! By default, the task has its own thread, runtime and connections, so renewals continue even if
+//! handlers block all of the application's threads. The task runs [`Scheduled`] work from its timer
+//! queue, runs the actions in the [`Backlog`], and watches keys for [`Observer`]s. Any thread can
+//! submit work, even without a runtime.
 //!
-//! Renewals come first: jobs run in limited numbers and on another connection. A panic in foreign code, such as a metrics
-//! recorder or a log subscriber, ends only the piece of work in which it happens.
+//! Renewals come first: actions run in limited numbers and on another connection. A panic in
+//! application code, such as a metrics recorder or a log subscriber, ends only the piece of work in
+//! which it happens.
 
 mod backlog;
 mod observer;
@@ -42,15 +44,16 @@ use crate::log;
 use crate::store::{Recheck, ServerMonitor};
 use crate::telemetry::StoreMetrics;
 
-/// Where background work runs.
+/// Where the background task runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "watchdog")]
 pub enum KeeperMode {
-    /// On a thread of its own, with its own runtime and its own connections. The default.
+    /// On its own thread, with its own runtime and its own connections. The default.
     #[default]
     Thread,
-    /// As a task on the runtime that first acquires a lock. Renewal then depends on that runtime: for tests with paused
-    /// time, and for processes that must not start a thread.
+    /// As a task on the runtime that first acquires a lock. Renewal then depends on that runtime.
+    /// Use this for tests with paused time, and for processes that must not start a thread.
     Task,
 }
 
@@ -63,8 +66,8 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     /// a renewal, this returns a future for it, which the background task spawns.
     fn run_due(self: Arc<Self>, now: Moment, store: &Arc<dyn MeteredStore>)
     -> Option<BoxFuture<'static, ()>>;
-    /// If this work renews a lock that `which` selects, makes the renewal due at once, because the
-    /// server may have lost the lock. Returns `true` in that case.
+    /// If this work renews a lock that `which` selects, makes the renewal due immediately, because
+    /// the server may have lost the lock. Returns `true` in that case.
     fn renew_now(self: Arc<Self>, _now: Moment, _which: Recheck) -> bool {
         false
     }
@@ -73,27 +76,26 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
 /// While a value of this type exists, the background task keeps reconnecting to the server, and so
 /// notices a restart quickly. A held lock gets one when the watch of its key starts, after 250 ms
 /// by default. A younger lock needs none: after a restart, other processes delay new work by 0.5 s,
-/// and by then the lock has been released or has got one.
+/// and by then the lock has been released or has a `LongHold`.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
-/// Remembers which entry of the schedule belongs to one piece of work, such as a lock's renewal, so
-/// that the entry can be replaced or removed. Empty while the work has no entry.
+/// Remembers which entry of the timer queue belongs to one piece of work, such as a lock's renewal,
+/// so that the entry can be replaced or removed. Empty while the work has no entry.
 #[derive(Debug, Default)]
 pub(crate) struct TimerSlot(Mutex<Option<EntryId>>);
 
 /// The lockers' handle to the background task. After this is dropped, the task finishes the
-/// renewals and clean-ups that remain, and then ends.
+/// renewals and cleanups that remain, and then ends.
 pub(crate) struct Background(Arc<Shared>);
 
 struct Shared {
     mode: KeeperMode,
-    /// The id of the process in which the background thread or task runs, or 0 while no task runs.
-    /// A forked child has another id, and nothing runs the task there, so comparing the ids reveals
-    /// a fork.
+    /// The id of the process in which the background task runs, or 0 while no task runs. A forked
+    /// child has another id, and nothing runs the task there, so comparing the ids reveals a fork.
     process: AtomicU32,
     clock: Clock,
-    /// The store's handle for renewals. It has a connection of its own, so that other work cannot
-    /// delay them.
+    /// The store's handle for renewals. It has its own connection, so that other work cannot delay
+    /// them.
     store: Arc<dyn MeteredStore>,
     timers: Mutex<TimerQueue<Arc<dyn Scheduled>>>,
     backlog: Backlog,
@@ -134,13 +136,13 @@ impl Background {
     }
 
     /// Makes the background task call [`run_due`](Scheduled::run_due) once, when the work is due.
-    /// This replaces an earlier entry of the work in the schedule. To run again, the work has to be
-    /// scheduled again.
+    /// This replaces an earlier entry of the work in the timer queue. To run again, the work has to
+    /// be scheduled again.
     pub(crate) fn schedule<T: Scheduled>(&self, scheduled: &Arc<T>) {
         let shared = &self.0;
-        // Lock the slot before reading `due_at`. Two threads can schedule the same work at once.
-        // Without the lock, the thread that has read an outdated time could insert its entry last,
-        // and replace the correct one.
+        // Lock the slot before reading `due_at`. Two threads can schedule the same work
+        // concurrently. Without the lock, the thread that read an outdated time could insert its
+        // entry last, and replace the correct one.
         let mut slot = scheduled.slot().0.lock();
         let Some(due) = scheduled.due_at() else { return };
         let mut schedule = shared.timers.lock();
@@ -148,7 +150,7 @@ impl Background {
         let replaced = slot.replace(entry).and_then(|earlier| schedule.remove(earlier));
         drop((schedule, slot));
         // The replaced entry is dropped outside the mutexes, because it can be the last reference
-        // to a hold, whose destructor comes back here.
+        // to a held lock, whose destructor locks them again.
         drop(replaced);
         if wakes {
             shared.wake.notify_one();
@@ -156,16 +158,17 @@ impl Background {
         shared.ensure_running();
     }
 
-    /// Removes the work from the schedule.
+    /// Removes the work from the timer queue.
     pub(crate) fn unschedule(&self, slot: &TimerSlot) {
         let entry = slot.0.lock().take();
         let removed = entry.and_then(|entry| self.0.timers.lock().remove(entry));
         drop(removed);
     }
 
-    /// Runs a job in the background. If too many jobs wait already, it is dropped, and this returns `false`.
+    /// Runs an action in the background. If too many actions wait already, it is dropped, and this
+    /// returns `false`.
     ///
-    /// If its runtime ends before the job does, another runtime calls it again.
+    /// If its runtime ends before the action does, another runtime calls it again.
     pub(crate) fn run(
         &self,
         action: impl Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
@@ -176,7 +179,7 @@ impl Background {
         is_accepted
     }
 
-    /// Runs a job at once, however many others run or wait.
+    /// Runs an action immediately, however many others run or wait.
     pub(crate) fn run_immediately(
         &self,
         action: impl FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
@@ -194,8 +197,8 @@ impl Background {
         &self.0.backlog
     }
 
-    /// Whether this process is a fork of the one that runs the background thread or task. A fork
-    /// copies no other thread, and the parent's runtime does not continue in the child.
+    /// Whether this process is a fork of the one that runs the background task. A fork copies no
+    /// other thread, and the parent's runtime does not continue in the child.
     pub(crate) fn is_lost_by_fork(&self) -> bool {
         let process = self.0.process.load(Ordering::Relaxed);
         process != 0 && process != std::process::id()
@@ -207,7 +210,8 @@ impl Background {
         self.0.ensure_running();
     }
 
-    /// Tells `observer` who owns its key, now and after each change, if the store reports changes.
+    /// Reports the owner of its key to `observer`, now and after each change, if the store reports
+    /// changes.
     pub(crate) fn watch(&self, observer: Arc<dyn Observer>) {
         self.0.observers.lock().push(observer);
         self.0.wake.notify_one();
@@ -222,8 +226,8 @@ impl Drop for Background {
     }
 }
 
-/// Starts the background thread. Its runtime is built there and not by the caller, because tokio
-/// panics if a runtime is dropped inside another one.
+/// Starts the OS thread of the background task. Its runtime is built there and not by the caller,
+/// because tokio panics if a runtime is dropped inside another one.
 fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
     let (built, is_built) = sync_channel(1);
     std::thread::Builder::new().name("tower-redis-lock".to_owned()).spawn(move || {
@@ -315,8 +319,8 @@ impl Shared {
     }
 }
 
-/// Clears `is_running` when the background task is dropped, also with its runtime. Another runtime
-/// can then start the task again.
+/// Clears `is_running` when the background task is dropped, for example because its runtime shuts
+/// down. Another runtime can then start the task again.
 struct Task(Arc<Shared>);
 
 impl Drop for Task {

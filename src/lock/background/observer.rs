@@ -1,4 +1,4 @@
-//! What the watch needs from a held lock or a waiting request.
+//! The interface through which held locks and waiting requests learn that their keys changed.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Arc, Weak};
@@ -7,16 +7,15 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// The pause between two rounds of reads for the keys that are read at a limited rate. A round
-/// reads the key of an observer at most once. So even a server that reports changes without end
-/// causes at most ten such reads a second for each observer.
+/// The pause between two rounds of rate-limited reads. A round reads each observer's key at most
+/// once, so even endless change notifications cause at most ten such reads a second per observer.
 pub(super) const PACED_EVERY: Duration = Duration::from_millis(100);
 /// How many keys the watch reads in one round. The limit bounds the commands of a locker that
 /// watches many keys.
 const ROUND: usize = 16;
 
-/// A waiter or a holder that wants to know who owns a key. A *look* is one question about that,
-/// which the watch sends to the store.
+/// A waiting request or a held lock that needs to know the owner of a key. The background task
+/// reads the key when the store reports a change, and passes the result to the observer.
 pub(crate) trait Observer: Send + Sync + 'static {
     /// The key and the token with which the watch asks the store who holds the lock.
     fn owned(&self) -> Owned<'_>;
@@ -29,7 +28,7 @@ pub(crate) trait Observer: Send + Sync + 'static {
     /// Whether the request still waits for the lock, or still holds it. If not, the watch stops
     /// reading the key for this observer.
     fn is_interested(&self) -> bool;
-    /// Tells the observer that the store has reported a change of its key. Returns how soon the key
+    /// Notifies the observer that the store reported a change of its key. Returns how soon the key
     /// has to be read.
     fn reported(&self, now: Moment) -> Pace;
     /// Tells the observer who owns the key, after the watch has read it.
@@ -38,7 +37,7 @@ pub(crate) trait Observer: Send + Sync + 'static {
     fn unwatched(&self) {}
 }
 
-/// How soon the watch reads a key after the store has reported a change of it.
+/// How soon the watch reads a key after the store reported a change of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     Immediate,
@@ -49,7 +48,7 @@ pub(crate) enum Pace {
 }
 
 /// The observers whose keys are read at a limited rate, so that a flood of reports causes no flood
-/// of commands. Each is listed once, the oldest first.
+/// of commands. Each observer is listed once, the oldest first.
 #[derive(Default)]
 pub(super) struct PacedReads {
     waiting: VecDeque<Weak<dyn Observer>>,
@@ -64,7 +63,7 @@ impl PacedReads {
         }
     }
 
-    /// When the next key may be read. `None` if no observer waits for that.
+    /// When the next key may be read. `None` if no observer is waiting for a read.
     pub(super) fn due_at(&self) -> Option<Moment> {
         (!self.waiting.is_empty()).then_some(self.next_at)
     }

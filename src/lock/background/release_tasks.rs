@@ -1,6 +1,6 @@
 //! One task on each runtime of the application runs the releases that no request waits for.
 //!
-//! A task for each release costs a busy server 5 to 7 % of its requests.
+//! Spawning a task for each release would cost a busy server 5 to 7 % of its throughput.
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt, stream};
@@ -23,7 +23,8 @@ struct Task {
 }
 
 impl ReleaseTasks {
-    /// Runs `release` beside the others. It is dropped if there is no runtime, or if that ends.
+    /// Runs `release` concurrently with the other releases. The future is dropped if there is no
+    /// current runtime, or if that runtime shuts down.
     pub(crate) fn run(&self, release: Release) {
         let Ok(runtime) = Handle::try_current() else { return };
         let is_current = |task: &&Task| task.runtime == runtime.id() && !task.releases.is_closed();

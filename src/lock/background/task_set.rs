@@ -1,4 +1,4 @@
-//! Tasks that wait for the store.
+//! A set of tasks that send commands to the store, in which slow tasks do not hold up the others.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use futures_util::future::BoxFuture;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-/// How many slow tasks may run in addition to the quick ones. Each needs about 3 KB, so all of them
-/// need 24 MB.
+/// How many slow tasks may run without counting against the caller's concurrency limit. Each needs
+/// about 3 KB, so all of them need 24 MB.
 const MAX_SLOW: usize = 8_192;
 /// With this many slow tasks, the set counts as congested: half of the room for them is used. When
-/// all of it is used, further slow tasks keep counting against the caller's limit, and so delay new
-/// tasks.
+/// all of it is used, additional slow tasks keep counting against the caller's limit, and so delay
+/// new tasks.
 pub(super) const CONGESTED: usize = MAX_SLOW / 2;
 
 /// A set of tasks in two groups. The caller limits how many *quick* tasks run at a time. A task
@@ -38,8 +38,8 @@ impl<T: Send + 'static> TaskSet<T> {
         self.quick.spawn(async move { timeout(slow_after, &mut task).await.map_err(|_| task) });
     }
 
-    /// Starts a task that is expected to wait for long. It does not count against the limit for
-    /// tasks that run at a time.
+    /// Starts a task that is expected to take a long time. It does not count against the
+    /// concurrency limit.
     pub(super) fn start_slow(&mut self, task: BoxFuture<'static, T>) {
         self.slow.spawn(task);
     }
@@ -53,7 +53,8 @@ impl<T: Send + 'static> TaskSet<T> {
         }
     }
 
-    /// As [`next`](Self::next), for all quick tasks that have ended already, without their results.
+    /// Like [`next`](Self::next), but collects all finished quick tasks without waiting, and
+    /// discards their results.
     pub(super) fn forget_ended(&mut self) {
         while let Some(ended) = self.quick.try_join_next() {
             drop(self.ended(ended));

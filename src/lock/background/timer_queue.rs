@@ -7,16 +7,17 @@ use std::time::Duration;
 
 use crate::clock::Moment;
 
-/// Longest sleep while anything is scheduled. Timers stop while a machine is suspended, the clock of the deadlines does not:
-/// after waking up, an expired lock is noticed within this time.
+/// The longest sleep while the timer queue has entries. Timers stop while the machine is suspended,
+/// but locks keep expiring. With this limit, an expired lock is noticed soon after the machine
+/// resumes.
 const MAX_SLEEP: Duration = Duration::from_millis(500);
 
-/// The key of an entry in the background task's schedule. Entries are sorted by their due time, and
-/// a unique number tells apart entries that are due at the same time.
+/// The key of an entry in the background task's timer queue. Entries are sorted by their due time,
+/// and a unique number tells apart entries that are due at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct EntryId {
     due: Moment,
-    /// Never zero, so that the `Option<EntryId>` of each held lock needs no further space.
+    /// Never zero, so that the `Option<EntryId>` of each held lock needs no extra space.
     number: NonZeroU64,
 }
 
@@ -26,7 +27,7 @@ pub(super) struct TimerQueue<T> {
     next_number: NonZeroU64,
     /// When the entry that was inserted last is due.
     last_due: Moment,
-    /// Until when the background task sleeps. An entry that is due earlier has to wake it.
+    /// When the background task will wake up. An entry that is due earlier has to wake it.
     sleeps_until: Option<Moment>,
 }
 
@@ -55,7 +56,7 @@ impl<T> TimerQueue<T> {
         self.entries.remove(&id)
     }
 
-    /// Takes out the earliest entry if it is due.
+    /// Removes and returns the earliest entry if it is due.
     pub(super) fn pop_due(&mut self, now: Moment) -> Option<T> {
         let entry = self.entries.first_entry()?;
         (entry.key().due <= now).then(|| entry.remove())
@@ -63,7 +64,7 @@ impl<T> TimerQueue<T> {
 
     /// Returns the time until which the background task may sleep.
     ///
-    /// That is when the next entry is due. If the schedule is empty, the task still sleeps only
+    /// That is when the next entry is due. If the timer queue is empty, the task still sleeps only
     /// until the last entry would have been due. New entries are usually due later than that, so
     /// they need not wake the task, which keeps short locks cheap.
     pub(super) fn sleep_until_next(&mut self, now: Moment) -> Option<Moment> {

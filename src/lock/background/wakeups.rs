@@ -13,15 +13,13 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// How many reported changes for each watched key the watch answers with an immediate read, while
-/// the holder stays the same. A release and the next grant cause two reports, and a renewal causes
-/// one. More reports suggest that the server reports changes that have not happened, so the watch
-/// then reads at a limited rate.
+/// How many change notifications per key trigger an immediate read while the holder stays the same.
+/// A release and the next acquisition cause two notifications, and a renewal causes one. Any more
+/// are probably spurious, so the reads are then rate-limited.
 const FREE_REPORTS: u32 = 4;
-/// How many reported changes the watch answers with an immediate read, after the waiting request
-/// has seen a new holder. The request's next attempt comes within half a second, and refills the
-/// count if the holder has changed again. So this lasts even with a new holder, and thus two
-/// reports, in each millisecond.
+/// How many change notifications trigger an immediate read after the waiting request has seen a new
+/// holder. The request's next attempt comes within 0.5 s, and resets the count if the holder
+/// changed again. The value is enough for one new holder (two notifications) every millisecond.
 const FREE_WHILE_BUSY: u32 = 1024;
 
 /// Wakes one waiting request when a key that it wants changes in the store. The keys are watched as
@@ -40,9 +38,8 @@ struct Signals {
     reported: Notify,
     /// How many changes of the keys the store has reported since the request's last attempt.
     reports: AtomicU32,
-    /// How many more reported changes the watch answers with an immediate read of the key. At zero,
-    /// it reads at a limited rate. `note_holder` refills this count when the request sees that the
-    /// lock has a new holder.
+    /// How many more change notifications trigger an immediate read of the key. At zero, reads are
+    /// rate-limited. `note_holder` refills the count when the request sees a new holder.
     free_reports: AtomicU32,
     is_offered: AtomicBool,
 }
@@ -52,7 +49,7 @@ struct Place {
     token: OwnerToken,
     timeout: Duration,
     state: Mutex<Known>,
-    /// When the store has last reported a change of this place.
+    /// When the store last reported a change of this key.
     reported_at: Mutex<Moment>,
     signals: Arc<Signals>,
 }
@@ -117,12 +114,13 @@ impl Wakeups {
         &self.signals.reported
     }
 
-    /// The changes that were reported since [`forget`](Self::forget).
+    /// The number of key changes that were reported since [`forget`](Self::forget).
     pub(crate) fn reports(&self) -> u32 {
         self.signals.reports.load(Ordering::Acquire)
     }
 
-    /// Whether a place was found to contain the claim's token since [`forget`](Self::forget).
+    /// Whether a read since [`forget`](Self::forget) found the request's own token in one of the
+    /// keys, which means that the previous holder passed the lock on to this request.
     pub(crate) fn is_offered(&self) -> bool {
         self.signals.is_offered.load(Ordering::Acquire)
     }
@@ -135,11 +133,11 @@ impl Wakeups {
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
-    /// Notes whether the lock has got a new holder between the request's last two attempts. If it
-    /// has, the reported changes are real, and the watch may read the key at once after many more
-    /// of them. If not, that allowance shrinks to a quarter, until only a few are left and the watch
-    /// reads at a limited rate. It does not shrink at once, because two quick attempts can meet the
-    /// same holder of a busy lock, and a slowed watch would miss the moment in which that is free.
+    /// Adjusts how many change notifications may trigger an immediate read. If the holder changed
+    /// between the request's last two attempts, the notifications are real, so the allowance is
+    /// refilled. If not, it shrinks to a quarter, down to a small minimum. It shrinks gradually
+    /// because two quick attempts can see the same holder of a busy lock, and rate-limited reads
+    /// would miss the moment when that lock is free.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         let free_reports = &self.signals.free_reports;
@@ -179,8 +177,8 @@ impl Observer for Place {
         reports.fetch_add(1, Ordering::AcqRel);
         reported.notify_one();
         // Some servers report a change whenever a key is read, so each read would cause the next. A
-        // report that comes long after the last one, such as that of a renewal, is no such echo,
-        // and the key is read at once.
+        // report that comes long after the last one, for example after a renewal, cannot be such an
+        // echo, so the key is read immediately.
         let last = std::mem::replace(&mut *self.reported_at.lock(), now);
         if now.since(last) >= PACED_EVERY * 2 {
             return Pace::Immediate;

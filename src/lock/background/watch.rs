@@ -1,7 +1,8 @@
-//! Watches keys: after each change that the store reports, asks it who owns the lock, and tells the observers.
+//! Watches keys: whenever the store reports a change, this module reads the key and reports its
+//! owner to the waiting requests and held locks that observe it.
 //!
-//! Without a watch, a loss is noticed at the next renewal, and waiting requests ask at intervals. A watch that fails is
-//! reopened after growing pauses, as long as there is something to watch.
+//! Without a watch, a lost lock is noticed at the next renewal, and waiting requests poll. A watch
+//! that fails is reopened with backoff, as long as there is something to watch.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -31,19 +32,19 @@ const FIRST_PAUSE: Duration = Duration::from_millis(20);
 /// The longest pause before a failed watch is opened again. During an outage, the pauses grow to
 /// this limit, and each is cut to a random 10 to 100 %.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// The pause before the next try if the server does not support a watch, or does not permit it. It
-/// is long, because Redis logs each refusal.
+/// The pause before reopening the watch if the server does not support a watch, or does not permit
+/// it. It is long, because Redis logs each refusal.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 /// How often the watch reads one of its keys to test its connection. A connection can be cut
 /// without an error, and the watch would then miss all changes. Each test runs one script in Redis.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A watch is closed when nothing was watched for this time, to free its connection.
 const IDLE: Duration = Duration::from_secs(60);
-/// Observers that have ended are removed whenever the number of observers has doubled, but only
-/// from this number on.
+/// Observers that have ended are purged whenever the number of observers has doubled and is at
+/// least this high.
 const MIN_SWEEP: usize = 256;
 /// How many keys the watch reads at a time. Each read needs about as much memory as a held lock, so
-/// reading all keys at once would double the memory.
+/// reading all keys concurrently would double the memory.
 const MAX_READS: usize = 32;
 /// A read that takes longer than this continues, but no longer counts against the limit of
 /// concurrent reads, see [`TaskSet`]. So each batch of reads that waits for a dead node of a
@@ -55,8 +56,8 @@ pub(super) struct Watch {
     clock: Clock,
     metrics: StoreMetrics,
     state: State,
-    /// Counts how often the watch was opened. Each message carries this number, so that a late one
-    /// from an earlier watch is recognised.
+    /// Counts how many times the watch was opened. Each message carries this number, so that a late
+    /// one from an earlier watch is recognised.
     number: u64,
     /// The observers, by their key and their address in memory. Few keys have more than one.
     observers: BTreeMap<(LockKey, usize), Weak<dyn Observer>>,
@@ -70,29 +71,29 @@ pub(super) struct Watch {
     /// The addresses of observers whose key could not be read. It is read again after [`CHECK_EVERY`].
     paused: HashSet<usize>,
     reads: TaskSet<ReadResult>,
-    /// Keys that are read as soon as fewer reads are under way: after a reported change, and for
+    /// Keys that are read as soon as fewer reads are in flight: after a reported change, and for
     /// new observers.
     urgent: VecDeque<(Arc<dyn Observer>, Cause)>,
     paced: PacedReads,
     /// Keys that are read only to make sure that no change was missed. There can be many, so they
     /// come after the urgent ones.
     checks: VecDeque<Arc<dyn Observer>>,
-    /// The store has reported again that any key may have changed, while the checks for the last
-    /// such report were still waiting. They are all repeated afterwards.
+    /// Set if the store reported "any key may have changed" again while the reads for the previous
+    /// such report were still queued. All keys are then read once more afterwards.
     check_all_again: bool,
 }
 
-/// Why the watch reads a key: because the store has reported a change, or as a precaution.
+/// Why the watch reads a key: because the store reported a change, or as a precaution.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// The store has reported a change of this key.
+    /// The store reported a change of this key.
     Report,
     /// No change was reported. The key is read because its observer is new, or to make sure that no
     /// report was missed.
     Check,
 }
 
-/// What the store has answered about the key of an observer.
+/// What the store answered about the key of an observer.
 struct ReadResult {
     observer: Arc<dyn Observer>,
     result: Result<Ownership, StoreError>,
@@ -118,11 +119,11 @@ enum State {
     Unsupported,
 }
 
-/// The result of a task that the watch has spawned: to open its connection, or to wait before a key
-/// is read again.
+/// The result of a task that the watch spawned: to open its connection, or to wait before a key is
+/// read again.
 enum Finished {
     Opened(OpenedWatch),
-    /// The pause of an observer whose key could not be read has ended.
+    /// An earlier read of this observer's key failed, and it is now time to retry.
     Paused(Weak<dyn Observer>),
 }
 
@@ -235,7 +236,8 @@ impl Watch {
         self.observers.values().filter_map(interested).collect()
     }
 
-    /// Opens the watch, checks whether a silent one still works, or closes an idle one.
+    /// Periodic maintenance of the watch connection: opens it if it is closed, checks that it still
+    /// works, or closes it if no key is watched.
     fn maintain(&mut self) {
         if let State::Open { check_at, is_idle, .. } = &mut self.state {
             let now = self.clock.now();
@@ -299,14 +301,14 @@ impl Watch {
             }
             // Any key may have changed, so the watch reads all its keys. Redis reports this for
             // each flush of any database, so many such reports can come in a row. All that arrive
-            // while keys still wait to be read cause only one further round of reads.
+            // while keys still wait to be read cause only one more round of reads.
             Change::All if self.checks.is_empty() => self.check_all(),
             Change::All => self.check_all_again = true,
             Change::Closed if self.is_open(number) => {
                 let pause = self.backoff.next_delay();
                 self.close(pause);
             }
-            // The connection that has closed is not the open one: the watch is not open now, or has
+            // The connection that closed is not the open one: the watch is not open now, or has
             // been reopened since.
             Change::Closed => {}
         }

@@ -1,11 +1,12 @@
-//! Removes a token that no work uses, in the background.
+//! Removes the token of a finished or cancelled request from the store, in the background.
 //!
-//! **A token is removed until it cannot be in the store or get there, or until its ttl has passed.**
-//! So it is the clean-up that repeats a release which has failed, or has no answer.
+//! **The release is retried until the token is gone and no command in flight can store it, or until
+//! its TTL has passed.** This also covers a normal release that failed or got no reply.
 //!
-//! An attempt without an answer can arrive after any release: the kernel or a proxy may still hold it,
-//! even if its connection is closed. Only a release on the same connection cannot overtake it. Until
-//! that one is answered, the token is also released at intervals.
+//! An acquire command that got no reply can still reach the server after a release: the kernel or a
+//! proxy may have buffered it, even if its connection is closed. Only a release on the same
+//! connection is guaranteed to run after it. Until that release is answered, the cleanup also sends
+//! ordinary releases periodically.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -26,16 +27,16 @@ use crate::store::queue::PassOn;
 use crate::store::{Attempt, Owned, Release, StoreError, Unanswered};
 use crate::telemetry::LockMetrics;
 
-/// The pause after an error grows from the first of these to the second. Most errors end with a new
-/// connection. After a longer outage, the lock is still free within a second.
+/// The backoff after a failed release grows from `FIRST_RETRY` to `LAST_RETRY`. Reconnecting fixes
+/// most errors, and even after a long outage, the lock is free within a second.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_millis(500);
-/// The pause between two releases of a token whose attempt may still arrive. Such an attempt holds
-/// the lock for at most this time.
+/// The pause between releases while a delayed acquire command may still reach the store. If that
+/// command does acquire the lock, the next release frees it within this time.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
-/// A drain waits for a clean-up that repeats its release for only this long after the store's first
-/// answer. Without this limit, each connection that was closed with an unanswered attempt would
-/// delay the end of the process by a whole ttl.
+/// How long a drain keeps waiting for a cleanup's periodic releases after the store answered the
+/// first one. Without this limit, a connection that closed during an acquire command would delay
+/// the shutdown by a whole TTL.
 const DRAIN_WAITS: Duration = Duration::from_secs(5);
 /// The resolution of expiry times in Redis.
 const SHORTEST_REST: Duration = Duration::from_millis(1);
@@ -43,14 +44,15 @@ const SHORTEST_REST: Duration = Duration::from_millis(1);
 /// outage was shorter than this. That bounds the background work.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(3600);
 
-/// The background job that removes one token from the store. When it is dropped, the token's entry
-/// leaves the table.
+/// The background action that removes one token from the store. When it is dropped, the token's
+/// entry leaves the table.
 pub(super) struct Cleanup {
     engine: Arc<Engine>,
     metrics: LockMetrics,
     id: ClaimId,
     token_state: Arc<TokenState>,
-    /// The request has asked for any place of a limit, and not for one place by its name.
+    /// The request asked for any free place (permit) of an `at_most` semaphore, not for a specific
+    /// one.
     wants_any_place: bool,
     /// If the lock has to stay held after its work, as for a finished job: until when. See
     /// [`give_back`].
@@ -62,22 +64,23 @@ pub(super) struct Cleanup {
     was_removed: AtomicBool,
 }
 
-/// One try of a clean-up to remove its token from the store. It works with a copy of what was known
-/// about the token when the try began.
+/// One pass of a cleanup to remove its token from the store. It works with a copy of what was known
+/// about the token when the pass began.
 struct Pass<'a> {
     job: &'a Cleanup,
     store: &'a dyn MeteredStore,
     traces: Traces,
-    /// When the clean-up stops trying, because everything that it would remove has expired by then.
+    /// When the cleanup stops trying, because everything that it would remove has expired by then.
     give_up: Moment,
     /// Set if the token is probably in the store, or if its lock has to stay held. The backlog
-    /// counts these clean-ups. When too many clean-ups wait for a dead node, those without this
-    /// value give up first.
+    /// counts these cleanups. When too many cleanups wait for a dead node, those without this value
+    /// give up first.
     stored: Option<Arc<()>>,
 }
 
 impl Cleanup {
-    /// `metrics` can be those of any locker of the engine. They get the name in `options`.
+    /// `metrics` may belong to any locker of the engine: the cleanup relabels them with the lock
+    /// name in `options`.
     #[cold]
     pub(super) fn new(
         engine: &Arc<Engine>,
@@ -112,7 +115,8 @@ impl Cleanup {
         self.id.key()
     }
 
-    /// Leaves the work to the background task. `end` is what the last release has found out.
+    /// Queues this cleanup on the background task. `end` says whether the token may still be stored
+    /// after the last release.
     pub(super) fn start(self, end: End) {
         let started = self.now();
         let this = Arc::new(self);
@@ -127,9 +131,9 @@ impl Cleanup {
         }
     }
 
-    /// Removes the token from the store. Usually one try is enough. But if the request still has an
-    /// attempt to acquire the lock under way, that attempt can store the token again. When the
-    /// attempt ends, the clean-up therefore starts a second try.
+    /// Removes the token from the store. Usually one pass is enough. But if the request still has
+    /// an attempt to acquire the lock in flight, that attempt can store the token again. When the
+    /// attempt ends, the cleanup therefore starts a second pass.
     async fn run(&self, store: &dyn MeteredStore, end: End, mut started: Moment) {
         let (traces, result) = loop {
             let (traces, attempt_ended) = self.token_state.traces_to_remove();
@@ -143,10 +147,9 @@ impl Cleanup {
             }
             started = self.now();
         };
-        // The metrics count the result of the clean-up, with two exceptions. If a release has
-        // removed the token, `count_removal` has counted that already. If the token was only in the
-        // store's queue of waiters, it had no lock, and its clean-up must not look like a failed
-        // release.
+        // The metrics count the result of the cleanup, with two exceptions. If a release removed
+        // the token, `count_removal` counted that already. If the token was only in the store's
+        // queue of waiters, it had no lock, and its cleanup must not look like a failed release.
         let had_lock = traces.may_hold_lock() || self.kept_until.is_some();
         if had_lock && !self.was_removed.load(Ordering::Relaxed) {
             self.metrics.cleaned_up(self.key(), &result.map(|()| Release::Missing));
@@ -187,20 +190,20 @@ impl<'a> Pass<'a> {
         self.traces.may_arrive || self.traces.is_asking
     }
 
-    /// Returns the first error, if the token could not be removed from one of its places.
+    /// Removes the token from every key that may contain it, and returns the first error.
     async fn run(&self, end: End) -> Result<(), StoreError> {
         if end == End::Forbidden {
-            // The store has denied permission for the release, and since then the probe tests it at
-            // intervals. Wait until the probe finds that an administrator has granted the
+            // The store denied permission for the release, and since then the probe tests the
+            // permission periodically. Wait until the probe finds that an administrator granted the
             // permission, or until it is time to give up.
             self.pause(PROBE_EVERY).await;
             if let Some(error) = self.job.engine.availability.forbidden_command() {
                 return Err(error);
             }
         }
-        // An `at_most` limit has several keys, its places. An unanswered attempt that reaches the
-        // store late can acquire any of them. The token is then removed from all places, and not
-        // only from the one that the request has held.
+        // An `at_most` semaphore has one key for each place (permit). An unanswered attempt that
+        // reaches the store late can acquire any of them. The token is then removed from all
+        // places, and not only from the one that the request held.
         let key = self.job.key();
         let places =
             if self.may_arrive() && self.job.wants_any_place { key.whole().places() } else { key.places() };
@@ -211,16 +214,16 @@ impl<'a> Pass<'a> {
         let mut owned = Owned::new(place, &self.job.token_state.token, self.job.command_timeout);
         owned.pass_on = self.store.has_queue().then_some(&PassOn::CLEAN_UP);
         if let Some(giver) = &self.traces.giver {
-            // Another request, the giver, has sent a command that hands its lock over to this
-            // token, and has got no answer. As long as the key contains the giver's token, that
-            // command can still arrive and store ours. Removing the giver's token first makes the
-            // command fail.
+            // The previous holder (the giver) sent a command that hands its lock over to this
+            // token, and got no answer. As long as the key contains the giver's token, that command
+            // can still arrive and store ours. Removing the giver's token first makes the command
+            // fail.
             self.release(Owned { token: &giver.token, ..owned }, None).await?;
         }
         let mut is_gone = false;
         // If the lock has to stay held after its work, as for a finished job, first replace its
         // token with one that lasts until `kept_until`. The releases below then no longer match,
-        // and cannot delete the lock. Of the places of a limit, only the one that the work has held
+        // and cannot delete the lock. For a semaphore, only the place (permit) that the work held
         // is kept.
         if let Some(until) = self.job.kept_until.filter(|_| place == self.job.key()) {
             self.release(owned, Some(until)).await?;
@@ -234,11 +237,11 @@ impl<'a> Pass<'a> {
         if is_gone || !has_traces { Ok(()) } else { self.release(owned, None).await }
     }
 
-    /// Returns when no unanswered attempt to acquire the lock can reach the store any more. `true`
-    /// if the token is known to be gone, too.
+    /// Waits until no delayed acquire command can reach the store any more. Returns `true` if the
+    /// token is also known to be gone.
     async fn outlast_attempts(&self, owned: Owned<'_>) -> Result<bool, StoreError> {
         let mut repeated = pin!(self.repeat_release(owned));
-        // The attempt is still under way. The store tells us which connection it has used only when
+        // The attempt is still in flight. The store tells us which connection it has used only when
         // it ends, so wait for that.
         if self.traces.is_asking {
             return repeated.await.map(|()| true);
@@ -246,8 +249,8 @@ impl<'a> Pass<'a> {
         let unanswered = &self.job.token_state.unanswered;
         // `store.clean_up` sends a release on the connection of the unanswered attempt, so the
         // store executes it after that attempt. Its answer proves that the attempt cannot arrive
-        // any more, and saves repeating the release for a whole ttl. So this release gets a long
-        // time limit.
+        // any more, and saves repeating the release for a whole TTL. So this release gets a long
+        // timeout.
         let patient = Owned { timeout: self.give_up.since(self.job.now()).max(owned.timeout), ..owned };
         let mut in_order = pin!(self.job.engine.store.clean_up(patient, unanswered));
         let result = match timeout(owned.timeout, &mut in_order).await {
@@ -262,7 +265,7 @@ impl<'a> Pass<'a> {
             Ok(release) => {
                 let has_removed = self.count_removal(owned, release);
                 // `RedisStore::clean_up` sends its release only on connections with an unanswered
-                // attempt, so it may have sent nothing. That happens if Redis has answered, but the
+                // attempt, so it may have sent nothing. That happens if Redis answered, but the
                 // request was dropped inside a store that wraps `RedisStore`, before it saw the
                 // answer. The token may then be stored, so return `false`, which makes the caller
                 // send an ordinary release.
@@ -275,14 +278,14 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Releases the token at intervals, until its ttl has passed.
+    /// Releases the token at intervals, until its TTL has passed.
     async fn repeat_release(&self, owned: Owned<'_>) -> Result<(), StoreError> {
         let mut first_answer = None;
         loop {
             self.release(owned, None).await?;
-            // The store has answered a release, so the token is gone, unless a delayed attempt
-            // stores it again. The clean-up continues for that case, but tells the table that the
-            // next request for the key need not wait for it any longer.
+            // The store answered a release, so the token is gone, unless a delayed attempt stores
+            // it again. The cleanup continues for that case, but tells the table that the next
+            // request for the key need not wait for it any longer.
             self.job.report(Presence::Lingering);
             let now = self.job.now();
             if now >= *first_answer.get_or_insert(now) + DRAIN_WAITS {
@@ -295,7 +298,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Sends [`give_back`] until the store answers, the error is permanent, or the clean-up gives up.
+    /// Sends [`give_back`] until the store answers, the error is permanent, or the cleanup gives
+    /// up.
     async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.job.token_state.token.seed());
         loop {
@@ -314,8 +318,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// The lock of a finished job has expired during an outage. This acquires it again, so that the
-    /// job does not run twice.
+    /// Acquires the lock of a finished job again after it expired during an outage, so that the job
+    /// does not run twice.
     async fn keep_after_expiry(
         &self,
         owned: Owned<'_>,
@@ -329,7 +333,7 @@ impl<'a> Pass<'a> {
         Ok(Release::Missing)
     }
 
-    /// Returns whether `release`, an answer of the store, says that this clean-up's own token was
+    /// Returns whether `release`, an answer of the store, says that this cleanup's own token was
     /// removed. The first such removal is logged and counted in the metrics, unless the token was
     /// only waiting in the store's queue.
     fn count_removal(&self, owned: Owned<'_>, release: Release) -> bool {
@@ -345,7 +349,8 @@ impl<'a> Pass<'a> {
         is_removal
     }
 
-    /// Pauses, and then waits for the end of an outage: only the probe asks a store that is down.
+    /// Sleeps for `pause`, and then for as long as the store is known to be down. During an outage,
+    /// only the health probe sends commands.
     async fn pause(&self, pause: Duration) {
         sleep(pause).await;
         let job = self.job;
@@ -354,11 +359,11 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether this clean-up stops trying: at `give_up`, or earlier if thousands of jobs wait for a
-    /// dead node of a cluster, because they would delay the clean-ups for other nodes. Clean-ups
-    /// whose token was probably never stored then stop first, and the others only if they alone are
-    /// too many. While the whole store is down, none stops early, because no clean-up could succeed
-    /// instead.
+    /// Whether this cleanup stops retrying. It stops at `give_up`, or earlier if thousands of
+    /// actions are stuck on a dead cluster node and would delay the cleanups for other nodes.
+    /// Cleanups whose token was probably never stored stop first, and the rest only if there are
+    /// still too many. While the whole store is down, none stops early, because no other cleanup
+    /// would benefit.
     fn gives_up(&self) -> bool {
         let Engine { background, availability, .. } = &*self.job.engine;
         let backlog = background.backlog();
@@ -374,8 +379,8 @@ fn rest(kept_until: Option<Moment>, now: Moment) -> Option<Duration> {
     kept_until.map(|until| until.since(now)).filter(|rest| *rest >= SHORTEST_REST)
 }
 
-/// Releases a lock. If it is to be kept for longer, it is handed over to a token that no acquisition
-/// uses, so that a late renewal or release cannot end it early.
+/// Releases a lock. If the lock must stay held until `kept_until`, this instead replaces its token
+/// with one that no request uses, so that a delayed renewal or release cannot end the lock early.
 pub(crate) async fn give_back(
     store: &dyn MeteredStore,
     owned: Owned<'_>,

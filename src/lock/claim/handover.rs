@@ -10,8 +10,8 @@ use crate::lock::outage::MeteredStore;
 use crate::lock::table::{Handover, Recipient};
 use crate::store::{Owned, Release, StoreError};
 
-/// Tells the request that receives a lock whether the hand-over has worked. It does so when
-/// dropped, so also if the giving request is dropped or panics.
+/// Tells the request that receives a lock whether the handover worked. The result is reported in
+/// `Drop`, so it arrives even if the releasing request is dropped or panics.
 struct ResultGuard<'a> {
     context: &'a LockContext,
     receiver: &'a Recipient,
@@ -22,7 +22,8 @@ impl Drop for ResultGuard<'_> {
     fn drop(&mut self) {
         let LockContext { engine, metrics, .. } = self.context;
         let left = engine.table.handed_over(self.receiver, self.result, engine.clock.now());
-        // The receiver's request was dropped while the command was under way.
+        // The request that was to receive the lock was dropped while the command was in flight, so
+        // its token has to be removed.
         if let Some(abandoned) = left.abandoned {
             Cleanup::new(engine, metrics, abandoned, &self.receiver.options, None).start(End::MaybeStored);
         }

@@ -1,20 +1,22 @@
 //! Takes locks back from a call whose future is no longer polled.
 //!
 //! An application can stop polling a future without dropping it, for example in a stream whose
-//! consumer pauses. A lock that such a call has got would then be held without work.
+//! consumer pauses. A lock that such a call has acquired would then be held although no work runs
+//! under it.
 //!
-//! **Until a call has returned, all its locks are taken back when its future is [`GRACE`] (a second)
-//! late.** A future that waits wakes itself every [`STEP_EVERY`], and one that has sent an attempt is
-//! due after one `command_timeout`. With the defaults, a lock is thus taken back 1.5 s after the last
-//! poll, and a second after a hand-over. If the call is polled again, it keeps its rank, acquires its
-//! locks with new tokens, and gets more time. [`AcquireOptions::restart`] lets it do so three times.
+//! **Until a call returns, all its locks are taken back (released) if a poll of its future is
+//! [`GRACE`] (1 s) overdue.** A waiting future wakes itself every [`STEP_EVERY`], and a future that
+//! sent a command should be polled within one `command_timeout`. With the defaults, a lock is thus
+//! taken back 1.5 s after the last poll, or 1 s after a handover. If the call is polled again, it
+//! keeps its position among the waiters, acquires its locks with new tokens, and gets a longer
+//! grace period. [`AcquireOptions::restart`] allows three such restarts.
 //!
 //! The background task applies this rule to both kinds of locks that a call can have:
 //!
 //! | lock | found by | removed by |
 //! |---|---|---|
-//! | an attempt or a hand-over may have stored the token | the [`Supervisor`], in the table | a clean-up |
-//! | granted, while the call waits for further keys or the start delay | its [`ProvisionalLocks`] | a release |
+//! | an attempt or a handover may have stored the token | the [`Supervisor`], in the table | a cleanup |
+//! | granted, while the call waits for more keys or the start delay | its [`ProvisionalLocks`] | a release |
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -43,12 +45,12 @@ fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
 
 /// Searches the table at intervals for overdue claims, whose futures are no longer polled, and
 /// takes their tokens back. It runs as long as any request is acquiring a lock. All claims share
-/// this one timer, so acquiring a free lock does not pay for a timer of its own.
+/// this one timer, so acquiring a free lock does not pay for its own timer.
 struct Supervisor {
     engine: Weak<Engine>,
-    /// The metrics of the locker whose request has started this supervisor. Overdue claims can
-    /// belong to other lockers of the engine, so each clean-up makes a copy that is labelled with
-    /// the name of its own lock.
+    /// The metrics of the locker whose request started this supervisor. Overdue claims can belong
+    /// to other lockers of the engine, so each cleanup makes a copy that is labelled with the name
+    /// of its own lock.
     metrics: LockMetrics,
     slot: TimerSlot,
     due_at: Mutex<Option<Moment>>,
@@ -77,9 +79,9 @@ impl Scheduled for Supervisor {
         let engine = self.engine.upgrade()?;
         let (taken_back, next) = engine.table.take_back(now, engine.shutdown.tasks.is_closed());
         *self.due_at.lock() = next;
-        // Schedule the next search before starting the clean-ups. Starting one can call the
-        // application's metrics recorder, and if that panicked first, no further search would ever
-        // run.
+        // Schedule the next search before starting the cleanups. Starting one can call the
+        // application's metrics recorder, and if that panicked first, the search would never run
+        // again.
         engine.background.schedule(&self);
         for (abandoned, options) in taken_back {
             let clean_up = Cleanup::new(&engine, &self.metrics, abandoned, &options, None);
@@ -90,8 +92,9 @@ impl Scheduled for Supervisor {
     }
 }
 
-/// The locks that a call has got and not returned yet, by the index of their keys. Dropping this
-/// releases them in the background. No work runs under these locks, so `max_hold` does not count yet.
+/// Provisional locks: the locks that a call has acquired but not yet returned to its caller,
+/// indexed like its keys. Dropping this releases them in the background. No work runs under these
+/// locks, so `max_hold` does not count yet.
 pub(crate) struct ProvisionalLocks(Arc<Shared>);
 
 struct Shared {
@@ -105,13 +108,14 @@ struct Shared {
 struct State {
     locks: Vec<Option<KeptLock>>,
     polled_at: Moment,
-    /// The background task has an entry for these locks in its schedule.
+    /// The background task has an entry for these locks in its timer queue.
     is_scheduled: bool,
     is_taken_back: bool,
     undo: Option<Undo>,
 }
 
-/// Undoes what a call has written to the store under its locks, with the store of the background task.
+/// Reverts what a call wrote to the store while it held its locks. The argument is the background
+/// task's handle to the store.
 type Undo = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 impl ProvisionalLocks {
@@ -132,7 +136,8 @@ impl ProvisionalLocks {
         }))
     }
 
-    /// Returns the guard after `delay`, in which earlier holders of its lock notice their loss.
+    /// Waits for `delay`, so that a previous holder can notice that it lost the lock, and then
+    /// returns the guard.
     pub(crate) async fn after_delay(
         context: &LockContext,
         options: &AcquireOptions,
@@ -150,7 +155,7 @@ impl ProvisionalLocks {
     }
 
     /// Adds a lock whose work has ended, while the caller still has to wait before it releases it.
-    /// `max_hold` continues to count, because a task of that work may still have a share.
+    /// `max_hold` continues to count, because a task that the work spawned may still keep the lock.
     pub(crate) fn put_after_work(&self, index: usize, lock: KeptLock) {
         let mut state = self.0.state.lock();
         debug_assert!(state.locks[index].is_none(), "a call acquires each key once");
@@ -178,12 +183,12 @@ impl ProvisionalLocks {
         indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()
     }
 
-    /// Runs one wait of the acquiring call, and notes the time of each poll. If the locks were
-    /// taken back because the polls had stopped, the wait is dropped.
+    /// Awaits `part`, and notes the time of each poll. If the background task has released the
+    /// locks because polling had stopped, this drops `part` and fails.
     pub(crate) async fn while_polled<F: Future>(&self, part: F) -> Result<F::Output, Interruption> {
         let mut part = pin!(part);
-        // The wait may sleep for long, which would look like a future that is no longer polled.
-        // This timer causes a poll now and then.
+        // The wait may sleep for a long time, which would look like a future that is no longer
+        // polled. This timer causes a poll periodically.
         let mut heartbeat = interval(STEP_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         poll_fn(|cx| {
@@ -207,8 +212,9 @@ impl ProvisionalLocks {
         Ok(())
     }
 
-    /// Returns the locks when the work may start. If Redis may just have been replaced, that is after the
-    /// start delay, in which earlier holders notice their loss. The new locks are renewed meanwhile.
+    /// Returns the locks when the work may start. After a possible restart or failover of Redis,
+    /// this first waits, so that previous holders can notice that they lost their locks. The new
+    /// locks are renewed meanwhile.
     pub(crate) async fn into_locks(self) -> Result<Vec<KeptLock>, Interruption> {
         let starts_at = self.0.state.lock().locks.iter().flatten().map(|lock| lock.hold().starts_at()).max();
         let delay = starts_at.map_or(Duration::ZERO, |at| at.since(self.0.engine.clock.now()));
@@ -268,7 +274,8 @@ impl Scheduled for Shared {
         let locks: Vec<_> = state.locks.iter_mut().filter_map(Option::take).collect();
         state.is_taken_back |= !locks.is_empty();
         state.is_scheduled = false;
-        // Without locks, the call has just returned them, and relies on what it has written.
+        // If no locks are left here, the call has just returned them to its caller. Its writes must
+        // then not be undone.
         let undo = state.undo.take().filter(|_| !locks.is_empty());
         drop(state);
         for lock in &locks {

@@ -11,19 +11,20 @@ use tokio::sync::Semaphore;
 use super::Engine;
 use super::limiter::{Expiry, Limiter, Permit, Priority};
 
-/// How many jobs of a name send commands concurrently. That keeps a nearby Redis busy, and a request
-/// waits behind only a few dozen commands.
+/// How many jobs with the same name may send commands concurrently. That keeps a nearby Redis busy,
+/// and a request waits behind only a few dozen commands.
 const MAX_SENDING: usize = 32;
-/// Additional permits for [`Priority::Urgent`]. Jobs that wait for a dead cluster node can hold all the
-/// others, and each run would then wait for a timeout before it starts and ends.
+/// Additional permits for [`Priority::Urgent`]. Jobs that wait for a dead cluster node can hold all
+/// ordinary permits, and each run would then wait for a timeout before it starts and ends.
 const RESERVED: usize = 8;
-/// How many jobs of a name watch a held key, and how many queue for one. Each of them sends a few
-/// commands a second without a permit. The other jobs poll, with a permit.
+/// Of the jobs with the same name, this many may watch a held key, and this many may queue for one.
+/// Each of them sends a few commands a second outside the `MAX_SENDING` limit. The remaining jobs
+/// poll within that limit.
 const MAX_WAITING_IN_STORE: usize = 16;
 
 pub(crate) struct JobGroup {
     store: Arc<Limiter>,
-    /// Each run has a permit, for `Schedule::max_concurrent`.
+    /// Enforces `Schedule::max_concurrent`: each run holds one permit.
     pub(crate) runs: Arc<Limiter>,
     pub(crate) watching: Semaphore,
     pub(crate) queueing: Arc<Semaphore>,
@@ -57,7 +58,7 @@ impl JobGroup {
         self.store.acquire(MAX_SENDING + reserved, priority)
     }
 
-    /// As [`store_permit`](Self::store_permit), with [`Limiter::queue`].
+    /// Like [`store_permit`](Self::store_permit), but always queues first, see [`Limiter::queue`].
     pub(crate) fn queue_for_store(&self, priority: Priority) -> impl Future<Output = Permit> {
         self.store.queue(MAX_SENDING, priority)
     }

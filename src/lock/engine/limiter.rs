@@ -20,27 +20,28 @@ use crate::lock::outage::MeteredStore;
 
 /// How soon the background task looks for permits that are free or have expired, while jobs wait.
 const SWEEP_AFTER: Duration = Duration::from_millis(20);
-/// With [`Expiry::WhenStuck`], no permit counts for longer than this. A shorter time would admit more
-/// and more jobs to a store that is slow because it is overloaded.
+/// With [`Expiry::WhenStuck`], a permit stops counting against the limit after this time. A shorter
+/// time would admit more and more jobs to a store that is slow because it is overloaded.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// A permit expires as early as this if a later job was `OVERTAKEN_BY` times faster. The store is then
-/// not overloaded: the slow job waits for a dead cluster node, or for the delay after a failover.
+/// A permit can expire after only this long if a job that started later returned its permit
+/// `OVERTAKEN_BY` times faster. That shows that the store is not overloaded: the slow job is
+/// waiting for a dead cluster node, or for the delay after a failover.
 const OVERTAKEN_AFTER: Duration = Duration::from_millis(100);
 const OVERTAKEN_BY: u32 = 10;
 
-/// The order in which waiters get a permit. Equal ones get it in order of arrival.
+/// The order in which waiters get a permit. Waiters of equal priority get it in order of arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
     /// The job holds locks or a permit to run, so other jobs wait for it.
     Urgent,
-    /// The job has a tick to run. Jobs that were last tried longest ago come first, so that a limit
-    /// which is too small does not leave out the same tenants every night.
+    /// The job is due to run. Jobs that were last tried longest ago come first, so that a limit
+    /// which is too small does not starve the same tenants every night.
     Due { last_tried: u64, tiebreak: u64 },
     /// The job reads its record at startup, polls, or retries after an error.
     Routine,
 }
 
-/// Whether a permit can stop counting before it is dropped.
+/// Whether a permit can stop counting against the limit before it is dropped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Expiry {
     Never,
@@ -65,7 +66,7 @@ struct Position {
 
 #[derive(Default)]
 struct State {
-    /// When each permit that counts was taken, by its id. Later permits have higher ids.
+    /// When each unexpired permit was acquired, by permit id. Later permits have higher ids.
     permits: BTreeMap<u64, Moment>,
     /// Dropping a sender wakes its waiter.
     queue: BTreeMap<Position, oneshot::Sender<()>>,
@@ -124,7 +125,8 @@ impl Limiter {
         Some(Permit { limiter: Arc::clone(self), id })
     }
 
-    /// Waits until fewer than `limit` permits are in use, and no waiter comes first. Cancel safe.
+    /// Waits until fewer than `limit` permits are in use, and no waiter is ahead of the caller.
+    /// Cancel safe.
     pub(crate) async fn acquire(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
         let last = Position { limit: Reverse(limit), priority, id: u64::MAX };
         let is_first = self.state.lock().queue.first_key_value().is_none_or(|(first, _)| last < *first);
@@ -134,8 +136,9 @@ impl Limiter {
         self.queue(limit, priority).await
     }
 
-    /// As [`acquire`](Self::acquire), but queues for up to [`SWEEP_AFTER`] even if a permit is free.
-    /// Jobs that are due together then start by priority, and not in the order of their timers.
+    /// Same as [`acquire`](Self::acquire), but queues for up to [`SWEEP_AFTER`] even if a permit is
+    /// free. Jobs that are due together then start by priority, and not in the order of their
+    /// timers.
     pub(crate) async fn queue(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
         let position = Position { limit: Reverse(limit), priority, id: self.state.lock().next_id() };
         let _waiter = Waiter { limiter: self, position };
@@ -155,8 +158,9 @@ impl Limiter {
         woken
     }
 
-    /// Wakes up to `count` waiters for which a permit is free. Schedules a sweep if the other waiters
-    /// may need one, because a woken waiter may be dropped or never be polled.
+    /// Wakes up to `count` waiters for which a permit is free. If more permits are free or may
+    /// expire, the background task checks again later, because a woken waiter may be dropped or
+    /// never be polled.
     fn wake_and_unlock(self: &Arc<Self>, mut state: MutexGuard<'_, State>, count: usize) {
         let count = count.min(state.free_for_waiters());
         let woken: Vec<_> = std::iter::from_fn(|| state.queue.pop_first()).take(count).collect();

@@ -1,4 +1,4 @@
-//! Until when this process may believe that it holds a lock.
+//! The lease: the period during which this process may assume that it holds a lock.
 //!
 //! ```text
 //!          extend (renewal confirmed)
@@ -26,8 +26,8 @@ pub(crate) enum LeaseState {
 
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// When the last acquisition or renewal was sent that the store has confirmed. The lease counts
-    /// from this time, because the ttl in the store cannot have begun earlier.
+    /// The send time of the last acquisition or renewal that the store confirmed. The lease counts
+    /// from this time, because the TTL in the store cannot have begun earlier.
     confirmed: AtomicU64,
     /// Whether the lock was released or lost. Empty while it is held.
     end: OnceLock<LeaseState>,

@@ -61,7 +61,8 @@ impl LossSignal {
         self.0.iter_mut().map(|observed| observed.poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
-    /// Runs `work` as the work of all `holds`, until it ends or this signal reports a loss.
+    /// Runs `work` under all the locks in `holds`, until it ends or this signal reports a lost
+    /// lock.
     pub(crate) fn run<'a, F: Future>(
         self,
         holds: impl IntoIterator<Item = &'a Arc<Hold>>,

@@ -1,7 +1,7 @@
-//! Stops the work that is left at the limit of a drain.
+//! Stops the work that is still running when a drain times out.
 //!
-//! Its lock counts as lost. As after any loss, the token is removed when the last share is gone. The
-//! share of a [`Parked`] stream counts as gone.
+//! The work's lock is marked as lost. As after any loss, the token is removed when the last
+//! reference to the lock is dropped. References of idle response streams ([`Parked`]) are ignored.
 
 use std::task::{Context, Poll};
 
@@ -16,7 +16,7 @@ impl Hold {
         self.has_shares() && self.claim.delays_drain()
     }
 
-    /// Asks the work under this lock to stop. Response streams that nobody polls cannot react, so
+    /// Asks the work under this lock to stop. Response streams that are not polled cannot react, so
     /// if only such streams keep the lock, this removes the token itself.
     pub(crate) fn stop(&self) {
         if self.check_state() == LeaseState::Held {
@@ -40,8 +40,8 @@ impl Hold {
 /// cannot release its locks. A drain may remove the locks of a parked stream, because each poll
 /// checks for a loss first.
 ///
-/// Drop this value before the stream's locks. Otherwise a drain could take another reference to a
-/// lock for the parked one, and remove a lock whose work still runs.
+/// Drop this value before the stream's locks. Otherwise a drain could mistake another reference to
+/// a lock for the parked one, and remove a lock whose work still runs.
 pub(crate) struct Parked {
     loss: LossSignal,
     is_parked: bool,

@@ -1,4 +1,4 @@
-//! A held lock as other requests and an operator see it.
+//! Read-only descriptions of a held lock, for errors and inspection.
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ pub(crate) struct HeldSnapshot {
     pub(crate) held_for: Duration,
     pub(crate) remaining: Duration,
     pub(crate) fencing_token: Option<u64>,
-    /// Renewals that have failed since the last successful one.
+    /// The number of renewals that have failed since the last successful one.
     pub(crate) failed_renewals: u32,
 }
 
 impl Hold {
-    /// Describes this hold for the error of a request that is refused because of it.
+    /// Describes this lock's holder for the error of a request that is refused because of it.
     pub(crate) fn holder(&self) -> Holder {
         Holder::new(self.token().clone(), Some(self.remaining()))
     }

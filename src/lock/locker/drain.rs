@@ -1,4 +1,4 @@
-//! The end of a process: [`Locker::drain`] and [`Locker::shutdown`].
+//! Graceful shutdown: [`Locker::drain`] and [`Locker::shutdown`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,46 +10,48 @@ use super::Locker;
 use crate::log;
 use crate::telemetry::{Details, Event};
 
-/// If a drain takes longer, it logs which locks it waits for. Most requests end earlier.
+/// If a drain takes longer than this, it logs which locks it waits for. Most requests end earlier.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 /// A drain logs at most this many of the releases that it waits for. During an outage, thousands
 /// can wait for the same reason.
 const MAX_LOGGED: usize = 5;
-/// After its time limit, a drain stops all work that still holds a lock, and repeats that this
-/// often. Once is not enough: a lock can be granted later, and a response stream cannot be stopped
-/// while it is being polled.
+/// After its timeout, a drain stops all work that still holds a lock, and repeats that at this
+/// interval. Once is not enough: a lock can be granted later, and a response stream cannot be
+/// stopped while it is being polled.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// When the time limit of a drain has passed, it stops the remaining work. This is how long that
-/// work gets to reach its next await, where it is dropped. The drain then waits two more command
-/// time-outs for the release.
+/// When the timeout of a drain has passed, it stops the remaining work. This is how long that work
+/// gets to reach its next await, where it is dropped. The drain then waits two more command
+/// timeouts for the release.
 const TO_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Lets the work that has begun end, and leaves no lock behind. Call it when the process is to end.
-    /// For a server, [`serve_until`](Self::serve_until) does so at the right moment.
+    /// Shuts down gracefully: lets running work finish, and leaves no lock behind. Call it before
+    /// the process exits. For a server, [`serve_until`](Self::serve_until) calls it at the right
+    /// moment.
     ///
-    /// 1. New work gets [`ShuttingDown`](crate::AcquireError::ShuttingDown), also if it waits for its first lock
-    ///    already. A [leader](Self::run_as_leader) is asked to return.
-    /// 2. Work that holds a lock of this locker continues, and may take further locks. This returns when all
-    ///    are released: at once if there is none, also while the store is down.
-    /// 3. After `limit`, the remaining work is stopped as by a loss, with
-    ///    [`LostReason::Drained`](crate::LostReason::Drained), and then its locks are released. That takes at
-    ///    most 0.5 s and two `command_timeout`s.
+    /// 1. New work gets [`ShuttingDown`](crate::AcquireError::ShuttingDown), even if it is already
+    ///    waiting for its first lock. A [leader](Self::run_as_leader) is asked to return.
+    /// 2. Work that holds a lock of this locker continues, and may take more locks. This returns
+    ///    when all are released: immediately if there is none, even while the store is down.
+    /// 3. After `limit`, the remaining work is stopped as if its lock were lost, with
+    ///    [`LostReason::Drained`](crate::LostReason::Drained), and then its locks are released.
+    ///    That takes at most 0.5 s and two `command_timeout`s.
     ///
-    /// The log says which locks this waits for, and how it has ended.
+    /// The log says which locks the drain waits for, and how it ended.
     ///
     /// Work that holds a lock is: a handler behind a layer and its response body; the future of
     /// [`with_lock`](Self::with_lock), of [`HeldLock::run`](crate::HeldLock::run) or of a similar method; and a
     /// spawned task that has acquired a guard. Code in `main` that has a guard, and a task that such
     /// work spawns, count only inside `HeldLock::run`.
     ///
-    /// A loss does not stop work with [`OnLost::Notify`](crate::OnLost::Notify), code that only has a guard, and
-    /// code that blocks its thread. Their locks are logged, count as [`unfinished`](ShutdownReport::unfinished),
-    /// and are renewed until the work or the process ends. But `drain` cannot see what work has started with `spawn` or
-    /// `spawn_blocking`, also to feed a stream: move the result of [`keep`](crate::HeldLock::keep) into it.
+    /// A loss does not stop work with [`OnLost::Notify`](crate::OnLost::Notify), code that only has
+    /// a guard, and code that blocks its thread. Their locks are logged, count as
+    /// [`unfinished`](ShutdownReport::unfinished), and are renewed until the work or the process
+    /// ends. But `drain` cannot see a task that the work started with `spawn` or `spawn_blocking`,
+    /// even a task that feeds a stream: move the result of [`keep`](crate::HeldLock::keep) into it.
     ///
-    /// This concerns all clones of this locker, also those with other settings or names. Do not call it from work
-    /// that holds a lock: it would wait for itself.
+    /// This affects all clones of this locker, including those with other settings or names. Do not
+    /// call it from work that holds a lock: it would wait for itself.
     ///
     /// # Cancel safety
     ///
@@ -93,7 +95,8 @@ impl Locker {
         }
     }
 
-    /// Stops all work whose token may be stored, and waits until the tokens are removed.
+    /// Stops all work that may still have a lock in the store, and waits until those locks are
+    /// released.
     async fn stop_work(&self) -> ShutdownReport {
         let engine = &self.context.engine;
         let tasks = &engine.shutdown.tasks;
@@ -123,13 +126,14 @@ impl Locker {
         }
     }
 
-    /// Refuses all acquisitions, ends those that wait, and waits for up to `limit` until all locks are released. A
-    /// [leader](Self::run_as_leader) is asked to return.
+    /// Refuses all acquisitions, including those that are already waiting, and waits for up to
+    /// `limit` until all locks are released. A [leader](Self::run_as_leader) is asked to return.
     ///
-    /// **To end a process, prefer [`drain`](Self::drain).** After `shutdown`, a running job cannot take its next lock, and
-    /// nothing is stopped at the limit: those locks are renewed as long as the process runs, and then stay for their ttl.
+    /// **To end a process, prefer [`drain`](Self::drain).** After `shutdown`, a running job cannot
+    /// take its next lock, and nothing is stopped at the timeout: those locks are renewed as long
+    /// as the process runs, and then stay for their TTL.
     ///
-    /// This concerns all clones of this locker, also those with other settings or names.
+    /// This affects all clones of this locker, including those with other settings or names.
     ///
     /// # Cancel safety
     ///
@@ -167,7 +171,8 @@ pub struct ShutdownReport {
 }
 
 impl ShutdownReport {
-    /// How many locks are still held or not confirmed as released. If the process ends, they expire after their ttl.
+    /// How many locks are still held or not confirmed as released. If the process ends, they expire
+    /// after their TTL.
     ///
     /// A handler that continues without its client ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)) also counts if it
     /// runs without a lock or would continue without it ([`OnLost::Notify`](crate::OnLost::Notify)).
@@ -175,7 +180,7 @@ impl ShutdownReport {
         self.unfinished
     }
 
-    /// The number of locks whose work was stopped when [`Locker::drain`] reached its limit.
+    /// The number of locks whose work was stopped when [`Locker::drain`] timed out.
     pub fn stopped(&self) -> usize {
         self.stopped
     }

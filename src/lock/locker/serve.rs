@@ -34,12 +34,14 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// After the signal, no run of a [job](Self::run_on_schedule) and no term of a
-    /// [leader](Self::run_as_leader) begins. Each step ends as soon as nothing is left to wait for:
+    /// After the signal, no [job](Self::run_on_schedule) starts a run, and no standby becomes the
+    /// [leader](Self::run_as_leader). Each step ends as soon as nothing is left to wait for:
     ///
-    /// 1. For a tenth of `limit`, the server ends its requests. Those that wait for a lock can still get it.
-    /// 2. Until `limit`, the locker drains: new work is refused, and work that has begun continues, also
-    ///    that of jobs. Then the rest is stopped, such as an open stream, and its locks are released.
+    /// 1. For a tenth of `limit`, the server finishes its requests. Those that wait for a lock can
+    ///    still get it.
+    /// 2. Until `limit`, the locker drains: new work is refused, and work that has begun continues,
+    ///    including jobs. Then the rest is stopped, such as an open stream, and its locks are
+    ///    released.
     /// 3. For another tenth of `limit`, the server sends its last responses.
     ///
     /// So this returns at most 22 s after the signal if `limit` is 20 s. With a short `limit`, it can take
@@ -56,8 +58,8 @@ impl Locker {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops the server. After the signal, jobs and standby leaders stay ended, and
-    /// if the drain has begun, new work stays refused.
+    /// Dropping the future drops the server. After the signal, jobs and standby leaders do not
+    /// resume, and if the drain has begun, new work stays refused.
     pub async fn serve_until<S, E>(
         &self,
         signal: impl Future,

@@ -1,11 +1,11 @@
-//! Leaves a lock to rivals that have no entry in a queue: older versions of this crate,
-//! hand-written locks, and all processes of a store without a queue.
+//! Prevents starvation of clients that do not use the store's queue of waiters: older versions of
+//! this crate, hand-written locks, and all processes if the store has no queue.
 //!
 //! Within one process, a lock is handed over without becoming free, and even a released lock is
 //! taken again before another process learns that it was free. So after 0.5 s without a free
-//! moment, this process releases the lock and does not ask for it until a rival has had the time to
-//! take it. This process cannot see whether such a rival is waiting, so it also pauses if it is the
-//! only client.
+//! moment, this process releases the lock and does not ask for it until another client has had time
+//! to take it. This process cannot see whether such a client is waiting, so it also pauses if it is
+//! the only client.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use crate::store::queue::PassOn;
 /// others for two round trips plus `REACTION`, so on a slow link, without this limit, the lock
 /// would be free for longer than it is used.
 const SLOWEST: Duration = Duration::from_millis(250);
-/// This process leaves a lock free for a moment, so that another one can take it. That one needs
-/// this long for its timers and threads, in addition to two round trips.
+/// The time that another process needs to react to a release, for its timers and threads. When this
+/// process pauses to let others take a lock, it waits this long plus two round trips.
 const REACTION: Duration = Duration::from_millis(5);
-/// For this time after it has got the lock, a process serves its own waiting requests, even if
+/// For this time after it has acquired the lock, a process serves its own waiting requests, even if
 /// other processes have waited for longer. Passing the lock to another process takes two round
 /// trips, which would dominate short work.
 const BATCH: Duration = Duration::from_millis(10);
@@ -27,12 +27,13 @@ const BATCH: Duration = Duration::from_millis(10);
 /// to get the lock ahead of all other processes. No entry in the queue can have waited this long,
 /// because `max_wait` is at most 7 days.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
-/// For how many keys that nobody holds right now the table remembers how long this process has been
-/// using them. Without that, a client that sends one request after the other would never have to
+/// The number of currently unlocked keys for which the table remembers how long this process has
+/// been using them. Without that history, a client that sends requests back to back would never
 /// pause for other processes.
 const SLOTS: usize = 256;
 
-/// For how many turns, and for how long, this process may keep a lock from others.
+/// How many times in a row, and for how long, this process may hold a lock before it gives other
+/// processes a chance.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TurnLimit {
     pub(crate) turns: u32,
@@ -47,13 +48,13 @@ impl TurnLimit {
     }
 }
 
-/// The outcome of the release that a hold sends when its work ends. Later retries by a clean-up are
+/// The outcome of the release that a hold sends when its work ends. Later retries by a cleanup are
 /// not reported with this type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReleaseAnswer {
     pub(crate) round_trip: Duration,
-    /// The store has given the lock to another process, or keeps it free for a moment itself. So
-    /// this process need not pause for others.
+    /// The store gave the lock to another process, or itself keeps the lock free briefly. So this
+    /// process need not pause for others.
     pub(crate) was_passed_on: bool,
 }
 
@@ -79,8 +80,8 @@ pub(super) struct Fairness {
 }
 
 impl Fairness {
-    /// Until when this process leaves the lock free, so that other processes can take it. No claim
-    /// asks the store before that.
+    /// Until when this process leaves the lock free, so that other processes can take it. No local
+    /// request contacts the store before that.
     pub(super) fn pause_until(&self) -> Moment {
         self.pause_until
     }
@@ -100,7 +101,7 @@ impl Fairness {
     /// Called before a release is sent. Returns whether this process has to pause afterwards, so
     /// that other processes can take the lock. The pause starts now, and not when the store
     /// answers: otherwise another request of this process could send an attempt right behind the
-    /// release, on the same connection, and take the lock again at once.
+    /// release, on the same connection, and take the lock again immediately.
     pub(super) fn releasing(&mut self, now: Moment, limit: TurnLimit, uses_all_places: bool) -> bool {
         if self.turns == 0 {
             self.since = now;
@@ -127,8 +128,8 @@ impl Fairness {
     }
 
     /// Returns the parameters of a release, from which the store decides whether another process
-    /// gets the lock next, and when to leave the lock free for a moment. `next` is the arrival time
-    /// of the first request of this process that waits for the lock, if there is one.
+    /// gets the lock next, and when to leave the lock free briefly. `next` is the arrival time of
+    /// the first request of this process that waits for the lock, if there is one.
     pub(super) fn pass_on(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> PassOn {
         let next_waited = match next {
             Some(_) if self.began.is_some_and(|began| now.since(began) < BATCH) => FOREVER,
@@ -147,8 +148,8 @@ impl Fairness {
         Duration::from_micros(self.round_trip.into())
     }
 
-    /// How long the lock is left free: long enough for a rival to be told of the release, to read
-    /// the key, and to send its attempt.
+    /// How long the lock is left free: long enough for another process to be told of the release,
+    /// to read the key, and to send its attempt.
     fn pause(&self) -> Duration {
         self.round_trip() * 2 + REACTION
     }
@@ -204,7 +205,8 @@ mod tests {
         Moment::ORIGIN + Duration::from_millis(millis)
     }
 
-    /// The pauses within 3 s of a client whose turns take 1 ms, with `gap` ms between them.
+    /// Counts how many times a client pauses within 3 s, if it holds the lock for 1 ms at a time
+    /// with `gap` ms in between.
     fn pauses(gap: u64, between_turns: impl Fn(&mut Recent, Moment)) -> usize {
         let (mut recent, mut now, mut pauses) = (Recent::default(), at(1), 0);
         while now < at(3000) {

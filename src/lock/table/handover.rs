@@ -1,10 +1,11 @@
-//! Chooses the receiver of a hand-over, and gives it the result.
+//! Chooses which waiting request of this process receives a lock directly from its holder, and
+//! tells that request whether the handover succeeded.
 //!
-//! The giver chooses the first waiter, which is then `Receiving`, sends one command, and reports the
+//! The holder moves the first waiter to the phase `Receiving`, sends one command, and reports the
 //! result (`claim/handover.rs`). The receiver takes the lock with its next step, without a command.
 //!
-//! If the receiver's request is dropped while the command is under way, its claim stays until the
-//! result is known, because a release could overtake the hand-over. If the request is no longer
+//! If the receiver's request is dropped while the command is in flight, its claim stays until the
+//! result is known, because a release could overtake the handover. If the request is no longer
 //! polled, the lock is [taken back](super::take_back).
 
 use std::sync::Arc;
@@ -16,27 +17,29 @@ use super::{ClaimId, Update};
 use crate::clock::Moment;
 use crate::store::OwnerToken;
 
-/// The claim that a lock is handed over to.
+/// The waiting request that a lock is handed over to.
 pub(crate) struct Recipient {
     pub(crate) id: ClaimId,
     pub(crate) token: OwnerToken,
     pub(crate) options: AcquireOptions,
 }
 
-/// The result of a hand-over.
+/// The result of a handover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Handover {
     Done {
         sent: Moment,
     },
-    /// The receiver does not have the lock: the giver had lost it, or another process is next.
+    /// The receiver does not have the lock: the previous holder had lost it, or another process is
+    /// next.
     Refused,
     /// The command may have been executed, or may still be.
     Unanswered,
 }
 
 impl<H> KeyQueue<H> {
-    /// Chooses the waiter that gets the lock of the claim at `index`: the first one that has time left.
+    /// Chooses the waiter that gets the lock of the claim at `index`: the first one whose
+    /// `max_wait` has not passed.
     pub(super) fn choose_receiver(
         &mut self,
         index: usize,
@@ -44,8 +47,9 @@ impl<H> KeyQueue<H> {
         now: Moment,
     ) -> Option<Box<Recipient>> {
         let wants = self.claims[index].wants;
-        // A place of an `at_most` limit is never handed over. Its holder does not block the next
-        // waiter, which sends attempts of its own, and may have got another place by now.
+        // A place (permit) of an `at_most` semaphore is never handed over. Its holder does not
+        // block the next waiter, which sends attempts of its own, and may have acquired another
+        // place by now.
         if wants.has_limit() || self.claims.len() == 1 {
             return None;
         }
@@ -54,9 +58,9 @@ impl<H> KeyQueue<H> {
             wait.is_admitted && now < wait.options.give_up && claim.is_polled(now)
         };
         let next = self.claims.iter().position(is_ready)?;
-        // No hand-over if it would skip an earlier request whose future is late. The holder's own
-        // work may have kept that future from being polled, so the lock is released instead, which
-        // gives the earlier request a chance.
+        // No handover if it would skip an earlier request whose future is overdue for a poll. The
+        // holder's own work may have kept that future from being polled, so the lock is released
+        // instead, which gives the earlier request a chance.
         if self.is_behind_overdue(next, now) {
             return None;
         }
@@ -64,9 +68,9 @@ impl<H> KeyQueue<H> {
         let claim = &mut self.claims[next];
         let wait = claim.wait.as_mut()?;
         let options = wait.options;
-        // The receiver waits for the result for up to two command time-outs. If the store rejects
-        // the hand-over with an error, the giver sends a plain release as a second command, and
-        // only then reports the result.
+        // The receiver waits for the result for up to two command timeouts. If the store rejects
+        // the handover with an error, the previous holder sends a plain release as a second
+        // command, and only then reports the result.
         let longest = options.command_timeout * 2;
         claim.phase = Phase::Receiving;
         claim.token_state.begin_hand_over(giver_token_state, now + longest + options.ttl);

@@ -18,7 +18,7 @@ const NOW: Moment = Moment(1);
 
 struct Model {
     table: Table<()>,
-    /// Who holds the lock in the store.
+    /// The token that holds the lock in the store.
     store: Mutex<Option<OwnerToken>>,
     turns: Mutex<usize>,
 }
@@ -28,7 +28,7 @@ fn chance(probability: f64) -> bool {
 }
 
 impl Model {
-    /// What a claim does when it ends.
+    /// Ends a claim and removes its token, as dropping a real `Claim` does.
     fn leave(&self, id: &ClaimId) {
         self.clean_up(self.table.end_claim(id, None, NOW));
     }
@@ -77,7 +77,8 @@ impl Model {
                     thread::yield_now();
                     return self.leave(&id);
                 }
-                // Each holder is a claim of this table, so no wait needs a timer.
+                // No wait needs a timeout: every holder is in this table, and wakes the next waiter
+                // when it leaves.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
                 Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
                 Step::TakenBack => panic!("no claim is overdue"),

@@ -17,7 +17,7 @@ use crate::store::OwnerToken;
 pub(crate) struct WaitingSnapshot {
     pub(crate) options: AcquireOptions,
     pub(crate) key: LockKey,
-    /// The request's position among the requests of this process that wait for the same places,
+    /// The request's position among the requests of this process that wait for the same lock,
     /// from 1. It is 0 if the request itself asks the store, or if the lock is being handed over to
     /// it.
     pub(crate) position: usize,
@@ -30,15 +30,15 @@ impl<H> Table<H> {
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // An inspection returns a place of a limit only by the name under which it is stored. That
-        // name does not lead back to the lock key under which the table has the claim. For such a
-        // `place`, the claims of all keys are searched for the token.
+        // An inspection returns a place (permit) of a semaphore only by the name under which it is
+        // stored. That name does not lead back to the lock key under which the table has the claim.
+        // For such a `place`, the claims of all keys are searched for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.token_state.token == *token)?.holder.clone()
     }
 
-    /// Whether a request of this process waits for any place of the limit `key`.
+    /// Whether a request of this process waits for any place (permit) of the semaphore `key`.
     pub(crate) fn has_waiter_for_limit(&self, key: &LockKey) -> bool {
         let key = TableKey::new(key.clone());
         let state = self.state.lock();
@@ -46,8 +46,8 @@ impl<H> Table<H> {
         claims.any(|claim| claim.wait.is_some() && claim.wants.has_limit())
     }
 
-    /// All locks of this process that are still in the table, also those that were lost while their
-    /// work runs.
+    /// All locks of this process that are still in the table, including those that were lost while
+    /// their work runs.
     pub(crate) fn holders(&self) -> Vec<Weak<H>> {
         let state = self.state.lock();
         state
@@ -68,7 +68,7 @@ impl<H> Table<H> {
         detached
     }
 
-    /// All requests that wait, and all [`holders`](Self::holders), at one moment.
+    /// A consistent snapshot of all waiting requests and all [`holders`](Self::holders).
     pub(crate) fn snapshot(&self) -> (Vec<WaitingSnapshot>, Vec<Weak<H>>) {
         let state = self.state.lock();
         let mut waiting = Vec::new();

@@ -1,4 +1,4 @@
-//! What the table knows about one claim.
+//! The table's entry for one request (claim) on one key.
 
 use std::num::NonZeroU8;
 use std::ops::RangeInclusive;
@@ -16,79 +16,83 @@ use crate::lock::background::Wakeups;
 use crate::store::Holder;
 
 pub(super) struct ClaimState<H> {
-    /// Identifies the claim within its key.
+    /// Distinguishes this entry from the other entries for the same key.
     pub(super) number: Sequence,
-    /// When the request ended, and left the removal of the token to the background.
+    /// When the request ended, and left the removal of the token to the background task.
     pub(super) detached_at: Option<Sequence>,
     pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
     pub(super) wants: Places,
-    /// The place that the store has granted.
+    /// The number of the place (semaphore permit) that the store granted. An ordinary lock is
+    /// place 1.
     pub(super) place: Option<u8>,
     pub(super) phase: Phase,
     /// Set until the acquisition ends. Boxed, because a held lock does not need it.
     pub(super) wait: Option<Box<WaitState>>,
-    /// The hold that has this claim's lock. It is set when the lock is granted, and stays set if
-    /// the lock is lost. It is cleared when the hold ends and the claim is left to a clean-up.
+    /// The held lock. It is set when the lock is granted, and stays set if the lock is lost. It is
+    /// cleared when the work has ended and only the token's cleanup remains.
     pub(super) holder: Option<Weak<H>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Another claim is ahead, so this one sends nothing. The store has no trace of its token.
+    /// Another request of this process is ahead, so this one sends no commands. Its token is not in
+    /// the store.
     Waiting,
     /// Another request of this process has sent a command that passes its lock to this claim, and
     /// the store has not answered yet.
     Receiving,
-    /// The claim makes attempts, or is about to take the lock that it has received.
+    /// The request is sending attempts to the store, or is about to accept a lock that was handed
+    /// over to it.
     Asking,
     Holding,
-    /// The work has ended, and the release is due or under way. With `pauses`, this process then
-    /// leaves the lock to others for a moment.
+    /// The work has ended, and the release is due or in flight. With `pauses`, this process then
+    /// leaves the lock to others briefly.
     Releasing {
         pauses: bool,
     },
-    /// A clean-up is removing the token, and the next request waits for that.
+    /// A cleanup is removing the token, and the next request waits for that.
     Leaving,
     /// The token may stay in the store for a long time, so the next request for the key does not
     /// wait for its removal. A lost lock is in this phase while its work still runs.
     Lingering,
 }
 
-/// Which places of a key would satisfy a claim. A key with an `at_most` limit has several places,
-/// and an ordinary key has one.
+/// Which places (permits) of a key would satisfy a claim. A key with an `at_most` limit is a
+/// semaphore with several places, and an ordinary key has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
-    /// The request wants this one numbered place of a limit. An ordinary lock without a limit
-    /// counts as place 1.
+    /// The request wants this one numbered place (permit) of a semaphore. An ordinary lock without
+    /// a limit counts as place 1.
     Only(u8),
-    /// The request wants any one of the places of an `at_most` limit of this size.
+    /// The request wants any one of the places (permits) of an `at_most` semaphore of this size.
     AtMost(NonZeroU8),
 }
 
-/// What the table knows about a claim that does not have the lock yet.
+/// The state of a request that is still acquiring its lock.
 pub(super) struct WaitState {
     pub(super) options: AcquireOptions,
-    /// When the claim got its current token. It waits for the tokens of all requests that had ended
-    /// before then to be removed.
+    /// When the request got its current token. It waits for the tokens of all requests that had
+    /// ended before then to be removed.
     pub(super) token_since: Sequence,
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// If the request has not asked the table for its next step by this time, the claim is overdue:
     /// its future counts as no longer polled, see [`GRACE`]. While the claim is `Receiving`, this
-    /// is instead the time at which the hand-over to it counts as unanswered.
+    /// is instead the time at which the handover to it counts as unanswered.
     pub(super) overdue_at: Moment,
     /// Why the lock was last found to be unavailable: the error of this claim's last attempt, or
     /// the error inherited from the claim that asked before it. The table also sets a "held in this
-    /// process" error here after a release or a hand-over, so that new requests do not go ahead of
+    /// process" error here after a release or a handover, so that new requests do not go ahead of
     /// this one.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
-    /// This process may have freed a place since the last attempt was sent.
+    /// This process may have released the lock since the last attempt was sent, so `refusal` may no
+    /// longer apply.
     pub(super) is_refusal_outdated: bool,
-    /// Set if the claim has received the lock from another one: when that command was sent. The
-    /// claim's next step takes the lock.
+    /// If another request handed the lock over to this one: when that command was sent. This
+    /// request accepts the lock in its next step.
     pub(super) handed_over_at: Option<Moment>,
     /// Wakes the task of the request. Set while that task waits.
     pub(super) waker: Option<Arc<Notify>>,
@@ -110,8 +114,8 @@ impl Places {
         key.limit().map_or_else(|| Self::Only(key.place_number()), Self::AtMost)
     }
 
-    /// Builds the key to send to the store: that of one numbered place of `key`, or `key` with its
-    /// limit.
+    /// Builds the key to send to the store: the key of one specific place (semaphore permit), or
+    /// `key` with its `at_most` limit.
     pub(super) fn key(self, key: &LockKey) -> LockKey {
         match self {
             Self::Only(place) => key.whole().place(place),
@@ -165,7 +169,7 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// Creates a second table entry that stands for this claim's old token until a clean-up has
+    /// Creates a second table entry that stands for this claim's old token until a cleanup has
     /// removed it. The claim itself can then continue with a new token.
     pub(super) fn leaving(&self, number: Sequence) -> Self {
         Self {
@@ -181,7 +185,8 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// The place that the claim has, or the places that it wants.
+    /// The place (semaphore permit) that the request holds or, if it has none yet, the places that
+    /// it would accept.
     pub(super) fn places(&self) -> Places {
         self.place.map_or(self.wants, Places::Only)
     }
@@ -192,7 +197,7 @@ impl<H> ClaimState<H> {
         own.start() <= other.end() && other.start() <= own.end()
     }
 
-    /// Whether the claim holds the lock, or sends its first release.
+    /// Whether the request holds the lock or is releasing it. Retries by a cleanup do not count.
     pub(super) fn has_lock(&self) -> bool {
         matches!(self.phase, Phase::Holding | Phase::Releasing { .. })
     }
@@ -201,17 +206,18 @@ impl<H> ClaimState<H> {
         self.phase == Phase::Waiting && self.wants == places
     }
 
-    /// Whether the acquisition has not ended, and is not overdue.
+    /// Whether the request is still acquiring the lock, and its future is still being polled.
     pub(super) fn is_polled(&self, now: Moment) -> bool {
         self.wait.as_ref().is_some_and(|wait| now < wait.overdue_at)
     }
 
-    /// Whether the acquisition has not ended, and its future is no longer polled.
+    /// Whether the request is still acquiring the lock, but its future is no longer polled.
     pub(super) fn is_overdue(&self, now: Moment) -> bool {
         self.wait.is_some() && self.phase != Phase::Receiving && !self.is_polled(now)
     }
 
-    /// Whether claims that want the same `places` have to stay behind this one (rule 1).
+    /// Whether other requests for the same lock (`places`) have to wait behind this one (rule 1 in
+    /// `mod.rs`).
     pub(super) fn blocks(&self, places: Places, now: Moment) -> bool {
         self.wants == places
             && match self.phase {
@@ -223,8 +229,8 @@ impl<H> ClaimState<H> {
     }
 
     /// Whether this claim is asking the store for one of `places`, is still polled, and has a good
-    /// chance to get it. The chance is good if the claim has no refusal, or if this process may
-    /// have freed a place since the claim was refused because of a holder.
+    /// chance to get it. The chance is good if the claim has not been refused, or if it found the
+    /// lock held and this process may have released the lock since.
     pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {
         self.phase == Phase::Asking
             && self.competes_for(places)
@@ -277,7 +283,7 @@ impl WaitState {
     }
 
     /// The claim's `refusal`, if it still applies. A refusal because the lock was held no longer
-    /// applies once this process may have freed a place. A failure of the store always applies.
+    /// applies once this process may have released the lock. A failure of the store always applies.
     pub(super) fn current_refusal(&self) -> Option<&AcquireError> {
         self.refusal
             .as_ref()

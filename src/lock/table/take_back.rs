@@ -1,11 +1,12 @@
-//! Gives a token to a clean-up: when its claim ends, or when its request is no longer polled.
+//! Decides whether a token needs a cleanup when its request ends, or when the request's future is
+//! no longer polled.
 //!
-//! **The token of an overdue claim is taken back if it may hold the lock.** The claim itself stays
-//! where it is, and so keeps its rank. If its request is polled again, the next step is
+//! **The token of an overdue claim is taken back if it may hold the lock.** The claim itself keeps
+//! its position among the waiters. If its request is polled again, the next step is
 //! [`Step::TakenBack`](super::Step::TakenBack), and the request continues with a new token, because
-//! the clean-up could remove the old one under its work.
+//! the cleanup could remove the old one while the work runs.
 //!
-//! `claim/take_back.rs` calls this at the right times, and has the whole rule.
+//! `claim/take_back.rs` decides when to call this module, and documents the timing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,12 +28,13 @@ use crate::clock::Moment;
 /// table, so claims that become overdue shortly after each other are left to a single search.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// A token that the store may have, and that no request uses. The caller has to start its clean-up.
+/// A token that the store may have, and that no request uses. The caller has to start its cleanup.
 pub(crate) struct Abandoned {
-    /// The entry that stays in the table until the clean-up has ended.
+    /// The entry that stays in the table until the cleanup has ended.
     pub(crate) id: ClaimId,
     pub(crate) token_state: Arc<TokenState>,
-    /// The request has asked for any place of a limit, and not for one place by its name.
+    /// The request asked for any free place (permit) of an `at_most` semaphore, not for a specific
+    /// one.
     pub(crate) wants_any_place: bool,
 }
 
@@ -41,16 +43,16 @@ pub(crate) struct Abandoned {
 #[must_use]
 pub(crate) struct Left {
     pub(crate) abandoned: Option<Abandoned>,
-    /// Set if a drain need not wait for the lock token any more, usually because no clean-up is
+    /// Set if a drain need not wait for the lock token any more, usually because no cleanup is
     /// needed. Dropping this value can wake the drain, so it must be dropped outside the table's
     /// mutex.
     task: Option<TaskTrackerToken>,
 }
 
-/// How a hold has ended.
+/// How a held lock ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HoldEnd {
-    /// The lock has to stay held after its work has ended, as for a finished job. A clean-up then
+    /// The lock has to stay held after its work has ended, as for a finished job. A cleanup then
     /// extends the lock instead of releasing it.
     pub(crate) is_kept: bool,
     /// The answer to the first release, if one was sent.
@@ -58,14 +60,15 @@ pub(crate) struct HoldEnd {
 }
 
 impl<H> Table<H> {
-    /// Ends a claim: that of a hold, or with `None` one whose acquisition has failed or was dropped.
+    /// Ends a claim. `hold` says how its lock was released, and is `None` if the acquisition failed
+    /// or was dropped.
     pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
         let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
                 // The request was dropped while a lock is being handed over to it. A release sent
-                // now could reach the store before the hand-over and remove nothing, so the
-                // clean-up starts only when the result is known, in `handed_over`. Until then, a
-                // drain waits only for the giver: if it also waited for this claim, it would count
+                // now could reach the store before the handover and remove nothing, so the cleanup
+                // starts only when the result is known, in `handed_over`. Until then, a drain waits
+                // only for the previous holder: if it also waited for this claim, it would count
                 // one lock twice.
                 queue.detach(index, update);
                 return Left { abandoned: None, task: queue.claims[index].token_state.take_task() };
@@ -81,14 +84,15 @@ impl<H> Table<H> {
     /// was dropped meanwhile, this ends its claim.
     pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> Left {
         let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
-            // The result of a hand-over can be so late that the receiving request has continued
+            // The result of a handover can be so late that the receiving request has continued
             // without it, with a new token. So the result applies only if the token is still the
             // same.
             let claim = &queue.claims[index];
             if claim.phase == Phase::Receiving && claim.token_state.token == receiver.token {
                 queue.receive(index, result, update);
                 if queue.claims[index].detached_at.is_some() {
-                    // The request has ended, so this may be the last reference to the record.
+                    // The request has ended, so this may be the last reference to its token state,
+                    // which must be dropped outside the mutex.
                     update.deferred().records.push(Arc::clone(&queue.claims[index].token_state));
                     return queue.end_claim(index, &receiver.id, None, update);
                 }
@@ -98,9 +102,9 @@ impl<H> Table<H> {
         self.update(&receiver.id, now, report).unwrap_or_default()
     }
 
-    /// Lets a request continue with the new token in `token_state`, after its old token was taken back
-    /// because its future was not polled. The claim keeps its position among the waiters. Returns
-    /// its next step, and the clean-up that the caller may have to start for the old token.
+    /// Lets a request continue with the new token in `token_state`, after its old token was taken
+    /// back because its future was not polled. The claim keeps its position among the waiters.
+    /// Returns its next step, and the cleanup that the caller may have to start for the old token.
     pub(crate) fn restart(
         &self,
         id: &ClaimId,
@@ -128,7 +132,7 @@ impl<H> Table<H> {
 
     /// Finds the claims whose futures are no longer polled, and wakes the waiters that these claims
     /// have blocked. Returns the tokens that it has taken from such claims because they may hold a
-    /// lock: the caller has to start their clean-ups. Also returns when to call this again, or
+    /// lock: the caller has to start their cleanups. Also returns when to call this again, or
     /// `None` if no request is acquiring a lock.
     ///
     /// If the locker `is_draining`, the drain stops waiting for overdue claims that cannot have a
@@ -199,7 +203,8 @@ impl<H> KeyQueue<H> {
         left
     }
 
-    /// Handles the claim at `index`, whose `overdue_at` has passed.
+    /// Handles the request at `index`, whose future was not polled in time. If its token may hold
+    /// the lock, the token is given to a cleanup.
     fn take_back(
         &mut self,
         index: usize,
@@ -212,7 +217,7 @@ impl<H> KeyQueue<H> {
             return Left::default();
         };
         if claim.phase == Phase::Receiving {
-            // A hand-over to this claim has no result in time, because the future that sends it is
+            // A handover to this claim has no result in time, because the future that sends it is
             // no longer polled. Treat it as unanswered.
             let id = claim.id(key);
             self.receive(index, Handover::Unanswered, update);
@@ -236,7 +241,8 @@ impl<H> KeyQueue<H> {
         self.retire_token(index, key, update)
     }
 
-    /// Leaves the token of the claim at `index` to a clean-up, if it needs one. The claim stays.
+    /// Gives up the token of the claim at `index`, and asks for a cleanup if the token may be
+    /// stored. The claim keeps its position in the queue.
     fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> Left {
         match self.claims[index].token_state.abandon(false) {
             Disposal::Nothing(task) => Left { abandoned: None, task },
@@ -253,9 +259,9 @@ impl<H> KeyQueue<H> {
         }
     }
 
-    /// Called when a request ends or continues with a new token while a clean-up of its old token
-    /// is already running. The request's last attempt may only now have stored that token again.
-    /// This makes the next request for the key wait until the clean-up has sent one more release.
+    /// Called when a request ends or continues with a new token while a cleanup of its old token is
+    /// already running. The request's last attempt may only now have stored that token again. This
+    /// makes the next request for the key wait until the cleanup has sent one more release.
     fn await_clean_up_again(&mut self, index: usize) {
         let token_state = Arc::clone(&self.claims[index].token_state);
         for entry in &mut self.claims {
@@ -272,7 +278,7 @@ impl<H> ClaimState<H> {
     }
 
     /// The id that finds this claim in the table. It names the key that the claim wants, so it does
-    /// not fit a claim that has been granted a place of a limit.
+    /// not fit a claim that has been granted a place (permit) of a semaphore.
     fn id(&self, key: &TableKey) -> ClaimId {
         ClaimId { key: TableKey { hash: key.hash, key: self.wants.key(&key.key) }, number: self.number }
     }

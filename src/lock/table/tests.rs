@@ -1,4 +1,4 @@
-//! The table without a store.
+//! Unit tests of the table, which need no store.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ impl Rig {
         self.enter_at(name, SECOND * 60, 3, NOW)
     }
 
-    /// The first step of a request that does not wait. It leaves at once.
+    /// The first step of a request that does not wait. It leaves immediately.
     fn try_once(&self) -> Step<()> {
         let (id, step) = self.enter_at("a", Duration::ZERO, 3, NOW);
         self.leave(&id);
@@ -126,7 +126,7 @@ fn claims_that_take_no_step_are_passed_by_the_first_waiter_that_does() {
     let [stuck, _parked, first, second] = [(); 4].map(|()| rig.enter("a").0);
     let late = NOW + SECOND * 2;
     assert!(!rig.asks(&first, NOW + SECOND));
-    // The first waiter yields once before it passes the overdue claims.
+    // The first waiter yields once before it overtakes the requests that are no longer polled.
     let asks = [&second, &first, &first].map(|id| rig.asks(id, late));
     assert_eq!(asks, [false, false, true]);
     rig.leave(&stuck);

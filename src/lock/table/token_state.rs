@@ -1,8 +1,8 @@
-//! The one record of whether the store can have a token.
+//! The single source of truth for whether a token may be in the store.
 //!
-//! The claim notes its attempts here, the table notes hand-overs, and the clean-up reads what it has
-//! to remove. All three share the record, so an answer that a request finds after its token was
-//! taken back still reaches the clean-up.
+//! The claim notes its attempts here, the table notes handovers, and the cleanup reads what it has
+//! to remove. All three share this state, so a reply that a request receives after its token was
+//! taken back still reaches the cleanup.
 //!
 //! The table locks this mutex inside its own. Nothing else is locked while this one is held.
 
@@ -22,50 +22,50 @@ pub(crate) struct TokenState {
     state: Mutex<State>,
 }
 
-/// The part of a record that its mutex protects. Each held lock has one, so keep it small.
+/// The part of the token state that its mutex protects. Each held lock has one, so keep it small.
 struct State {
     traces: Traces,
     /// A drain (the shutdown of the locker) waits as long as this value exists. It is taken out and
-    /// dropped when the drain no longer has to wait for this record's lock token.
+    /// dropped when the drain no longer has to wait for this lock token.
     task: Option<TaskTrackerToken>,
-    /// Wakes a clean-up that has started while the request still had an attempt under way.
+    /// Wakes a cleanup that started while the request still had an attempt in flight.
     attempt_ended: Option<Arc<Notify>>,
 }
 
-/// The ways in which the store may have a token, or may still get it. A clean-up has to deal with
+/// The ways in which the store may have a token, or may still get it. A cleanup has to deal with
 /// each.
 #[derive(Clone, Default)]
 pub(crate) struct Traces {
-    /// The request has the future of an attempt, which can send its command at any later poll.
+    /// An attempt is in progress: its future exists, and may send its command at any later poll.
     pub(crate) is_asking: bool,
-    /// An attempt has ended without an answer. The store may have executed it, or may do so later.
+    /// An attempt ended without an answer. The store may have executed it, or may do so later.
     pub(crate) may_arrive: bool,
     /// The token may have an entry in the store's queue of waiters, so a release may pass the lock
     /// on to it.
     pub(crate) is_queued: bool,
-    /// Until when the token can be in the store at most, given all commands that have stored or
-    /// extended it. Missing if there was none, or if the token is known to be gone.
+    /// The latest time at which the token expires in the store, given all commands that have stored
+    /// or extended it. Empty if there was none, or if the token is known to be gone.
     pub(crate) stored_until: OptionalMoment,
-    /// The token that was handing its lock over to this one, without an answer. That command can
-    /// still succeed as long as the key contains the giver's token.
+    /// The previous holder, if its command to hand the lock over to this token has no reply yet.
+    /// That command can still succeed as long as the key contains the previous holder's token.
     pub(crate) giver: Option<Arc<TokenState>>,
-    /// Who is responsible for the token now. The field is here and not in [`State`], where
-    /// alignment would make it cost eight bytes.
+    /// Whether the request or a cleanup is responsible for the token now. The field is here and not
+    /// in [`State`], where alignment would make it cost eight bytes.
     user: User,
 }
 
-/// Who is responsible for removing the token from the store: the request that made it, a background
-/// clean-up, or nobody any more.
+/// What is responsible for removing the token from the store: the request that made it, a
+/// background cleanup, or neither.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum User {
     #[default]
     Request,
     Cleanup,
-    /// The clean-up has ended. The request, if it still exists, must not use the token again.
+    /// The cleanup has ended. The request, if it still exists, must not use the token again.
     Nobody,
 }
 
-/// How an attempt has ended.
+/// How an attempt ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum AttemptEnd {
     Granted {
@@ -74,31 +74,31 @@ pub(crate) enum AttemptEnd {
     Refused {
         is_queued: bool,
     },
-    /// The store has failed, and has certainly not executed the attempt.
+    /// The attempt failed, and the store certainly did not execute it.
     NotExecuted,
-    /// The attempt has timed out, has lost its connection, or was dropped.
+    /// The attempt timed out, lost its connection, or was dropped.
     Unanswered,
 }
 
-/// Whether a clean-up has to remove a token from the store, after its request has stopped using it.
+/// Whether a cleanup has to remove a token from the store, after its request has stopped using it.
 pub(super) enum Disposal {
-    /// No clean-up is needed, because the store cannot have the token. A drain waits for the token
+    /// No cleanup is needed, because the store cannot have the token. A drain waits for the token
     /// until the caller drops the `TaskTrackerToken` in this variant.
     Nothing(Option<TaskTrackerToken>),
     StartCleanup,
-    /// No new clean-up is needed, because one that removes this token from the store is running
+    /// No new cleanup is needed, because one that removes this token from the store is running
     /// already.
     CleanupRuns,
 }
 
 impl Traces {
     /// Whether the store is assumed to have a lock with this token: an attempt was granted, or a
-    /// hand-over to the token has begun, and the lock is not known to be gone since.
+    /// handover to the token has begun, and the lock is not known to be gone since.
     pub(crate) fn is_stored(&self) -> bool {
         self.stored_until.get().is_some()
     }
 
-    /// Whether the token may hold the lock now, or may still get it without a further attempt.
+    /// Whether the token may hold the lock now, or may still get it without another attempt.
     pub(crate) fn may_hold_lock(&self) -> bool {
         self.is_asking || self.may_arrive || self.is_stored()
     }
@@ -118,18 +118,19 @@ impl TokenState {
         self.state.lock().traces.clone()
     }
 
-    /// Whether the token may hold the lock, or may have an entry in the queue of the store.
+    /// Whether the token may hold the lock, or may have an entry in the store's queue.
     pub(super) fn has_traces(&self) -> bool {
         self.state.lock().traces.exist()
     }
 
-    /// Whether the request has given the token up, or has had it taken back.
+    /// Whether the request no longer owns the token, because the request ended or its future was
+    /// not polled in time.
     pub(super) fn is_abandoned(&self) -> bool {
         self.state.lock().traces.user != User::Request
     }
 
     /// Notes an attempt before it is sent, and returns whether the token may hold the lock already.
-    /// `None` if the token was taken back: its clean-up would not know of this attempt.
+    /// `None` if the token was taken back: its cleanup would not know of this attempt.
     pub(crate) fn begin_attempt(&self) -> Option<bool> {
         let traces = &mut self.state.lock().traces;
         if traces.user != User::Request {
@@ -141,7 +142,7 @@ impl TokenState {
         Some(may_hold_lock)
     }
 
-    /// Notes the end of the attempt that is under way. Does nothing if there is none.
+    /// Notes the end of the attempt that is in flight. Does nothing if there is none.
     pub(crate) fn end_attempt(&self, end: AttemptEnd) {
         // The store's client may have sent this attempt twice, and got an answer only to the second
         // copy. The first copy can then still reach the server and acquire the lock.
@@ -157,9 +158,9 @@ impl TokenState {
                 traces.may_arrive |= has_unanswered;
                 traces.is_queued = false;
                 traces.stored_until = OptionalMoment::of(until);
-                // An unanswered hand-over to this token works only while the key contains the
-                // giver's token. The key now contains this token instead, so a clean-up no longer
-                // has to remove the giver's token first.
+                // An unanswered handover to this token works only while the key contains the
+                // previous holder's token. The key now contains this token instead, so a cleanup no
+                // longer has to remove the previous holder's token first.
                 giver = traces.giver.take();
             }
             AttemptEnd::Refused { is_queued } => {
@@ -178,8 +179,8 @@ impl TokenState {
     }
 
     /// Notes that `giver` is about to hand its lock over to this token, which may then be stored
-    /// until `until`. This is called before the command is sent, so that a clean-up knows of the
-    /// hand-over even if no answer comes.
+    /// until `until`. This is called before the command is sent, so that a cleanup knows of the
+    /// handover even if no answer comes.
     pub(super) fn begin_hand_over(&self, giver: Arc<Self>, until: Moment) {
         let traces = &mut self.state.lock().traces;
         debug_assert!(!traces.exist(), "only a claim that has sent nothing receives a lock");
@@ -187,9 +188,9 @@ impl TokenState {
         traces.giver = Some(giver);
     }
 
-    /// Notes that the hand-over to this token was answered, and so cannot be executed later.
-    /// Returns the giver's record, which the caller has to drop after it has unlocked the table's
-    /// mutex.
+    /// Notes that the handover to this token was answered, and so cannot be executed later. Returns
+    /// the previous holder's token state, which the caller has to drop after it has unlocked the
+    /// table's mutex.
     pub(super) fn hand_over_answered(&self) -> Option<Arc<Self>> {
         self.state.lock().traces.giver.take()
     }
@@ -200,15 +201,16 @@ impl TokenState {
         self.state.lock().traces.stored_until = OptionalMoment::of(until);
     }
 
-    /// The lock of the token has expired or was removed, or the hand-over to it was refused.
+    /// Notes that the token is not stored: its lock expired or was removed, or the handover to it
+    /// was refused.
     pub(crate) fn not_stored(&self) {
         self.state.lock().traces.stored_until = OptionalMoment::NONE;
     }
 
-    /// Notes that the request no longer uses its token, and returns whether a clean-up has to
-    /// start. A clean-up is needed if the store may have the token or may still get it. It is also
-    /// needed if the lock `is_kept`, that is, has to stay held after its work, as for a finished
-    /// job: the clean-up then extends the lock.
+    /// Notes that the request no longer uses its token, and returns whether a cleanup has to start.
+    /// A cleanup is needed if the store may have the token or may still get it. It is also needed
+    /// if the lock `is_kept`, that is, has to stay held after its work, as for a finished job: the
+    /// cleanup then extends the lock.
     pub(super) fn abandon(&self, is_kept: bool) -> Disposal {
         let mut state = self.state.lock();
         if state.traces.user == User::Cleanup {
@@ -222,8 +224,8 @@ impl TokenState {
         }
     }
 
-    /// Tells a clean-up whether the token may hold the lock, be in the queue, or still arrive. If
-    /// an attempt is still under way, this also returns a `Notify` that fires when it ends.
+    /// Tells a cleanup whether the token may hold the lock, be in the queue, or still arrive. If an
+    /// attempt is still in flight, this also returns a `Notify` that fires when it ends.
     pub(crate) fn traces_to_remove(&self) -> (Traces, Option<Arc<Notify>>) {
         let mut state = self.state.lock();
         let attempt_ended =
@@ -231,13 +233,12 @@ impl TokenState {
         (state.traces.clone(), attempt_ended)
     }
 
-    /// Marks the clean-up of this token as finished. `removed` is what was known about the token
-    /// when the clean-up began its last try.
+    /// Marks the cleanup of this token as finished. `removed` is what was known about the token
+    /// when the cleanup began its last pass.
     ///
-    /// Returns `false`, and the clean-up has to try again, if an attempt to acquire the lock was
-    /// under way then and has ended since: that attempt may have stored the token after the
-    /// release. If the attempt is still under way, the request starts a new clean-up later, if one
-    /// is needed.
+    /// Returns `false`, and the cleanup has to try again, if an attempt to acquire the lock was in
+    /// flight then and has ended since: that attempt may have stored the token after the release.
+    /// If the attempt is still in flight, the request starts a new cleanup later, if one is needed.
     pub(crate) fn end_clean_up(&self, removed: &Traces) -> bool {
         let mut state = self.state.lock();
         let is_asking = state.traces.is_asking;

@@ -1,4 +1,5 @@
-//! Reads and replaces the record of a job, with the operations that every store has.
+//! Reads a job's record and replaces it by compare-and-swap, using only the lock operations that
+//! every store has.
 
 use std::time::Duration;
 
@@ -8,20 +9,21 @@ use crate::key::LockKey;
 use crate::lock::{LockContext, MeteredStore};
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// One version of a record. Each has a token of its own, so a write that arrives late changes nothing.
+/// One version of a job's record. Each version has a unique token for compare-and-swap, so a
+/// delayed write cannot overwrite a newer version.
 #[derive(Clone, Default)]
 pub(crate) struct Version {
     /// `None` if the key does not exist.
     pub(crate) token: Option<OwnerToken>,
     /// `None` if the key contains no record that may be used.
     pub(crate) record: Option<Record>,
-    /// How long ago the version was written, when it was read.
+    /// The age of this version at the time it was read.
     pub(crate) age: Duration,
     days: u32,
 }
 
 impl Version {
-    /// A version that is yet to be written, and is then kept for `days`.
+    /// Creates a version that is not stored yet. Once written, it expires after `days`.
     pub(crate) fn new(record: Record, days: u32) -> Self {
         let digits = OwnerToken::random().finished();
         let token = OwnerToken::stored(format!("{}:{}", digits.as_str(), record.to_label(days)));
@@ -30,7 +32,7 @@ impl Version {
     }
 }
 
-/// Reads the record at `key`, which has its prefix.
+/// Reads the record at `key`, which already includes the prefix.
 pub(crate) async fn read(context: &LockContext, key: &LockKey) -> Result<Version, StoreError> {
     let Some(holder) = context.engine.store.holder(key, context.settings.command_timeout()).await? else {
         return Ok(Version::default());
@@ -61,9 +63,11 @@ pub(crate) async fn replace(
     if let Some(old) = &old.token {
         return Ok(store.hand_over(Owned::new(key, old, timeout), token, ttl).await? == Release::Released);
     }
-    // An attempt that arrives late needs no clean-up: it can only create the record while there is none.
+    // An attempt that arrives late needs no cleanup: it can only create the record while there is
+    // none.
     let unanswered = Unanswered::new();
-    // As a further attempt, it also succeeds if an earlier call has written the token.
+    // `next` makes the attempt a retry, so it also succeeds if an earlier call already stored this
+    // token.
     let attempt = Attempt::new(key, token, ttl, timeout, &unanswered).next();
     Ok(store.acquire(attempt).await? == Acquire::Acquired)
 }

@@ -1,34 +1,37 @@
-//! The record of a job, and its form in the store (format 3). This file sends nothing.
+//! The record of a job, and its serialization (format 3). This module does no I/O.
 //!
-//! The record is the label of a finished token, so every store can keep it, and `hand_over` replaces it
-//! only if no other instance has changed it meanwhile:
+//! The record is stored like a long-lived lock, with the job's state as the owner's label. Every
+//! store can therefore keep it, and `hand_over` replaces it only if no other instance has changed
+//! it meanwhile:
 //!
 //! ```text
 //! 3,STATE,TICK,TRIES,CRASHES,SUCCESS,OWED,DAYS
 //! 3,failed,1798336800000,2,0,1798250400000,1798336800000,9
 //! ```
 //!
-//! Times are milliseconds since 1970, or `-`. [`Record`] explains the fields. `DAYS` is the ttl with
-//! which the record was written. With the remaining time, it gives the age of the record by the clock
-//! of the store, so a pause does not depend on the clocks of the instances.
+//! Times are milliseconds since 1970, or `-`. [`Record`] explains the fields. `DAYS` is the TTL
+//! with which the record was written. With the remaining time, it gives the age of the record by
+//! the clock of the store, so a pause does not depend on the clocks of the instances.
 
 use crate::store::labelled;
 
 const FORMAT: &str = "3";
-/// Only the first crash is treated differently, so one digit is enough.
+/// The crash count is capped at one digit, because the retry policy only distinguishes the first
+/// crash from later ones.
 const MAX_CRASHES: u8 = 9;
 
 labelled! {
-    /// How the last try has ended.
+    /// How the last try ended.
     pub(crate) enum TryState {
-        /// The try was counted, and its end was not recorded yet.
+        /// The try has started, and its result is not recorded yet.
         Running = "running",
         Succeeded = "succeeded",
-        /// The work has returned an error, has panicked, or has reached `max_hold`.
+        /// The work returned an error, panicked, or reached `max_hold`.
         Failed = "failed",
-        /// A shutdown or the loss of the lock has ended the try.
+        /// A shutdown or the loss of the lock ended the try.
         Stopped = "stopped",
-        /// An instance has found the state `Running`, although the try had no lock any more.
+        /// The try's process presumably died: an instance found the state `Running` after the try's
+        /// lock was gone.
         Crashed = "crashed",
     }
 }
@@ -43,14 +46,14 @@ pub(crate) struct Record {
     pub(crate) crashes: u8,
     /// The newest tick that has succeeded.
     pub(crate) success: Option<u64>,
-    /// The oldest tick that needed a run after that success. A process that starts later takes its
-    /// deadline from this, so a restart does not hide that the job is overdue. The tick after
-    /// `success` would be wrong for that if the schedule has changed since.
+    /// The oldest tick that has been due since the last success, or will be due next. A new process
+    /// computes the job's deadline from it, so a restart does not hide that the job is overdue. It
+    /// cannot be derived from `success`, because the schedule may have changed.
     pub(crate) owed: Option<u64>,
 }
 
 impl Record {
-    /// Returns `earlier`, with the try `number` of `tick` in this state.
+    /// Returns the record `earlier`, updated to show that try `number` of `tick` is in `state`.
     pub(crate) fn of_try(earlier: Option<Self>, tick: u64, number: u32, state: TryState) -> Self {
         Self {
             state,
@@ -62,8 +65,8 @@ impl Record {
         }
     }
 
-    /// Returns `earlier` after a success of `tick`, which the tick `next` follows. The tries of a later
-    /// tick stay.
+    /// Returns the record `earlier`, updated to show that `tick` succeeded. `next` is the following
+    /// tick. If the record already counts tries of a later tick, that count is kept.
     pub(crate) fn of_success(earlier: Option<Self>, tick: u64, next: Option<u64>) -> Self {
         match earlier {
             Some(earlier) if earlier.has_succeeded(tick) => earlier,
@@ -79,7 +82,8 @@ impl Record {
         }
     }
 
-    /// Returns the record without its running try, whose work has not begun.
+    /// Returns the record with its current try subtracted, for a try that was counted but whose
+    /// work never started.
     pub(crate) fn uncounted(self) -> Self {
         Self { state: TryState::Stopped, tries: self.tries.saturating_sub(1), ..self }
     }
@@ -104,7 +108,8 @@ impl Record {
         format!("{FORMAT},{},{tick},{tries},{crashes},{success},{owed},{days}", state.as_str())
     }
 
-    /// Returns the record and its `DAYS`. Further fields are ignored, so that a later version can add some.
+    /// Returns the record and its `DAYS`. Extra fields are ignored, so that a later version can add
+    /// some.
     pub(crate) fn from_label(label: &str) -> Option<(Self, u32)> {
         let fields: Vec<_> = label.split(',').collect();
         let [FORMAT, state, tick, tries, crashes, success, owed, days, ..] = fields[..] else { return None };

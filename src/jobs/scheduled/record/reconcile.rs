@@ -1,9 +1,10 @@
-//! What one instance knows about the runs of a job, and how it keeps the record in the store true.
+//! Keeps a job's record in the store consistent with what this instance knows about the job's runs.
 //!
-//! Every instance corrects the record when it reads it, because the instance that ran the work may be
-//! gone. The mark of a tick decides: a try runs as long as it holds the mark, and has succeeded if the
-//! mark is finished. Only the holder of the job's key counts a try. Corrections need no lock, because
-//! each write fails if another instance has changed the record since it was read.
+//! Every instance corrects the record when it reads it, because the instance that ran the work may
+//! be gone. The per-tick lock (the *mark*) is the source of truth: a try runs as long as it holds
+//! the mark, and has succeeded if the mark is finished. Only the holder of the job's key counts a
+//! try. Corrections need no lock, because each write fails if another instance has changed the
+//! record since it was read.
 
 use std::time::Duration;
 
@@ -22,11 +23,12 @@ use crate::telemetry::{Details, Event, JobMetrics};
 const SPARE_DAYS: u32 = 7;
 /// The longest time for which a store has to keep a key, as for `HeldLock::hold_at_least`.
 const MAX_DAYS: u32 = 400;
-/// How often one call reads the record again after another instance has changed it. Each change is
-/// progress of the job, so this limit matters only if the store answers wrongly.
+/// How many times one call reads the record again after another instance has changed it. Each
+/// change is progress of the job, so this limit matters only if the store answers wrongly.
 const MAX_READS: usize = 8;
 
-/// What the mark of a tick shows.
+/// The state of a tick's *mark*: the lock that is held while the tick runs, and kept after it
+/// succeeds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MarkState {
     Free,
@@ -40,14 +42,16 @@ pub(crate) enum MarkState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Checked {
     UpToDate,
-    /// The step has corrected the record or noted a correction, so the record has to be read again.
+    /// The step corrected the record or noted a correction, so the record has to be read again.
     Outdated,
 }
 
-/// What this instance knows and the record may lack. It is kept until the store has confirmed it.
+/// An update that this instance still has to write to the job's record. It is kept until the store
+/// confirms the write.
 #[derive(Clone)]
 enum PendingWrite {
-    /// This instance has counted a try with this token, or may have, but its work has not begun.
+    /// This instance may have counted a try in the record version with this token, but has not
+    /// started the work. Unless the work starts, the count must be undone.
     NotBegun(OwnerToken),
     Ended {
         tick: u64,
@@ -66,16 +70,18 @@ pub(crate) struct Reconciler {
     key: LockKey,
     schedule: Schedule,
     metrics: JobMetrics,
-    /// The version that this instance has last read or written. `None` if that is not known.
+    /// The version that this instance last read or wrote. `None` if that is not known.
     known: Option<Version>,
     pending: Option<PendingWrite>,
     /// The newest tick that this instance has seen succeed.
     success: Option<u64>,
-    /// A tick whose window has closed while a try was running. It is missed unless that try succeeds.
+    /// A tick that was still running when its start window closed. It counts as missed unless that
+    /// run succeeds.
     overrun: Option<u64>,
-    /// The last tick that this instance has counted as missed, so that it counts none twice.
+    /// The last tick that this instance counted as missed, so that it counts none twice.
     missed: Option<u64>,
-    /// The last success in the future that this instance has logged, so that it logs none twice.
+    /// The last future-dated success that this instance warned about, so that the warning is not
+    /// repeated.
     future_success: Option<u64>,
 }
 
@@ -103,8 +109,8 @@ impl Reconciler {
         self.context().engine.clock.wall_time()
     }
 
-    /// The version that this instance has last read or written, if it lacks nothing that this
-    /// instance knows and shows no running try. Another instance may have replaced it since.
+    /// The cached version of the record, unless a write is pending or the result of a run is still
+    /// unknown. Another instance may have replaced that version since.
     pub(crate) fn settled(&self) -> Option<&Version> {
         let known = self.known.as_ref().filter(|_| self.pending.is_none() && self.overrun.is_none())?;
         known.record.is_none_or(|record| record.state != TryState::Running).then_some(known)
@@ -117,7 +123,8 @@ impl Reconciler {
 
     /// Warns if an instance whose clock was ahead has run a tick early. No earlier tick runs after that.
     pub(crate) fn warn_of_future_success(&mut self) {
-        // Clocks always differ a little. A success after `latest` is ignored, and skips no tick.
+        // Tolerate 1 s of clock skew. A success later than `latest` needs no warning here: the job
+        // ignores it, so no tick is skipped.
         let future = unix_millis(self.now() + Duration::from_secs(1))..=self.latest();
         if let Some(success) = self.success
             && future.contains(&success)
@@ -128,14 +135,15 @@ impl Reconciler {
         }
     }
 
-    /// Whether a try was running when this instance last read the record or a mark.
+    /// Whether the job was running when this instance last checked the store.
     pub(crate) fn knows_of_a_run(&self) -> bool {
         let record = self.known.as_ref().and_then(|known| known.record);
         self.overrun.is_some() || record.is_some_and(|record| record.state == TryState::Running)
     }
 
-    /// Reads the record and corrects it. In the result, a try is running only if it holds its mark.
-    /// `awaited` is the tick that this instance follows or waits for; earlier ones can no longer start.
+    /// Reads the record and corrects it. In the result, a try is `Running` only if it still holds
+    /// its per-tick lock (the mark). `awaited` is the tick that this instance follows or waits for;
+    /// earlier ones can no longer start.
     pub(crate) async fn reconcile(&mut self, awaited: Option<WallTime>) -> Result<Version, StoreError> {
         for _ in 0..MAX_READS {
             self.known = None;
@@ -148,7 +156,8 @@ impl Reconciler {
         Err(StoreError::new(StoreErrorKind::Protocol, "the record of a job keeps changing"))
     }
 
-    /// Writes how the last try of this instance has ended. After an error, the next `reconcile` does so.
+    /// Writes how the last try of this instance ended. After an error, the next `reconcile` does
+    /// so.
     pub(crate) async fn flush(&mut self) {
         for _ in 0..MAX_READS {
             if self.pending.is_none() || self.write_pending().await.is_err() {
@@ -157,8 +166,8 @@ impl Reconciler {
         }
     }
 
-    /// Returns the current version, after the news were added to it. `None` if another instance has
-    /// changed the record in between.
+    /// Applies the pending write, if any, and returns the record's current version. Returns `None`
+    /// if another instance changed the record concurrently.
     async fn write_pending(&mut self) -> Result<Option<Version>, StoreError> {
         let mut version = match self.known.take() {
             Some(known) => known,
@@ -187,7 +196,8 @@ impl Reconciler {
                 self.metrics.log(Event::RecordUnusable, error);
             }
         })?;
-        // A record from a wrong clock would stop the job until the real time has caught up with it.
+        // Ignore a record that is dated too far in the future. It was written with a wrong clock,
+        // and would block the job until that date.
         let latest = self.latest();
         if let Some(record) =
             version.record.take_if(|record| record.success.unwrap_or(0).max(record.tick) > latest)
@@ -197,7 +207,8 @@ impl Reconciler {
         Ok(version)
     }
 
-    /// Notes a success that the record has lost, as after a restart of Redis from a snapshot.
+    /// Prepares to write a success again if this instance saw it but the record lacks it, for
+    /// example after Redis restarted from a snapshot.
     fn restore_success(&mut self, version: &Version) -> Checked {
         let (stored, latest) = (version.record.and_then(|record| record.success), self.latest());
         self.success = self.success.filter(|success| *success <= latest).max(stored);
@@ -206,7 +217,8 @@ impl Reconciler {
         Checked::Outdated
     }
 
-    /// Finds out what has become of a try that the record shows as running.
+    /// Checks whether a try that the record shows as running is still running, succeeded or
+    /// crashed.
     async fn resolve_running_try(
         &mut self,
         version: &Version,
@@ -216,7 +228,8 @@ impl Reconciler {
             return Ok(Checked::UpToDate);
         };
         let is_past = awaited.is_none_or(|awaited| record.tick < unix_millis(awaited));
-        // A tick of another schedule, or one before `not_before`, is not this instance's to miss.
+        // Only ticks of this instance's own schedule can count as missed. The record may name a
+        // tick of another schedule, or one before `not_before`.
         let own = self.schedule.first_from(from_unix_millis(record.tick));
         if is_past && own.is_some_and(|own| unix_millis(own.due) == record.tick) {
             self.overrun.get_or_insert(record.tick);
@@ -224,8 +237,9 @@ impl Reconciler {
         match self.mark(record.tick).await? {
             MarkState::Held => return Ok(Checked::UpToDate),
             MarkState::Finished => self.succeeded(from_unix_millis(record.tick)),
-            // A try records its end before it gives up the mark. So if the write succeeds, that try
-            // has not recorded its end, and this instance is the only one that logs it.
+            // A run writes its result before it releases its per-tick lock (the mark). If this
+            // compare-and-swap succeeds, the run therefore crashed without a result, and only this
+            // instance logs the crash.
             MarkState::Free => {
                 if self.replace(version, &self.new_version(record.crashed())).await? {
                     self.log_crash(record);
@@ -245,7 +259,8 @@ impl Reconciler {
         }
     }
 
-    /// Finds out how the try has ended that was running when its window closed.
+    /// Checks the result of a run that was still in progress when its start window closed, and
+    /// counts the tick as missed if the run did not succeed.
     async fn resolve_overrun(&mut self, version: &Version) -> Result<Checked, StoreError> {
         let Some(tick) = self.overrun else { return Ok(Checked::UpToDate) };
         match version.record {
@@ -273,9 +288,10 @@ impl Reconciler {
         })
     }
 
-    /// Counts the try `number` of `tick` in the store, unless the record has changed since `version`.
-    /// A write whose answer was lost is repeated as long as `may_wait` returns true. Unless
-    /// [`ended`](Self::ended) or [`succeeded`](Self::succeeded) follows, the count is taken back.
+    /// Counts the try `number` of `tick` in the store, unless the record has changed since
+    /// `version`. A write whose answer was lost is retried as long as `may_wait` returns true.
+    /// Unless [`ended`](Self::ended) or [`succeeded`](Self::succeeded) follows, the count is
+    /// undone.
     pub(crate) async fn count_try(
         &mut self,
         version: &Version,
@@ -286,8 +302,9 @@ impl Reconciler {
         const PAUSE: Duration = Duration::from_millis(50);
         let counted = Record::of_try(version.record, tick, number, TryState::Running);
         let new = self.new_version(counted);
-        // If the job's runtime is blocked from here on, the other instances would take the try for a
-        // crash, although its work has not begun.
+        // If the job's runtime is blocked from here on, the background task releases the locks. It
+        // must then also undo the count, or other instances would report a crash for work that
+        // never started.
         let (key, timeout) = (self.record_key(), self.context().settings.command_timeout());
         let (old, uncounted) = (new.clone(), self.new_version(counted.uncounted()));
         locks.undo_with(Box::new(move |store| {
@@ -296,7 +313,8 @@ impl Reconciler {
         self.known = None;
         self.pending = new.token.clone().map(PendingWrite::NotBegun);
         let mut result = self.replace(version, &new).await;
-        // If this instance gave up its locks now, the others would take the try for a crash.
+        // A write without a reply may have counted the try, so retry it. If this instance released
+        // its locks now, the others would mistake the try for a crash.
         let may_be_counted = result.as_ref().is_err_and(StoreError::is_unresolved);
         while may_be_counted && result.is_err() && may_wait() {
             tokio::time::sleep(PAUSE).await;
@@ -308,12 +326,12 @@ impl Reconciler {
         result
     }
 
-    /// Notes that a try of this instance has ended without a success.
+    /// Notes that a try of this instance ended without a success.
     pub(crate) fn ended(&mut self, due: WallTime, number: u32, state: TryState) {
         self.pending = Some(PendingWrite::Ended { tick: unix_millis(due), number, state });
     }
 
-    /// Notes that the tick at `due` has succeeded, here or on another instance.
+    /// Notes that the tick at `due` succeeded, here or on another instance.
     pub(crate) fn succeeded(&mut self, due: WallTime) {
         self.success = self.success.max(Some(unix_millis(due)));
         let next = self.schedule.current(due, self.now()).ok();
@@ -324,7 +342,7 @@ impl Reconciler {
         self.metrics.progress(Some(due), next.map(Into::into));
     }
 
-    /// Notes that the window of the tick at `due` has closed while a try was running.
+    /// Notes that the window of the tick at `due` closed while a try was running.
     pub(crate) fn overruns(&mut self, due: WallTime) {
         self.overrun = Some(unix_millis(due));
     }
@@ -353,13 +371,13 @@ impl Reconciler {
         self.context().prefixed(&self.key.job_record())
     }
 
-    /// The latest tick that a right clock can have reached.
+    /// The latest tick that any instance can have reached, given the allowed clock skew.
     fn latest(&self) -> u64 {
         unix_millis(self.now() + CLOCK_DIFFERENCE)
     }
 }
 
-/// The reason of a miss, for the log.
+/// The reason that is logged when a tick is missed because its last run ended too late for a retry.
 pub(crate) const LATE_END: &str = "its last run has not succeeded, and start_within has passed";
 
 impl PendingWrite {
@@ -370,7 +388,8 @@ impl PendingWrite {
                 record.uncounted()
             }
             (Self::NotBegun(_), _) => return None,
-            // A later try has begun or succeeded since, as after the loss of the lock.
+            // This result is outdated: a later try has started or succeeded, for example after this
+            // instance lost its lock.
             (&Self::Ended { tick, number, .. }, Some(record))
                 if record.has_succeeded(tick) || (record.tick, record.tries) > (tick, number) =>
             {

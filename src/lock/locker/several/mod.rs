@@ -1,15 +1,17 @@
-//! The order in which a call acquires several keys.
+//! The order in which a call acquires several keys. A key with an `at_most` limit is a semaphore,
+//! and each of its permits, called a *place*, is a key too.
 //!
 //! 1. **Exclusive keys come first, in sorted order.** Each stays held while the next is awaited.
-//! 2. **Several keys of one limit are one such step,** see [`places`]. These are places that the call
-//!    has named, and perhaps the key with the limit itself.
-//! 3. **A call that waits has no place that it has got through a limit.** It waits for one key, and
-//!    tries the missing ones without waiting. If one is busy, it gives these places back and waits
-//!    for that key. A try never wins against a queue, so after two such rounds the call keeps what
-//!    it gets. A limit whose places the call has also named belongs to rule 2 instead.
-//! 4. **No two calls wait for each other for long.** After a while, a call that waits for a limited
-//!    key gives back the keys that sort after it. That rarely matters: the other call has to use the
-//!    limited key without its limit, to name its places, or to run an earlier release.
+//! 2. **Several keys of one semaphore are acquired in a single step,** see [`places`]. These are
+//!    specific places that the caller listed, and perhaps the semaphore's own key.
+//! 3. **A waiting call does not occupy other semaphores.** It waits for one key, and makes one
+//!    attempt for each missing key. If one is busy, the call releases its places and waits for that
+//!    key. A single attempt never wins against queued waiters, so after two such rounds the call
+//!    keeps what it gets. If the caller also listed specific places of a semaphore, rule 2 applies
+//!    instead.
+//! 4. **A deadlock between two calls does not last.** After a while, a call that waits for a
+//!    semaphore releases the keys that sort after it. That matters only if the other call uses the
+//!    same key without its limit, lists specific places, or runs an earlier version of this crate.
 
 mod places;
 
@@ -40,15 +42,17 @@ const MIN_ONE_BY_ONE: Duration = Duration::from_millis(100);
 /// After `max_wait`, a call tries its remaining keys in concurrent batches of this size. Smaller
 /// batches would need more round trips, and larger ones would flood the store with commands.
 const BATCH: usize = 128;
-/// If a call has waited this long for a key with a limit, it gives back the keys that sort after
-/// that one, to end a possible deadlock. It does so earlier if half of its remaining time has
-/// passed. Most waits are shorter, and keep their keys.
+/// If a call has waited this long for a key with a limit, it releases the keys that sort after that
+/// one, to end a possible deadlock. It does so earlier if half of its remaining time has passed.
+/// Most waits are shorter, and keep their keys.
 const OUT_OF_ORDER: Duration = Duration::from_secs(1);
 
-/// One try of a call to acquire all its keys. The keys are addressed by their indexes.
+/// The state of one pass in which a call acquires all its keys. The keys are addressed by their
+/// indexes.
 struct Several<'a> {
     locker: &'a Locker,
-    /// Each key once. Those of one limit are next to each other, and the one with the limit is last.
+    /// The distinct keys. Keys of the same semaphore are adjacent: first its specific places
+    /// (permits), then the key that accepts any place.
     keys: &'a [Key<'a>],
     locks: &'a ProvisionalLocks,
     options: AcquireOptions,
@@ -76,22 +80,23 @@ pub(super) async fn acquire_all(
     let mut keys: Vec<_> =
         keys.iter().map(|given| Key { prefixed: context.prefixed(given), given }).collect();
     // If the caller lists a key twice, with an `at_most` limit and without one, only the plain key
-    // is locked. It is also one of the places of that limit.
+    // is locked. The plain key is also one of that semaphore's places (permits).
     keys.sort_unstable_by(|one, other| by_name(&one.prefixed).cmp(&by_name(&other.prefixed)));
     keys.dedup_by(|one, other| one.prefixed == other.prefixed);
-    // A key with a limit can get any place, so it comes after the places that the call has named.
+    // Acquire the semaphore's own key last. It accepts any free place (permit), so it could
+    // otherwise take a specific place that the caller also listed.
     keys.sort_by(|one, other| limit_last(&one.prefixed).cmp(&limit_last(&other.prefixed)));
     loop {
         // Room for one lock more than there are keys. The last entry is for the gate, the lock that
-        // lets only one call at a time wait for several places of a limit.
+        // lets only one call at a time wait for several places (permits) of a semaphore.
         let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
         let several = Several { locker, keys: &keys, locks: &locks, options };
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,
             Ok(Err(Refused { index, error })) => {
-                // The call has failed, so it releases the locks that it has got, and waits for
-                // that, so that the next call finds them free. If the store itself has failed, they
-                // are released in the background instead.
+                // The call failed, so it releases the locks that it acquired, and waits for that,
+                // so that the next call finds them free. If the store itself failed, they are
+                // released in the background instead.
                 if !matches!(error, AcquireError::Store(_)) {
                     release(locks.take(0..=keys.len())).await;
                 }
@@ -131,7 +136,8 @@ impl Several<'_> {
         self.acquire_limited().await
     }
 
-    /// Acquires, in sorted order, all keys that do not come last for their limit (rules 1 and 2).
+    /// Acquires the keys in sorted order, except for the semaphores that `acquire_limited` handles
+    /// afterwards (rules 1 and 2 at the top of this file).
     async fn acquire_exclusive(&self) -> Result<(), Refused> {
         let mut one_by_one = Vec::new();
         let mut index = 0;
@@ -156,10 +162,10 @@ impl Several<'_> {
         AcquireOptions { if_held, ..self.options.without_time() }
     }
 
-    /// Acquires one place for each key that has a limit. The call waits for one key, and tries the
-    /// others once. If one is busy, the call releases the places that it has got and waits for that
-    /// key, so that it does not block unused places. After two such rounds it keeps what it gets
-    /// (rule 3 at the top of this file).
+    /// Acquires one place (permit) of each `at_most` semaphore. The call waits for one key, and
+    /// tries the others once. If one is busy, the call releases the places that it has acquired and
+    /// waits for that key, so that it does not block unused places. After two such rounds it keeps
+    /// what it gets (rule 3 at the top of this file).
     async fn acquire_limited(&self) -> Result<(), Refused> {
         let limited = self.missing(LockKey::has_limit);
         let Some(mut awaited) = limited.first().copied() else { return Ok(()) };
@@ -204,15 +210,15 @@ impl Several<'_> {
         Ok(acquire(self.locker, key, options, StartDelay::LeaveToCaller).await?.into_kept())
     }
 
-    /// Acquires the key with this index, and adds its lock to those of the call.
+    /// Acquires the key with this index, and adds its lock to the call's provisional locks.
     async fn acquire_key(&self, index: usize, options: AcquireOptions) -> Result<(), Refused> {
         let result = self.acquire_one(self.keys[index].prefixed.clone(), options).await;
         self.locks.put(index, result.map_err(|error| Refused { index, error })?);
         Ok(())
     }
 
-    /// The indexes of the keys that are awaited together with the key at `index`: all keys of its
-    /// limit, or else only that key.
+    /// The indexes of the keys that are awaited together with the key at `index`: all keys of the
+    /// same semaphore, or else only that key.
     fn group_of(&self, index: usize) -> Range<usize> {
         let whole = self.keys[index].prefixed.whole();
         let is_in_group = |other: &&Key<'_>| other.prefixed.whole() == whole;
@@ -220,8 +226,9 @@ impl Several<'_> {
         index - before..index + self.keys[index..].iter().take_while(is_in_group).count()
     }
 
-    /// Acquires one key, with the other keys of its limit (rule 2). If that takes long, this gives
-    /// back the keys that sort after it, so that two calls cannot block each other (rule 4).
+    /// Acquires one key, with the other keys of the same semaphore (rule 2). If that takes long,
+    /// this releases the keys that sort after it, so that two calls cannot block each other (rule
+    /// 4).
     async fn wait_for(&self, index: usize) -> Result<(), Refused> {
         let group = self.group_of(index);
         let later = group.end..self.keys.len();
@@ -229,8 +236,8 @@ impl Several<'_> {
             if group.len() == 1 {
                 return self.acquire_key(index, self.options).await;
             }
-            // A try may have got some of these places, and the holder of the gate could be waiting
-            // for them.
+            // Release the places (permits) of this semaphore that an earlier attempt acquired.
+            // Another call may hold the gate lock and be waiting for them, which would deadlock.
             release(self.locks.take(group.clone())).await;
             self.acquire_together(group).await
         });
@@ -241,8 +248,8 @@ impl Several<'_> {
         }
     }
 
-    /// Acquires these keys one by one. After `max_wait`, they are tried in batches: those attempts do not
-    /// wait, so they cannot deadlock in any order.
+    /// Acquires these keys one by one. After `max_wait`, they are tried in batches: those attempts
+    /// do not wait, so their order cannot cause a deadlock.
     async fn acquire_each(&self, mut left: &[usize], options: AcquireOptions) -> Result<(), Refused> {
         let batches_from = self.options.give_up.max(self.options.since + MIN_ONE_BY_ONE);
         let mut has_sent_batch = false;

@@ -1,10 +1,10 @@
-//! How a call acquires several keys of one limit.
+//! How a call acquires several places (permits) of one `at_most` semaphore.
 //!
-//! One after the other, each place would cost a turn of its own, because requests keep taking the
-//! ones that the call has not asked for yet. So the call waits for all of them at the same time, and
-//! keeps those that it gets, because later requests must wait for it. Two calls that did this at once
-//! could each get a part. Therefore **a call waits for a place while it has another one only as long
-//! as it holds the [`GATE`].**
+//! If the call acquired the places one by one, it would wait for a holder each time, because other
+//! requests keep taking the remaining places. It therefore waits for all of them concurrently, and
+//! keeps each one that it gets, so that later requests wait for it. Two such calls could each get
+//! some places and deadlock. To prevent that, **a call may hold one place while it waits for
+//! another only if it holds an extra lock, the [`GATE`].**
 
 use std::convert::Infallible;
 use std::ops::Range;
@@ -20,16 +20,17 @@ use crate::lock::engine::LockContext;
 use crate::lock::hold::HeldLock;
 use crate::lock::table::STEP_EVERY;
 
-/// The places of a limit are numbered from 1. This extra number names a lock that a call holds
-/// while it waits for several places. It protects no work.
+/// The places (permits) of a semaphore are numbered from 1. This extra number names a lock that a
+/// call holds while it waits for several places. It protects no work.
 const GATE: u8 = 0;
 
 impl Several<'_> {
-    /// Acquires the keys with these indexes: places of one limit, and perhaps that limit as the last.
+    /// Acquires the keys with these indexes. They are specific places (permits) of one semaphore,
+    /// optionally followed by the key that accepts any place.
     pub(super) async fn acquire_together(&self, group: Range<usize>) -> Result<(), Refused> {
         let group: Vec<_> = group.collect();
-        // The gate is stored with the call's other locks, although the caller never gets it. That
-        // way it is released too if the call's future is no longer polled.
+        // The gate lock is stored with the call's other locks, although the caller never gets it.
+        // That way it is released too if the call's future is no longer polled.
         let gate_index = self.keys.len();
         while let Some(gate) = self.acquire_gate(&group, gate_index).await? {
             let has_all = tokio::select! {
@@ -38,8 +39,9 @@ impl Several<'_> {
                 result = self.acquire_behind_gate(&group) => result.map(|()| true)?,
                 never = check_at_intervals(&gate) => match never {},
             };
-            // A loss of data frees the last places at once, before the watch reports the loss. The
-            // release of the gate finds it out.
+            // Check that the gate lock was still held when it is released. If Redis loses its data,
+            // the call can acquire the remaining places before it is notified that its other locks
+            // are gone.
             if has_all
                 && let Some(gate) = self.locks.take([gate_index]).pop()
                 && !matches!(gate.release().await, Err(LockError::Lost(_)))
@@ -47,15 +49,18 @@ impl Several<'_> {
                 return Ok(());
             }
             // The store has lost the gate, and probably the places. Another call may hold the gate
-            // now, so this one gives everything back and waits for the gate again.
+            // now, so this one releases these locks and waits for the gate again.
             release(self.locks.take(group.iter().copied().chain([gate_index]))).await;
         }
         Ok(())
     }
 
-    /// Returns the gate, or `None` if the call has got all its places without waiting for them.
+    /// Acquires the gate: the lock that allows a call to wait for several places (permits) of a
+    /// semaphore. Returns `None` if the call acquired all its places without waiting, and so needs
+    /// no gate.
     async fn acquire_gate(&self, group: &[usize], gate_index: usize) -> Result<Option<HeldLock>, Refused> {
-        // Without time to wait, the call needs no gate: it tries each place once.
+        // The gate lock only prevents deadlocks between waiting calls. A call that has no time left
+        // to wait skips it, and tries each key once.
         let try_once = async || self.acquire_each(group, self.options.without_time()).await.map(|()| None);
         if !self.has_time() {
             return try_once().await;
@@ -63,8 +68,8 @@ impl Several<'_> {
         let gate = self.keys[group[0]].prefixed.whole().place(GATE);
         let lock = match self.acquire_one(gate.clone(), self.try_only()).await {
             Err(error) if error.is_busy() => {
-                // The holder of the gate may want other places than this call, so try each place
-                // once before waiting for the gate.
+                // The call that holds the gate lock may want different places (permits), so try
+                // each of ours once before waiting for that lock.
                 if self.acquire_each(group, self.try_only()).await.is_ok() {
                     return Ok(None);
                 }
@@ -80,8 +85,8 @@ impl Several<'_> {
                 self.locks.put(gate_index, lock);
                 Ok(Some(held))
             }
-            // `max_wait` has passed, or too many calls wait for the gate. The last try succeeds if
-            // the places are free, and otherwise its error names a place instead of the gate.
+            // `max_wait` has passed, or too many calls wait for the gate. The last attempt succeeds
+            // if the places are free, and otherwise its error names a place instead of the gate.
             Err(error) if error.is_busy() => try_once().await,
             Err(error) => Err(Refused { index: group[0], error }),
         }
@@ -97,14 +102,15 @@ impl Several<'_> {
         while let Some(result) = acquiring.next().await {
             result?;
         }
-        // The key with the limit comes last, or it could get a place that the call has named.
+        // Acquire the semaphore's own key last. It accepts any free place (permit), so it could
+        // otherwise take a specific place that the caller also listed.
         self.acquire_each(&limited, self.options).await
     }
 
-    /// Waits for any place, as a request does, and keeps it if it is one of `named`. A named place has
-    /// waiters of its own, so without this step the call would keep places from the requests that
-    /// wait for the limit and have come earlier. If none waits, the step is left out, because a later
-    /// request can take a place that becomes free during it.
+    /// Lets earlier requests go first, by queueing behind them for any place (permit) of the
+    /// semaphore. The call keeps that place if it is one of `named`. Specific places have separate
+    /// queues, so without this step the call would overtake those requests. The step is skipped if
+    /// no request waits, because a later request could take a place that becomes free meanwhile.
     async fn let_earlier_requests_pass(&self, named: &[usize]) -> Result<(), Refused> {
         let mut wholes = named.iter().map(|index| self.keys[*index].prefixed.whole());
         let Some(limited) = wholes.find(|whole| whole.has_limit()) else { return Ok(()) };
@@ -116,14 +122,15 @@ impl Several<'_> {
                 Some(index) => self.locks.put(*index, lock),
                 None => release(vec![lock]).await,
             },
-            // The attempts for the named places decide, so that the error names one of them.
+            // Ignore this error. The call tries the specific places next, and an error from there
+            // names a key that the caller listed.
             Err(error) if error.is_busy() => {}
             Err(error) => return Err(Refused { index: named[0], error }),
         }
         Ok(())
     }
 
-    /// Whether requests of this process or of others may be waiting for the limit `key`.
+    /// Whether requests of this process or of others may be waiting for the semaphore `key`.
     async fn has_waiters(&self, key: &LockKey) -> bool {
         let LockContext { engine, settings, .. } = &*self.locker.context;
         if engine.table.has_waiter_for_limit(key) {
@@ -140,8 +147,9 @@ impl Several<'_> {
     }
 }
 
-/// Asks the store at intervals whether the gate is still held. On a store without a watch, the call
-/// would otherwise learn of its loss only at the next renewal, which can be after `max_wait`.
+/// Periodically checks that the gate lock is still held. On a store that does not report key
+/// changes, the call would otherwise learn of its loss only at the next renewal, which can be after
+/// `max_wait`.
 async fn check_at_intervals(gate: &HeldLock) -> Infallible {
     loop {
         sleep(STEP_EVERY).await;
