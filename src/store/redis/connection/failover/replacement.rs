@@ -35,6 +35,9 @@ use tokio::sync::watch;
 use crate::clock::{Clock, Moment};
 use crate::log;
 
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::replacement";
+
 /// How long new work waits after a server may have been replaced, so that holders of lost locks can
 /// stop first. A holder needs up to 250 ms to find the new master, and as long again to check its
 /// lock and stop its handler.
@@ -307,6 +310,7 @@ impl Server {
             let server = self.name.clone();
             log::write(move || {
                 tracing::warn!(
+                    target: LOG_TARGET,
                     server,
                     reason = evidence.as_str(),
                     delay = ?START_DELAY,

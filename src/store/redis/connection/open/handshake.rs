@@ -25,6 +25,9 @@ use crate::store::redis::connection::transport::tracking::Tracking;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
+
 /// If a handshake has not ended after this pause, `open` starts a second one concurrently, and
 /// restarts the second one after each subsequent pause. A single handshake can hang although the
 /// server works again, because TCP retries at growing intervals. After a restart of Redis, a holder
@@ -47,7 +50,9 @@ impl Connector {
         let was_replica = self.shared.is_replica.swap(is_replica, Ordering::Relaxed);
         if is_replica && !was_replica {
             let server = self.name(Stage::Greeting);
-            log::write(move || tracing::warn!(server, advice = ON_REPLICA, "lock store is a replica"));
+            log::write(
+                move || tracing::warn!(target: LOG_TARGET, server, advice = ON_REPLICA, "lock store is a replica"),
+            );
         }
         Ok(())
     }
@@ -168,7 +173,9 @@ impl Connector {
             && greeting != Greeting::Tracking
             && self.shared.hello.turn_off()
         {
-            log::write(|| tracing::info!("lock store closes connections after HELLO, so it is not sent"));
+            log::write(
+                || tracing::info!(target: LOG_TARGET, "lock store closes connections after HELLO, so it is not sent"),
+            );
         }
         again.or(Ok(minimal))
     }

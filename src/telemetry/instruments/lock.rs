@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use metrics::{Counter, Gauge, Histogram};
 
-use super::cached_handle::{CachedHandle, Entry};
-use super::events::Event;
-use super::key_display::KeyDisplay;
-use super::labels::*;
-use super::lock_log::{Details, LockLog};
-use super::names::*;
-use super::recorder::OncePerRecorder;
-use super::series_key::{SeriesKey, counter, histogram};
-use super::throttle::contain_panic;
 use crate::clock::{Clock, Moment};
 use crate::error::LostReason;
 use crate::key::{KeyError, LockKey};
 use crate::log;
 use crate::store::{Holder, OwnerToken, Release, StoreError};
+use crate::telemetry::labels::*;
+use crate::telemetry::log::events::Event;
+use crate::telemetry::log::key_display::KeyDisplay;
+use crate::telemetry::log::lock_log::{Details, LockLog};
+use crate::telemetry::log::throttle::contain_panic;
+use crate::telemetry::names::*;
+use crate::telemetry::recorder::cached_handle::{CachedHandle, Entry};
+use crate::telemetry::recorder::once::OncePerRecorder;
+use crate::telemetry::recorder::series_key::{SeriesKey, counter, histogram};
 
 /// A deferred log line. It is written inside the span of a hold, when the hold ends.
 pub(crate) type LogLine = Box<dyn FnOnce() + Send>;
@@ -43,9 +43,9 @@ struct Shared {
 }
 
 /// The series that every request updates.
-pub(super) struct Series {
-    pub(super) waiting: Gauge,
-    pub(super) held: Gauge,
+pub(crate) struct Series {
+    pub(crate) waiting: Gauge,
+    pub(crate) held: Gauge,
     acquired: Timed,
     released: Timed,
 }
@@ -119,7 +119,7 @@ impl LockMetrics {
         Self::with_role(self.name(), self.key_display(), self.0.clock.clone(), true)
     }
 
-    pub(super) fn is_leader(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.0.is_leader
     }
 
@@ -131,7 +131,7 @@ impl LockMetrics {
         self.0.log.keys
     }
 
-    pub(super) fn clock(&self) -> &Clock {
+    pub(crate) fn clock(&self) -> &Clock {
         &self.0.clock
     }
 
@@ -144,7 +144,7 @@ impl LockMetrics {
     }
 
     #[inline(never)]
-    pub(super) fn series(&self, now: Moment) -> Arc<Entry<Series>> {
+    pub(crate) fn series(&self, now: Moment) -> Arc<Entry<Series>> {
         let Shared { series, waiting, held, acquired, released, .. } = &*self.0;
         series.get(now, || Series {
             waiting: waiting.gauge(),
@@ -154,7 +154,7 @@ impl LockMetrics {
         })
     }
 
-    pub(super) fn acquisition_ended(&self, outcome: AcquisitionOutcome, now: Moment, took: Duration) {
+    pub(crate) fn acquisition_ended(&self, outcome: AcquisitionOutcome, now: Moment, took: Duration) {
         match outcome {
             AcquisitionOutcome::Acquired if self.is_leader() => self.series(now).acquired.count.increment(1),
             _ if self.is_leader() => {}
@@ -340,7 +340,7 @@ impl Drop for ForcedRelease<'_> {
 pub(crate) struct RaisedGauge(Gauge);
 
 impl RaisedGauge {
-    pub(super) fn new(gauge: &Gauge) -> Self {
+    pub(crate) fn new(gauge: &Gauge) -> Self {
         gauge.increment(1);
         Self(gauge.clone())
     }

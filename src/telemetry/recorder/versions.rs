@@ -79,7 +79,7 @@ fn address_of_0_25() -> Option<usize> {
 
 /// Calls `f` with the recorder for this crate's metrics, and with the id of that recorder. The id
 /// is its address, so it is unique only among recorders that exist at the same time.
-pub(super) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
+pub(crate) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
     metrics::with_recorder(|of_0_24| {
         if let Some(address) = address_if_installed(of_0_24) {
             f(of_0_24, address)
@@ -95,7 +95,7 @@ pub(super) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
 
 /// Passes what the application records with 0.25 to the recorder of 0.24.
 #[cfg(feature = "prometheus")]
-pub(super) mod later {
+pub(crate) mod later {
     use std::cell::RefCell;
     use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -183,7 +183,7 @@ pub(super) mod later {
 /// Returns the id of the current recorder, as [`with_recorder`] passes it. Every event calls this,
 /// so the usual case, a recorder of 0.24, has a short path of its own.
 #[inline(never)]
-pub(super) fn current_recorder() -> usize {
+pub(crate) fn current_recorder() -> usize {
     #[inline(never)]
     fn of_any_version() -> usize {
         with_recorder(|_, number| number)

@@ -9,15 +9,15 @@ static METADATA: Metadata<'_> = Metadata::new(module_path!(), Level::INFO, Some(
 
 type Labels = [(&'static str, &'static str)];
 
-pub(super) fn counter(name: &'static str, labels: &Labels) -> Counter {
+pub(crate) fn counter(name: &'static str, labels: &Labels) -> Counter {
     SeriesKey(key(name, labels)).counter()
 }
 
-pub(super) fn gauge(name: &'static str, labels: &Labels) -> Gauge {
+pub(crate) fn gauge(name: &'static str, labels: &Labels) -> Gauge {
     SeriesKey(key(name, labels)).gauge()
 }
 
-pub(super) fn histogram(name: &'static str, labels: &Labels) -> Histogram {
+pub(crate) fn histogram(name: &'static str, labels: &Labels) -> Histogram {
     SeriesKey(key(name, labels)).histogram()
 }
 
@@ -28,22 +28,22 @@ fn key(name: &'static str, labels: &Labels) -> Key {
 /// The prebuilt key of a series that is looked up often. Building and hashing the key is half of
 /// the cost of a look-up.
 #[derive(Debug)]
-pub(super) struct SeriesKey(Key);
+pub(crate) struct SeriesKey(Key);
 
 impl SeriesKey {
-    pub(super) fn new(name: &'static str, labels: &Labels) -> Self {
+    pub(crate) fn new(name: &'static str, labels: &Labels) -> Self {
         Self(key(name, labels).to_retained())
     }
 
-    pub(super) fn counter(&self) -> Counter {
+    pub(crate) fn counter(&self) -> Counter {
         with_recorder(|recorder, _| recorder.register_counter(&self.0, &METADATA))
     }
 
-    pub(super) fn gauge(&self) -> Gauge {
+    pub(crate) fn gauge(&self) -> Gauge {
         with_recorder(|recorder, _| recorder.register_gauge(&self.0, &METADATA))
     }
 
-    pub(super) fn histogram(&self) -> Histogram {
+    pub(crate) fn histogram(&self) -> Histogram {
         with_recorder(|recorder, _| recorder.register_histogram(&self.0, &METADATA))
     }
 }

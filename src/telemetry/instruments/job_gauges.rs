@@ -11,11 +11,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::names::{JOB_DEADLINE, JOB_LAST_SUCCESS, JOB_PERIOD};
-use super::series_key::gauge;
-use super::throttle::contain_panic;
-use super::versions::current_recorder;
 use crate::clock::{WallTime, since_1970, unix_millis};
+use crate::telemetry::log::throttle::contain_panic;
+use crate::telemetry::names::{JOB_DEADLINE, JOB_LAST_SUCCESS, JOB_PERIOD};
+use crate::telemetry::recorder::series_key::gauge;
+use crate::telemetry::recorder::versions::current_recorder;
 
 /// For each recorder and name, the values that are reported now, and how many jobs report each.
 static REPORTS: Mutex<BTreeMap<(Series, Values), u32>> = Mutex::new(BTreeMap::new());
@@ -41,7 +41,7 @@ pub(crate) struct ExpectedRun {
     pub(crate) period: Duration,
 }
 
-pub(super) struct JobGauges {
+pub(crate) struct JobGauges {
     name: &'static str,
     last_success: Option<WallTime>,
     /// The oldest tick without a success. Only a success advances it, so that an alert fires if the
@@ -55,11 +55,11 @@ pub(super) struct JobGauges {
 }
 
 impl JobGauges {
-    pub(super) fn new(name: &'static str, shutdown: CancellationToken) -> Self {
+    pub(crate) fn new(name: &'static str, shutdown: CancellationToken) -> Self {
         Self { name, last_success: None, owed: None, awaited: None, reported: None, shutdown }
     }
 
-    pub(super) fn awaits(&mut self, run: ExpectedRun) {
+    pub(crate) fn awaits(&mut self, run: ExpectedRun) {
         self.awaited = Some(run);
         // The schedule has a tick again, so the deadline of its fault ends.
         self.owed.take_if(|owed| owed.period.is_zero());
@@ -67,13 +67,13 @@ impl JobGauges {
     }
 
     /// Makes `run` the deadline, unless it has succeeded or an earlier tick has not.
-    pub(super) fn owes(&mut self, run: ExpectedRun) {
+    pub(crate) fn owes(&mut self, run: ExpectedRun) {
         if !self.has_succeeded(run.due) && self.owed.is_none_or(|owed| run.due < owed.due) {
             self.owed = Some(run);
         }
     }
 
-    pub(super) fn succeeded(&mut self, due: WallTime) {
+    pub(crate) fn succeeded(&mut self, due: WallTime) {
         if self.has_succeeded(due) {
             return;
         }
@@ -83,7 +83,7 @@ impl JobGauges {
         }
     }
 
-    pub(super) fn forget_success_after(&mut self, latest: WallTime) {
+    pub(crate) fn forget_success_after(&mut self, latest: WallTime) {
         self.last_success.take_if(|success| *success > latest);
     }
 
@@ -93,7 +93,7 @@ impl JobGauges {
     }
 
     /// Reports the values of this job, and sets the gauges in the current recorder.
-    pub(super) fn publish(&mut self) {
+    pub(crate) fn publish(&mut self) {
         let values = Values {
             deadline: self.owed.map_or(Duration::MAX, |run| since_1970(run.due).saturating_add(run.window)),
             last_success: self.last_success.map(since_1970).unwrap_or_default(),

@@ -7,7 +7,7 @@ use tracing::Level;
 /// How many lines are logged for one event and lock name. Further lines are suppressed, and the
 /// next line that is logged reports their number.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Rate {
+pub(crate) enum Rate {
     /// For faults: enough lines to show whether one key is affected, or many.
     FiveIn10s,
     /// For a fault that every waiter finds again at every attempt, so that more lines add nothing.
@@ -22,7 +22,7 @@ pub(super) enum Rate {
 }
 
 impl Rate {
-    pub(super) fn lines(self) -> u32 {
+    pub(crate) fn lines(self) -> u32 {
         match self {
             Self::FiveIn10s | Self::FiveInAMinute => 5,
             Self::OneIn10s | Self::OneInAMinute => 1,
@@ -30,7 +30,7 @@ impl Rate {
         }
     }
 
-    pub(super) fn period(self) -> Duration {
+    pub(crate) fn period(self) -> Duration {
         match self {
             Self::FiveIn10s | Self::OneIn10s | Self::Unlimited => Duration::from_secs(10),
             Self::FiveInAMinute | Self::OneInAMinute => Duration::from_secs(60),
@@ -39,10 +39,10 @@ impl Rate {
 }
 
 /// How one [`Event`] is logged.
-pub(super) struct Row {
-    pub(super) level: Level,
-    pub(super) rate: Rate,
-    pub(super) text: &'static str,
+pub(crate) struct Row {
+    pub(crate) level: Level,
+    pub(crate) rate: Rate,
+    pub(crate) text: &'static str,
 }
 
 macro_rules! events {
@@ -52,7 +52,7 @@ macro_rules! events {
         pub(crate) enum Event { $($name),+ }
 
         /// In the order of the variants of [`Event`].
-        pub(super) const EVENTS: &[Row] = &[$(Row { level: Level::$level, rate: Rate::$rate, text: $text }),+];
+        pub(crate) const EVENTS: &[Row] = &[$(Row { level: Level::$level, rate: Rate::$rate, text: $text }),+];
     };
 }
 

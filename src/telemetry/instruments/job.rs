@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::job_gauges::{ExpectedRun, JobGauges};
-use super::labels::RunOutcome;
 use super::lock_names::LockNames;
-use super::names::*;
-use super::series_key::counter;
-use super::throttle::{Throttle, contain_panic};
-use super::{Details, Event, LockMetrics};
 use crate::clock::WallTime;
 use crate::key::LockKey;
+use crate::telemetry::labels::RunOutcome;
+use crate::telemetry::log::throttle::{Throttle, contain_panic};
+use crate::telemetry::names::*;
+use crate::telemetry::recorder::series_key::counter;
+use crate::telemetry::{Details, Event, LockMetrics};
 
 /// Counts one run of a job, exactly once. If this is dropped before [`ended`](Self::ended) was
 /// called, the run counts as stopped, or as panicked during a panic.

@@ -6,10 +6,10 @@ use super::versions::current_recorder;
 
 /// Runs a registration once for each recorder, so that a recorder that is installed later gets the series too.
 #[derive(Debug, Default)]
-pub(super) struct OncePerRecorder(AtomicUsize);
+pub(crate) struct OncePerRecorder(AtomicUsize);
 
 impl OncePerRecorder {
-    pub(super) fn run(&self, register: impl FnOnce()) {
+    pub(crate) fn run(&self, register: impl FnOnce()) {
         let current = current_recorder();
         if self.0.load(Ordering::Relaxed) != current {
             self.0.store(current, Ordering::Relaxed);
@@ -24,11 +24,11 @@ mod tests {
         Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit, with_local_recorder,
     };
 
-    use super::super::lock_metrics::LockMetrics;
-    use super::super::registry::Report;
     use crate::clock::Clock;
     use crate::key::LockKey;
     use crate::telemetry::KeyDisplay;
+    use crate::telemetry::instruments::lock::LockMetrics;
+    use crate::telemetry::instruments::process_wide::Report;
 
     struct Broken;
 

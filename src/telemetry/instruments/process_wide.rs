@@ -11,12 +11,12 @@ use std::sync::Weak;
 
 use parking_lot::Mutex;
 
-use super::lock_metrics::LockMetrics;
-use super::names::OLDEST_HOLD;
-use super::series_key::gauge;
-use super::throttle::contain_panic;
-use super::versions::current_recorder;
+use super::lock::LockMetrics;
 use crate::clock::Moment;
+use crate::telemetry::log::throttle::contain_panic;
+use crate::telemetry::names::OLDEST_HOLD;
+use crate::telemetry::recorder::series_key::gauge;
+use crate::telemetry::recorder::versions::current_recorder;
 
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry { lockers: Vec::new(), reports: BTreeMap::new() });
 
@@ -28,12 +28,12 @@ struct Registry {
 
 /// A locker, as the registry sees it. `prometheus::install` uses this to create the series of
 /// lockers that were built before the recorder.
-pub(super) trait HasSeries: Send + Sync {
+pub(crate) trait HasSeries: Send + Sync {
     #[cfg_attr(not(feature = "prometheus"), allow(dead_code))]
     fn register_series(&self);
 }
 
-pub(super) fn add_locker(locker: Weak<dyn HasSeries>) {
+pub(crate) fn add_locker(locker: Weak<dyn HasSeries>) {
     let lockers = &mut REGISTRY.lock().lockers;
     lockers.retain(|locker| locker.strong_count() > 0);
     lockers.push(locker);
@@ -42,7 +42,7 @@ pub(super) fn add_locker(locker: Weak<dyn HasSeries>) {
 /// Returns the lockers that still exist. The list is a copy: registering a locker's series locks
 /// the registry, so the caller must not hold that mutex.
 #[cfg(feature = "prometheus")]
-pub(super) fn lockers() -> Vec<std::sync::Arc<dyn HasSeries>> {
+pub(crate) fn lockers() -> Vec<std::sync::Arc<dyn HasSeries>> {
     REGISTRY.lock().lockers.iter().filter_map(Weak::upgrade).collect()
 }
 
@@ -87,7 +87,7 @@ impl Series {
 /// The value that one locker reports for a shared gauge. The value counts until it is replaced, or
 /// until the report is dropped.
 #[derive(Debug)]
-pub(super) struct Report {
+pub(crate) struct Report {
     gauge: &'static str,
     label: Label,
     /// The value of the gauge while there is no report.
@@ -96,12 +96,12 @@ pub(super) struct Report {
 }
 
 impl Report {
-    pub(super) const fn new(gauge: &'static str, label: Label, unknown: f64) -> Self {
+    pub(crate) const fn new(gauge: &'static str, label: Label, unknown: f64) -> Self {
         Self { gauge, label, unknown, reported: Mutex::new(None) }
     }
 
     /// Replaces the value, and sets the gauge if the value or the recorder has changed.
-    pub(super) fn set(&self, value: Option<u64>) {
+    pub(crate) fn set(&self, value: Option<u64>) {
         let new = value.map(|value| (Series::current(self.gauge, self.label), value));
         let mut reported = self.reported.lock();
         if *reported == new {
@@ -119,7 +119,7 @@ impl Report {
     }
 
     /// Sets the gauge from all reports.
-    pub(super) fn publish(&self) {
+    pub(crate) fn publish(&self) {
         Series::current(self.gauge, self.label)
             .publish(|lowest| lowest.map_or(self.unknown, |value| value as f64));
     }
@@ -134,7 +134,7 @@ impl Drop for Report {
 /// Counts one held lock in the age of the oldest hold, from the first `publish` until this is dropped.
 ///
 /// Every held lock has one, so keep it small: a [`Report`] would add 150 bytes to each lock.
-pub(super) struct Age {
+pub(crate) struct Age {
     started: Moment,
     /// Set while the lock is counted: the id of the recorder, and the metrics whose name and clock
     /// `drop` needs to update the gauge.
@@ -142,11 +142,11 @@ pub(super) struct Age {
 }
 
 impl Age {
-    pub(super) fn new(started: Moment) -> Self {
+    pub(crate) fn new(started: Moment) -> Self {
         Self { started, counted: None }
     }
 
-    pub(super) fn publish(&mut self, metrics: &LockMetrics) {
+    pub(crate) fn publish(&mut self, metrics: &LockMetrics) {
         let series = Self::series(metrics);
         if self.counted.as_ref().is_none_or(|(recorder, _)| *recorder != series.recorder) {
             self.remove();

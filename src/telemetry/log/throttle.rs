@@ -30,7 +30,7 @@ impl Throttle {
     }
 
     /// A new throttle with the same rate.
-    pub(super) fn with_same_rate(&self) -> Self {
+    pub(crate) fn with_same_rate(&self) -> Self {
         Self::new(self.burst, self.period, &self.clock)
     }
 
@@ -43,7 +43,7 @@ impl Throttle {
     }
 
     /// Starts a new period with the next event.
-    pub(super) fn restart(&self) {
+    pub(crate) fn restart(&self) {
         self.window.lock().end = Moment::ORIGIN;
     }
 
@@ -66,7 +66,7 @@ impl Throttle {
 
 /// Runs code that calls the application's subscriber or recorder. Both can panic, for instance when the disk of the log
 /// file is full; a lock must still be renewed and released then.
-pub(super) fn contain_panic(call: impl FnOnce()) {
+pub(crate) fn contain_panic(call: impl FnOnce()) {
     let _ = catch_unwind(AssertUnwindSafe(call));
 }
 

@@ -6,16 +6,19 @@ use std::time::Duration;
 
 use metrics::Histogram;
 
-use super::cached_handle::CachedHandle;
-use super::names::*;
-use super::recorder::OncePerRecorder;
-use super::registration::register_store;
-use super::registry::Report;
-use super::series_key::{SeriesKey, counter};
-use super::throttle::{Throttle, contain_panic};
+use super::process_wide::Report;
+use super::zero_series::register_store;
 use crate::clock::{Clock, Moment};
 use crate::log;
 use crate::store::{Operation, StoreError, StoreErrorKind};
+use crate::telemetry::log::throttle::{Throttle, contain_panic};
+use crate::telemetry::names::*;
+use crate::telemetry::recorder::cached_handle::CachedHandle;
+use crate::telemetry::recorder::once::OncePerRecorder;
+use crate::telemetry::recorder::series_key::{SeriesKey, counter};
+
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tower_redis_lock::telemetry::store_metrics";
 
 /// Counts and logs the events of one store. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -79,7 +82,9 @@ impl StoreMetrics {
                 // Reset the throttles, so that the next outage is logged even within `PERIOD`.
                 failures.iter().for_each(Throttle::restart);
                 let store = *store;
-                log::write(move || tracing::info!(store, suppressed, "lock store restored"));
+                log::write(
+                    move || tracing::info!(target: LOG_TARGET, store, suppressed, "lock store restored"),
+                );
             });
         }
     }
@@ -134,7 +139,7 @@ impl StoreMetrics {
             let error = error.to_string();
             let kind = kind.as_str();
             log::write(move || {
-                tracing::error!(store, operation = label, kind, error, suppressed, "lock store failed")
+                tracing::error!(target: LOG_TARGET, store, operation = label, kind, error, suppressed, "lock store failed")
             });
         });
     }

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::events::Event;
-use super::lock_log::LockLog;
-use super::names::{JOB_MISSED_TICKS, JOB_RUNS};
-use super::recorder::OncePerRecorder;
-use super::registration::{register_job_counter, register_leader, register_lock};
-use super::registry::{self, HasSeries};
-use super::store_metrics::StoreMetrics;
-use super::throttle::contain_panic;
-#[cfg(feature = "prometheus")]
-use super::versions::later;
+use super::process_wide::{self, HasSeries};
+use super::store::StoreMetrics;
+use super::zero_series::{register_job_counter, register_leader, register_lock};
 use crate::key::LockKey;
+use crate::telemetry::log::events::Event;
+use crate::telemetry::log::lock_log::LockLog;
+use crate::telemetry::log::throttle::contain_panic;
+use crate::telemetry::names::{JOB_MISSED_TICKS, JOB_RUNS};
+use crate::telemetry::recorder::once::OncePerRecorder;
+#[cfg(feature = "prometheus")]
+use crate::telemetry::recorder::versions::later;
 
 /// The lock names of one locker and of all lockers that are derived from it.
 pub(crate) struct LockNames {
@@ -59,7 +59,7 @@ impl LockNames {
     pub(crate) fn new(store: StoreMetrics) -> Arc<Self> {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
-        registry::add_locker(Arc::<Self>::downgrade(&names));
+        process_wide::add_locker(Arc::<Self>::downgrade(&names));
         // This must follow `add_locker`. If `prometheus::install` runs at the same time, either it
         // finds this locker, or this call sees its flag. One of them then sets the recorder of
         // 0.25.
@@ -89,7 +89,7 @@ impl LockNames {
         self.change(lock, |name| Name { runs_jobs: true, ..name });
     }
 
-    pub(super) fn has_schedule(&self, lock: &'static str) {
+    pub(crate) fn has_schedule(&self, lock: &'static str) {
         self.change(lock, |name| Name { runs_jobs: true, has_schedule: true, ..name });
     }
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use metrics::Unit;
 
-use super::names::*;
-use super::series_key::{counter, gauge, histogram};
-use super::versions::with_recorder;
+use crate::telemetry::names::*;
+use crate::telemetry::recorder::series_key::{counter, gauge, histogram};
+use crate::telemetry::recorder::versions::with_recorder;
 
 /// Gives the current recorder the descriptions of all metrics.
 fn describe() {
@@ -44,7 +44,7 @@ fn register(subject: &'static str, value: &'static str, is_wanted: impl Fn(&str)
 }
 
 /// Creates every series of a lock name except those of leaders and jobs.
-pub(super) fn register_lock(lock: &'static str, ttl: Duration, max_wait: Duration) {
+pub(crate) fn register_lock(lock: &'static str, ttl: Duration, max_wait: Duration) {
     let special = [LEADER, JOB_RUNS, JOB_MISSED_TICKS, JOB_LAST_SUCCESS, JOB_DEADLINE, JOB_PERIOD];
     register("lock", lock, |name| !special.contains(&name));
     gauge(BUILD_INFO, &[("version", env!("CARGO_PKG_VERSION"))]).set(1);
@@ -54,18 +54,18 @@ pub(super) fn register_lock(lock: &'static str, ttl: Duration, max_wait: Duratio
 
 /// Creates the leader gauge of this name. Once the gauge exists, an alert fires if no instance
 /// leads, so other lock names must not have it.
-pub(super) fn register_leader(lock: &'static str) {
+pub(crate) fn register_leader(lock: &'static str) {
     gauge(LEADER, &[("lock", lock)]).increment(0);
 }
 
 /// Creates the series of one job counter. The gauges of jobs are not created in advance, because a
 /// deadline of zero means 1970, and the job would look overdue.
-pub(super) fn register_job_counter(lock: &'static str, counter: &str) {
+pub(crate) fn register_job_counter(lock: &'static str, counter: &str) {
     register("lock", lock, |name| name == counter);
 }
 
 /// Creates every series of a store name, except `STORE_UP` and `WATCH_UP`. For these, zero would
 /// mean that the store or its watch is down.
-pub(super) fn register_store(store: &'static str) {
+pub(crate) fn register_store(store: &'static str) {
     register("store", store, |name| ![STORE_UP, WATCH_UP].contains(&name));
 }

@@ -4,17 +4,20 @@ use tracing::Span;
 use tracing::field::Empty;
 use tracing::level_filters::LevelFilter;
 
-use super::labels::ReleaseOutcome;
-use super::lock_metrics::{LockMetrics, LogLine, RaisedGauge};
-use super::names::LEADER;
-use super::registry::Age;
-use super::series_key::gauge;
-use super::throttle::contain_panic;
-use super::versions::current_recorder;
+use super::lock::{LockMetrics, LogLine, RaisedGauge};
+use super::process_wide::Age;
 use crate::clock::Moment;
 use crate::error::LostReason;
 use crate::key::LockKey;
 use crate::log;
+use crate::telemetry::labels::ReleaseOutcome;
+use crate::telemetry::log::throttle::contain_panic;
+use crate::telemetry::names::LEADER;
+use crate::telemetry::recorder::series_key::gauge;
+use crate::telemetry::recorder::versions::current_recorder;
+
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tower_redis_lock::telemetry::hold_metrics";
 
 /// The metrics and the span of one held lock. The gauge of held locks counts it until this is
 /// dropped.
@@ -59,6 +62,7 @@ impl HoldMetrics {
         let level = LevelFilter::current();
         let own_span = (level >= LevelFilter::DEBUG).then(|| {
             tracing::debug_span!(
+                target: LOG_TARGET,
                 "lock.hold",
                 lock = metrics.name(),
                 key = metrics.log().key(key),
@@ -136,7 +140,7 @@ mod tests {
             let key = LockKey::new("42").expect("valid");
             let mut hold = metrics.hold_started(&key, Moment::ORIGIN);
             hold.ended(ReleaseOutcome::Released, None, || {
-                Some(Box::new(|| tracing::warn!("lock release failed")))
+                Some(Box::new(|| tracing::warn!(target: LOG_TARGET, "lock release failed")))
             });
         });
     }

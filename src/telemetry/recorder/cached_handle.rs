@@ -19,9 +19,9 @@ use crate::clock::Moment;
 const LIFETIME: Duration = Duration::from_millis(20);
 
 /// The handle of a series, or of several series.
-pub(super) struct CachedHandle<H>(RwLock<Option<Arc<Entry<H>>>>);
+pub(crate) struct CachedHandle<H>(RwLock<Option<Arc<Entry<H>>>>);
 
-pub(super) struct Entry<H> {
+pub(crate) struct Entry<H> {
     handle: H,
     recorder: usize,
     expires: Moment,
@@ -29,7 +29,7 @@ pub(super) struct Entry<H> {
 
 impl<H> CachedHandle<H> {
     /// The cached handle, or a new one from `look_up`.
-    pub(super) fn get(&self, now: Moment, look_up: impl FnOnce() -> H) -> Arc<Entry<H>> {
+    pub(crate) fn get(&self, now: Moment, look_up: impl FnOnce() -> H) -> Arc<Entry<H>> {
         let recorder = current_recorder();
         if let Some(entry) = &*self.0.read()
             && entry.recorder == recorder

@@ -6,14 +6,17 @@ use tracing::Span;
 use tracing::field::{Empty, debug};
 use tracing::level_filters::LevelFilter;
 
-use super::lock_metrics::RaisedGauge;
-use super::names::*;
-use super::series_key::{counter, histogram};
-use super::throttle::contain_panic;
-use super::{AcquisitionOutcome, Details, Event, LockMetrics, WakeCause};
+use super::lock::RaisedGauge;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
+use crate::telemetry::log::throttle::contain_panic;
+use crate::telemetry::names::*;
+use crate::telemetry::recorder::series_key::{counter, histogram};
+use crate::telemetry::{AcquisitionOutcome, Details, Event, LockMetrics, WakeCause};
+
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tower_redis_lock::telemetry::acquisition_metrics";
 
 /// Counts the acquisition when this is dropped, as cancelled unless an outcome was set.
 pub(crate) struct AcquisitionMetrics<'a> {
@@ -33,6 +36,7 @@ impl<'a> AcquisitionMetrics<'a> {
         let waiting = RaisedGauge::new(&metrics.series(started).waiting);
         let span = (LevelFilter::current() >= LevelFilter::DEBUG).then(|| {
             tracing::debug_span!(
+                target: LOG_TARGET,
                 "lock.acquire",
                 lock = metrics.name(),
                 key = metrics.log().key(key),

@@ -13,17 +13,20 @@ use tracing::level_filters::LevelFilter;
 
 use super::events::{EVENTS, Event, Rate, Row};
 use super::throttle::{Throttle, contain_panic};
-use super::{KeyDisplay, ShownKey};
 use crate::clock::{Clock, WallTime, from_unix_millis, unix_millis};
 use crate::key::LockKey;
 use crate::log;
 use crate::store::{Holder, OwnerToken, StoreError};
+use crate::telemetry::{KeyDisplay, ShownKey};
+
+/// Users filter their logs by this name, so it does not follow the module's path.
+const LOG_TARGET: &str = "tower_redis_lock::telemetry::lock_log";
 
 /// Logs the events of one lock name.
 #[derive(Debug)]
 pub(crate) struct LockLog {
-    pub(super) lock: &'static str,
-    pub(super) keys: KeyDisplay,
+    pub(crate) lock: &'static str,
+    pub(crate) keys: KeyDisplay,
     /// One for each of [`EVENTS`].
     throttles: Vec<Throttle>,
 }
@@ -70,12 +73,12 @@ fn date(time: WallTime) -> impl Display {
 }
 
 impl LockLog {
-    pub(super) fn new(lock: &'static str, keys: KeyDisplay, clock: &Clock) -> Self {
+    pub(crate) fn new(lock: &'static str, keys: KeyDisplay, clock: &Clock) -> Self {
         let throttle = |row: &Row| Throttle::new(row.rate.lines(), row.rate.period(), clock);
         Self { lock, keys, throttles: EVENTS.iter().map(throttle).collect() }
     }
 
-    pub(super) fn key<'a>(&self, key: &'a LockKey) -> DebugValue<ShownKey<'a>> {
+    pub(crate) fn key<'a>(&self, key: &'a LockKey) -> DebugValue<ShownKey<'a>> {
         debug(self.keys.show(key))
     }
 
@@ -97,7 +100,7 @@ impl LockLog {
     #[cold]
     fn write_debug(&self, key: LockKey, text: String) {
         let lock = self.lock;
-        log::write(move || tracing::debug!(lock, key = %key.fingerprint(), "{text}"));
+        log::write(move || tracing::debug!(target: LOG_TARGET, lock, key = %key.fingerprint(), "{text}"));
     }
 
     /// Logs an event whose only detail is its reason, such as why a request is refused.
@@ -111,11 +114,11 @@ impl LockLog {
     }
 
     /// The throttle that all keys of this name share for `event`.
-    pub(super) fn throttle(&self, event: Event) -> &Throttle {
+    pub(crate) fn throttle(&self, event: Event) -> &Throttle {
         &self.throttles[event as usize]
     }
 
-    pub(super) fn write_with(&self, throttle: &Throttle, event: Event, details: Details<'_>) {
+    pub(crate) fn write_with(&self, throttle: &Throttle, event: Event, details: Details<'_>) {
         let row = &EVENTS[event as usize];
         let line = |level, suppressed| self.line(level, row.text, details, suppressed);
         let is_logged = throttle.log(|suppressed| line(row.level, suppressed));
@@ -129,6 +132,7 @@ impl LockLog {
         macro_rules! log {
             ($level:ident) => {
                 tracing::$level!(
+                    target: LOG_TARGET,
                     lock = self.lock,
                     key = details.key.map(|key| self.key(key)),
                     tick = details.tick.map(|tick| display(date(tick))),
