@@ -97,7 +97,7 @@ step_versions() {
     export REDIS_SERVER=$folder/${server%=*}
     "$REDIS_SERVER" --version
     run_tests "$program" \
-      store::redis_resp3 store::cluster store::demoted store::versions stored_format \
+      store::redis_resp3 store::cluster store::failover::demoted store::versions stored_format \
       store::proxies::hash store::proxies::job store::proxies::check_with \
       store::sentinels::planned_failover || status=1
   done

@@ -93,7 +93,7 @@ upgrade_from() { # COMMIT...
   for release in "$@"; do
     echo "beside commit $release"
     examples=(orders)
-    ! git cat-file -e "$release:src/lock/jobs/schedule.rs" 2>/dev/null || examples+=(worker)
+    ! git grep -q 'fn run_on_schedule' "$release" -- src || examples+=(worker)
     build_release "$release" "${examples[@]}"
     waiting=queues
     git cat-file -e "$release:src/store/redis/scripts/queue.lua" 2>/dev/null || waiting=polls

@@ -3,41 +3,29 @@
 //! Each server and process is stopped when its value is dropped. If a program is missing, the test
 //! fails and names the package to install. The tests of this library are in the `support` folders
 //! of the test programs.
+//!
+//! | folder | purpose |
+//! |---|---|
+//! | `servers` | real servers and proxies, started for one test |
+//! | `faults` | injects faults into connections and clocks |
+//! | `processes` | child processes |
+//! | `clients` | ways to ask for a lock |
+//! | `checks` | waits and assertions |
+//! | `doubles` | a scripted store, and collectors of metrics, spans and logs |
 #![cfg(unix)] // Processes are paused and ended with signals.
 #![allow(clippy::disallowed_methods, reason = "the rules of src do not apply")]
 #![allow(clippy::new_without_default, clippy::len_without_is_empty, reason = "tests do not need them")]
 
-pub mod attempts;
-pub mod cluster;
 pub mod doubles;
-pub mod environment;
-pub mod eventually;
-pub mod examples;
-#[cfg(target_os = "linux")]
-pub mod footprint;
-pub mod front;
-pub mod guide;
-pub mod history;
-pub mod http;
-pub mod instances;
-pub mod lockers;
-pub mod log_lines;
-pub mod metrics_text;
-pub mod nginx;
-pub mod orders_process;
-pub mod process;
-pub mod proxy;
-pub mod raw_http;
-pub mod redis_monitor;
-pub mod redis_server;
-pub mod resp;
-pub mod rounds;
-pub mod running;
-pub mod sentinels;
-pub mod service;
-pub mod settled;
-pub mod tls;
-pub mod tunnel;
-pub mod twemproxy;
-#[cfg(target_os = "linux")]
-pub mod wall_clock;
+mod servers;
+mod faults;
+mod processes;
+mod clients;
+mod checks;
+
+// Tests import each module by its own name, as in `test_support::proxy`.
+pub use self::checks::*;
+pub use self::clients::*;
+pub use self::faults::*;
+pub use self::processes::*;
+pub use self::servers::*;

@@ -1,15 +1,11 @@
 //! The Redis store: the contract suite on each kind of connection, and faults of servers.
 
 mod cluster;
-mod delay;
-mod delay_without_sign;
+mod failover;
 mod distant;
-mod demoted;
-mod evidence;
 mod false_reports;
 mod fencing;
 mod login;
-mod long_holders;
 mod lua;
 mod over_pool;
 mod over_tcp;
@@ -18,7 +14,6 @@ mod pasted;
 mod paused_client;
 mod pem;
 mod proxies;
-mod replaced;
 mod replies;
 mod sentinels;
 mod set_ups;

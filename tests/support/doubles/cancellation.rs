@@ -8,10 +8,10 @@ use std::task::Poll;
 
 use tower_redis_lock::store::StoreErrorKind;
 
+use crate::checks::eventually::{eventually, ms, secs};
 use crate::doubles::key;
 use crate::doubles::recorded::Recorded;
 use crate::doubles::scripted_store::{Act, Op, ScriptedStore};
-use crate::eventually::{eventually, ms, secs};
 
 /// Ways in which a store can delay a command or its answer, or lose the answer.
 pub const SLOW: [Act; 6] =

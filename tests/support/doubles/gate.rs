@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use tokio::sync::Semaphore;
 
-use crate::eventually::{secs, within};
+use crate::checks::eventually::{secs, within};
 
 /// Clones share the gate.
 #[derive(Clone, Debug)]

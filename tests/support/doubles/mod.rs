@@ -19,7 +19,7 @@ use tower_redis_lock::{
 use tracing::Subscriber;
 use tracing::subscriber::{DefaultGuard, set_default, set_global_default};
 
-use crate::eventually::secs;
+use crate::checks::eventually::secs;
 
 /// Makes this the subscriber of this thread until the guard is dropped.
 ///

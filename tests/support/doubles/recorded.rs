@@ -5,8 +5,8 @@ use tower_redis_lock::metrics::{self, LocalRecorderGuard};
 use tower_redis_lock::telemetry::names::{ACQUISITIONS, HELD, RELEASES, WAITING};
 use tower_redis_lock::telemetry::prometheus::with_buckets;
 
-use crate::eventually::{eventually, secs};
-use crate::metrics_text::Metrics;
+use crate::checks::eventually::{eventually, secs};
+use crate::checks::metrics_text::Metrics;
 
 /// Records everything on this thread until it is dropped. For lockers whose keeper is a task.
 pub struct Recorded {

@@ -18,7 +18,7 @@ use tower_redis_lock::store::{
 use tower_redis_lock::{Clock, LockKey};
 
 use super::ready;
-use crate::eventually::secs;
+use crate::checks::eventually::secs;
 
 /// The operations of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

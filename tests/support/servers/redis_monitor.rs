@@ -8,8 +8,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::AbortHandle;
 
-use super::eventually::{eventually, secs};
 use super::redis_server::RedisServer;
+use crate::checks::eventually::{eventually, secs};
 
 /// One command as MONITOR shows it.
 #[derive(Clone, Debug, PartialEq)]

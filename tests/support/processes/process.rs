@@ -8,8 +8,8 @@ use rustix::process::{
     Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getrlimit, kill_process, setrlimit, waitid,
 };
 
-use super::eventually::eventually_some;
 use super::log_lines::LogLines;
+use crate::checks::eventually::eventually_some;
 
 /// No program that a test runs to its end takes longer than this.
 const BOUND: Duration = Duration::from_secs(120);
@@ -134,9 +134,11 @@ impl Process {
         self.signal(Signal::STOP);
         let pid = Pid::from_child(&self.child);
         let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        super::eventually::eventually("the process to be stopped", Duration::from_secs(10), async || {
-            waitid(WaitId::Pid(pid), stopped).is_ok_and(|status| status.is_some())
-        })
+        crate::checks::eventually::eventually(
+            "the process to be stopped",
+            Duration::from_secs(10),
+            async || waitid(WaitId::Pid(pid), stopped).is_ok_and(|status| status.is_some()),
+        )
         .await;
     }
 

@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use super::redis_server::RedisServer;
 use super::resp::{frame_len, words};
 use super::tunnel::{connect, listen};
+use crate::servers::redis_server::RedisServer;
 
 /// What the front does with a command.
 #[derive(Clone)]

@@ -8,8 +8,8 @@ use tower_redis_lock::{
     AcquireError, KeeperMode, LockGuard, LockKey, LockSettings, Locker, LockerBuilder, RedisStore,
 };
 
-use super::eventually::{eventually, eventually_some, ms, secs};
 use super::running::{Running, ends};
+use crate::checks::eventually::{eventually, eventually_some, ms, secs};
 
 /// No lock is renewed or expires during a test. The prefix is `p:`.
 fn builder(store: RedisStore) -> LockerBuilder {

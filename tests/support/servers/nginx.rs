@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::eventually::{eventually, secs};
-use super::process::Process;
 use super::redis_server::free_port;
+use crate::checks::eventually::{eventually, secs};
+use crate::processes::process::Process;
 
 /// Dropping it ends nginx and removes its files.
 pub struct Nginx {

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
-use super::eventually::{eventually, secs};
+use crate::checks::eventually::{eventually, secs};
 
 /// Collects lines on a thread, which ends when the process closes its output.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::eventually::{secs, within};
+use crate::checks::eventually::{secs, within};
 
 /// A connection on which one HTTP/1.1 request was sent.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::orders_process::Orders;
+use crate::processes::orders_process::Orders;
 
 /// The wall clock of one process.
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{LockSettings, LockSettingsBuilder, Locker, LockerBuilder, RedisStore};
 
-use super::eventually::secs;
+use crate::checks::eventually::secs;
 
 /// A `command_timeout` that a stall of Redis on a shared host does not reach, if `ttl` allows one.
 pub fn tolerant_timeout(ttl: Duration) -> Duration {

@@ -12,11 +12,11 @@ use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue, RedisResult};
 
-use super::eventually::{eventually, ms, secs};
-use super::process::Process;
 use super::redis_monitor::Monitor;
-use super::running::Running;
 use super::tls::Certificates;
+use crate::checks::eventually::{eventually, ms, secs};
+use crate::clients::running::Running;
+use crate::processes::process::Process;
 
 const HOW_TO_GET_IT: &str = "install redis-server (apt-get install redis-server)";
 const CONFIGURATION: &str = "redis.conf";

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use http::StatusCode;
 
-use super::eventually::{ms, secs, within};
 use super::orders_process::RunningOrders;
+use crate::checks::eventually::{ms, secs, within};
 
 const REQUESTS: usize = 200;
 

@@ -13,7 +13,7 @@ use hyper_util::service::TowerToHyperService;
 use tower::{BoxError, Service, ServiceExt};
 use tower_redis_lock::{KeyError, LockKey, Rejection};
 
-use crate::running::Running;
+use super::running::Running;
 
 pub type TestBody = Full<Bytes>;
 

@@ -10,8 +10,8 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 
-use super::eventually::within;
-use super::history::Holding;
+use crate::checks::eventually::within;
+use crate::checks::history::Holding;
 
 /// No request of a test takes longer than this.
 const BOUND: Duration = Duration::from_secs(60);

@@ -6,9 +6,9 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
-use super::eventually::{eventually, secs};
-use super::process::output_of;
 use super::redis_server::RedisServer;
+use crate::checks::eventually::{eventually, secs};
+use crate::processes::process::output_of;
 
 /// Slots 3300, 7365 and 15495: one key on each of the three masters.
 pub const KEYS: [&str; 3] = ["b", "c", "a"];

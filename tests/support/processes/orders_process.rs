@@ -9,15 +9,15 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tower_redis_lock::telemetry::names::STORE_OPERATION_DURATION;
 
-use super::eventually::{eventually, eventually_some, secs};
 use super::examples::example;
-use super::http::{Answer, HttpClient, Version};
-use super::lockers::tolerant_timeout;
 use super::log_lines::LogLines;
-use super::metrics_text::Metrics;
 use super::process::Process;
-use super::redis_server::RedisServer;
-use super::running::Running;
+use crate::checks::eventually::{eventually, eventually_some, secs};
+use crate::checks::metrics_text::Metrics;
+use crate::clients::http::{Answer, HttpClient, Version};
+use crate::clients::lockers::tolerant_timeout;
+use crate::clients::running::Running;
+use crate::servers::redis_server::RedisServer;
 
 /// The options of a process to be started. Its commands get a [`tolerant_timeout`] by default.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,7 @@ impl Orders {
 
     /// As [`at`](Self::at), with the shared certificates if the URL has TLS.
     pub fn trusting(url: &str) -> Self {
-        let authority = super::tls::Certificates::shared().path("ca.pem");
+        let authority = crate::servers::tls::Certificates::shared().path("ca.pem");
         if url.starts_with("rediss") { Self::at(url).option("--redis-ca", &authority) } else { Self::at(url) }
     }
 

@@ -30,8 +30,9 @@ impl Certificates {
     /// The same for all tests that do not change them.
     pub fn shared() -> &'static Self {
         // A static is never dropped, so its files are in the build folder, which `cargo clean` removes.
-        static SHARED: LazyLock<Certificates> =
-            LazyLock::new(|| Certificates::below(&super::examples::build_folder().join("certificates")));
+        static SHARED: LazyLock<Certificates> = LazyLock::new(|| {
+            Certificates::below(&crate::processes::examples::build_folder().join("certificates"))
+        });
         &SHARED
     }
 

@@ -4,9 +4,9 @@ use std::process::Command;
 
 use futures_util::future::join_all;
 
-use super::eventually::{eventually, secs};
-use super::process::Process;
 use super::redis_server::{RedisServer, free_port};
+use crate::checks::eventually::{eventually, secs};
+use crate::processes::process::Process;
 
 /// Dropping it ends the proxy and its servers.
 pub struct Twemproxy {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use redis::{FromRedisValue, RedisResult, Value};
 
-use super::eventually::{eventually, eventually_some, ms, secs};
-use super::process::Process;
 use super::redis_server::{RedisServer, connect, free_port, server_command};
+use crate::checks::eventually::{eventually, eventually_some, ms, secs};
+use crate::processes::process::Process;
 
 /// A sentinel for the group `m`. Dropping it ends the process.
 #[derive(Debug)]

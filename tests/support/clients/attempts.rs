@@ -6,7 +6,7 @@ use tower_redis_lock::store::custom::{Acquire, Attempt, Owned, Unanswered};
 use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreError};
 use tower_redis_lock::{LockKey, RedisStore};
 
-use super::eventually::secs;
+use crate::checks::eventually::secs;
 
 /// The time limit of each call.
 pub const LIMIT: Duration = Duration::from_millis(1500);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::eventually::{eventually, secs};
-use super::orders_process::RunningOrders;
-use super::redis_server::RedisServer;
+use crate::processes::orders_process::RunningOrders;
+use crate::servers::redis_server::RedisServer;
 
 /// Asserts that a process holds no lock and has no waiting request, by its metrics and its inspection, and that each
 /// request for a lock was counted once. `requests` is `None` if the test cannot know their number.

@@ -1,0 +1,17 @@
+//! Restarts and failovers, and the delay of new work after them.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `delay` | each sign of a failover delays new work |
+//! | `delay_without_sign` | so does a grant that comes before any sign |
+//! | `long_holders` | a process whose only handler runs for long |
+//! | `evidence` | weak or misleading signs |
+//! | `replaced` | held locks on a server that was replaced |
+//! | `demoted` | a master that has become a replica |
+
+mod delay;
+mod delay_without_sign;
+mod long_holders;
+mod evidence;
+mod replaced;
+mod demoted;

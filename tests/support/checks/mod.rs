@@ -1,0 +1,19 @@
+//! Waits and assertions.
+//!
+//! | module | purpose |
+//! |---|---|
+//! | `eventually` | waits for a condition, with a timeout |
+//! | `history` | checks exclusion and fencing tokens |
+//! | `settled` | checks that no lock is left |
+//! | `metrics_text` | parses a Prometheus scrape |
+//! | `guide` | compares a test's code with the guide |
+//! | `rounds` | repeats a scenario that a busy machine can disturb |
+//! | `environment` | variables that make tests run longer |
+
+pub mod eventually;
+pub mod history;
+pub mod settled;
+pub mod metrics_text;
+pub mod guide;
+pub mod rounds;
+pub mod environment;
