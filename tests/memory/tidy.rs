@@ -182,8 +182,8 @@ fn imports(files: &[(String, String)]) -> BTreeSet<(Module, Module)> {
     imports
 }
 
-/// The imports that are part of a circle, or lie between two.
-fn circles(files: &[(String, String)]) -> Vec<String> {
+/// The imports that are part of a cycle, or lie between two.
+fn cycles(files: &[(String, String)]) -> Vec<String> {
     let mut left = imports(files);
     loop {
         let all = left.clone();
@@ -199,18 +199,18 @@ fn circles(files: &[(String, String)]) -> Vec<String> {
 #[test]
 fn only_the_engine_and_its_holds_import_each_other() {
     // The engine has the table of all holds, and each hold and its claim have the engine.
-    let circle = [
+    let cycle = [
         "lock/claim -> lock/engine",
         "lock/claim -> lock/hold",
         "lock/engine -> lock/hold",
         "lock/hold -> lock/claim",
         "lock/hold -> lock/engine",
     ];
-    assert_eq!(circles(&sources("")), circle);
+    assert_eq!(cycles(&sources("")), cycle);
 }
 
 #[test]
-fn circle_through_a_re_export_is_found() {
+fn cycle_through_a_re_export_is_found() {
     let files = [
         ("x/mod.rs", "pub use self::a::A;"),
         ("x/a.rs", "use crate::x::b::c::{C, D};"),
@@ -218,7 +218,7 @@ fn circle_through_a_re_export_is_found() {
         ("x/b/c.rs", "use super::super::A;"),
     ];
     assert_eq!(
-        circles(&files.map(|(path, text)| (path.to_owned(), text.to_owned()))),
+        cycles(&files.map(|(path, text)| (path.to_owned(), text.to_owned()))),
         ["x/a -> x/b", "x/b -> x/a"]
     );
 }

@@ -30,7 +30,7 @@ use self::limited_body::{Failure, SizeLimit};
 use self::memory::Memory;
 use self::request_body::RequestBody;
 use self::upload::{Upload, UploadLimits};
-use crate::http::options::Config;
+use crate::http::options::LayerState;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::Refusal;
 use crate::key::{MAX_HASHED, with_allowance};
@@ -98,7 +98,7 @@ impl<B> FromFn<B> {
     /// tells the caller later whether reading it has failed.
     pub(crate) async fn derive(
         &self,
-        config: &Config,
+        config: &LayerState,
         head: &mut Parts,
         body: RequestBody,
     ) -> Result<(Derived, RequestBody, Option<Failure>), Refusal> {
@@ -168,7 +168,7 @@ impl<B> FromFn<B> {
         }
     }
 
-    fn upload(&self, head: &mut Parts, body: RequestBody, config: &Config) -> Upload {
+    fn upload(&self, head: &mut Parts, body: RequestBody, config: &LayerState) -> Upload {
         let Limits { body_limit, body_timeout, read_body_if, max_buffered, memory, .. } = &self.limits;
         let size = (self.limit_of)(head, *body_limit);
         let twice = size.map_or(0, |size| size.bytes.saturating_mul(2));

@@ -15,7 +15,7 @@ use tower::Layer;
 
 #[cfg(feature = "axum")]
 pub use self::from_fn::KeyFn;
-use crate::http::options::{Config, Setup};
+use crate::http::options::{LayerState, Setup};
 use crate::http::request::acquire::FromHead;
 use crate::http::service::LockService;
 use crate::lock::Locker;
@@ -128,7 +128,7 @@ pub struct LockLayer<K = FromHead> {
 
 impl<K: Clone> LockLayer<K> {
     pub(crate) fn with_keys(locker: Locker, keys: K) -> Self {
-        Self { setup: Arc::new(Setup { config: Config::new(&locker), keys }) }
+        Self { setup: Arc::new(Setup { config: LayerState::new(&locker), keys }) }
     }
 
     pub(crate) fn change_keys(mut self, change: impl FnOnce(&mut K)) -> Self {
@@ -136,7 +136,7 @@ impl<K: Clone> LockLayer<K> {
         self
     }
 
-    fn change(mut self, change: impl FnOnce(&mut Config)) -> Self {
+    fn change(mut self, change: impl FnOnce(&mut LayerState)) -> Self {
         change(&mut Arc::make_mut(&mut self.setup).config);
         self
     }

@@ -67,6 +67,7 @@ impl<K: Clone> LockLayer<K> {
     /// The [guide](crate::guide::layers#semaphores) has an example. If tenants have
     /// different limits, let the extractor return keys with a limit.
     #[must_use]
+    #[doc(alias = "semaphore")]
     pub fn at_most(self, limit: NonZeroU8) -> Self {
         self.change(|config| config.at_most = Some(limit))
     }

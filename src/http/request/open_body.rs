@@ -23,7 +23,7 @@ use tower::BoxError;
 
 use crate::http::BoxBody;
 use crate::http::key_fn::request_body::RequestBody;
-use crate::http::options::Config;
+use crate::http::options::LayerState;
 use crate::http::unread::awaits_continue;
 use crate::http::unread::discard::Discarder;
 use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
@@ -136,14 +136,14 @@ impl<'a> OpenBody<'a> {
 
     /// For a request that is refused before its handler is called.
     #[cold]
-    pub(super) fn discard(mut self, head: &Parts, config: &Config) {
+    pub(super) fn discard(mut self, head: &Parts, config: &LayerState) {
         if let Some(discarder) = config.discarder.for_request(head).filter(|_| !awaits_continue(head)) {
             discarder.discard(self.take());
         }
     }
 
     /// For a request that can still be refused while its handler has the body.
-    pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, config: &Config) {
+    pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, config: &LayerState) {
         if self.is_small(head) {
             return;
         }

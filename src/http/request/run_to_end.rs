@@ -20,7 +20,7 @@ use super::cancelled::{poll_handler, settle_for_outer_layers};
 use super::disconnect::Client;
 use super::locks::{RequestLocks, locks_of, stops_on_loss};
 use crate::clock::Clock;
-use crate::http::options::Config;
+use crate::http::options::LayerState;
 use crate::lock::{HeldLock, KeptLock, Locks};
 use crate::telemetry::Throttle;
 
@@ -35,7 +35,7 @@ pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
     /// Whether outer layers hold some of the locks.
     is_nested: bool,
     client: Client,
-    config: &'a Config,
+    config: &'a LayerState,
 }
 
 impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
@@ -45,7 +45,7 @@ impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
         mut head: Parts,
         body: B,
         own: Option<&RequestLocks>,
-        config: &'a Config,
+        config: &'a LayerState,
     ) -> Self
     where
         S: Service<Request<B>, Future = F>,

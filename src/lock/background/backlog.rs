@@ -37,13 +37,13 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 /// Creates the future of a background action. If the runtime ends before that future does, this is
 /// called again, so that another runtime finishes the action.
 type Action = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
-type UrgentJob = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
+type UrgentAction = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 pub(crate) struct Backlog {
     /// The store's handle for these actions. It has a connection that renewals do not use.
     store: Arc<dyn MeteredStore>,
     waiting: Arc<Mutex<VecDeque<Action>>>,
-    urgent: Mutex<Vec<UrgentJob>>,
+    urgent: Mutex<Vec<UrgentAction>>,
     is_crowded: AtomicBool,
     /// Whether thousands of actions wait for a server that does not answer, see
     /// [`TaskSet::is_congested`].
@@ -85,7 +85,7 @@ impl Backlog {
 
     /// Adds an action that starts immediately, and does not count against the limit of running
     /// actions.
-    pub(super) fn push_urgent(&self, action: UrgentJob) {
+    pub(super) fn push_urgent(&self, action: UrgentAction) {
         self.urgent.lock().push(action);
     }
 

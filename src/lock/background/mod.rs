@@ -145,10 +145,10 @@ impl Background {
         // entry last, and replace the correct one.
         let mut slot = scheduled.slot().0.lock();
         let Some(due) = scheduled.due_at() else { return };
-        let mut schedule = shared.timers.lock();
-        let (entry, wakes) = schedule.insert(due, Arc::clone(scheduled) as _);
-        let replaced = slot.replace(entry).and_then(|earlier| schedule.remove(earlier));
-        drop((schedule, slot));
+        let mut timers = shared.timers.lock();
+        let (entry, wakes) = timers.insert(due, Arc::clone(scheduled) as _);
+        let replaced = slot.replace(entry).and_then(|earlier| timers.remove(earlier));
+        drop((timers, slot));
         // The replaced entry is dropped outside the mutexes, because it can be the last reference
         // to a held lock, whose destructor locks them again.
         drop(replaced);
@@ -285,8 +285,8 @@ impl Shared {
             }
             let now = self.clock.now();
             let (next, nothing_scheduled) = {
-                let mut schedule = self.timers.lock();
-                (schedule.sleep_until_next(now), schedule.is_empty())
+                let mut timers = self.timers.lock();
+                (timers.sleep_until_next(now), timers.is_empty())
             };
             let idle =
                 nothing_scheduled && self.backlog.is_empty() && actions.is_empty() && renewals.is_empty();

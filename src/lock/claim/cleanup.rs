@@ -67,7 +67,7 @@ pub(super) struct Cleanup {
 /// One pass of a cleanup to remove its token from the store. It works with a copy of what was known
 /// about the token when the pass began.
 struct Pass<'a> {
-    job: &'a Cleanup,
+    cleanup: &'a Cleanup,
     store: &'a dyn MeteredStore,
     traces: Traces,
     /// When the cleanup stops trying, because everything that it would remove has expired by then.
@@ -120,13 +120,13 @@ impl Cleanup {
     pub(super) fn start(self, end: End) {
         let started = self.now();
         let this = Arc::new(self);
-        let job = Arc::clone(&this);
+        let cleanup = Arc::clone(&this);
         let is_accepted = this.engine.background.run(move |store| {
-            let job = Arc::clone(&job);
-            Box::pin(async move { job.run(&*store, end, started).await })
+            let cleanup = Arc::clone(&cleanup);
+            Box::pin(async move { cleanup.run(&*store, end, started).await })
         });
         if !is_accepted {
-            this.token_state.end_clean_up(&Traces::default());
+            this.token_state.end_cleanup(&Traces::default());
             this.metrics.clean_up_dropped(this.key());
         }
     }
@@ -141,7 +141,7 @@ impl Cleanup {
             tokio::select! {
                 biased;
                 Some(()) = OptionFuture::from(attempt_ended.as_ref().map(|ended| ended.notified())) => {}
-                result = pass.run(end) => if self.token_state.end_clean_up(&pass.traces) {
+                result = pass.run(end) => if self.token_state.end_cleanup(&pass.traces) {
                     break (pass.traces, result);
                 }
             }
@@ -173,17 +173,17 @@ impl Drop for Cleanup {
 }
 
 impl<'a> Pass<'a> {
-    fn new(job: &'a Cleanup, store: &'a dyn MeteredStore, traces: Traces, started: Moment) -> Self {
+    fn new(cleanup: &'a Cleanup, store: &'a dyn MeteredStore, traces: Traces, started: Moment) -> Self {
         let mut give_up = traces.stored_until.get().map_or(started, |until| until.max(started));
         if traces.may_arrive || traces.is_asking {
-            give_up = give_up.max(started + job.ttl);
+            give_up = give_up.max(started + cleanup.ttl);
         }
-        if let Some(until) = job.kept_until {
+        if let Some(until) = cleanup.kept_until {
             give_up = give_up.max(until.min(started + LONGEST_OUTAGE));
         }
-        let is_stored = traces.is_stored() || job.kept_until.is_some();
-        let stored = is_stored.then(|| job.engine.background.backlog().count_stored_token());
-        Self { job, store, traces, give_up, stored }
+        let is_stored = traces.is_stored() || cleanup.kept_until.is_some();
+        let stored = is_stored.then(|| cleanup.engine.background.backlog().count_stored_token());
+        Self { cleanup, store, traces, give_up, stored }
     }
 
     fn may_arrive(&self) -> bool {
@@ -197,21 +197,24 @@ impl<'a> Pass<'a> {
             // permission periodically. Wait until the probe finds that an administrator granted the
             // permission, or until it is time to give up.
             self.pause(PROBE_EVERY).await;
-            if let Some(error) = self.job.engine.availability.forbidden_command() {
+            if let Some(error) = self.cleanup.engine.availability.forbidden_command() {
                 return Err(error);
             }
         }
         // An `at_most` semaphore has one key for each place (permit). An unanswered attempt that
         // reaches the store late can acquire any of them. The token is then removed from all
         // places, and not only from the one that the request held.
-        let key = self.job.key();
-        let places =
-            if self.may_arrive() && self.job.wants_any_place { key.whole().places() } else { key.places() };
+        let key = self.cleanup.key();
+        let places = if self.may_arrive() && self.cleanup.wants_any_place {
+            key.whole().places()
+        } else {
+            key.places()
+        };
         join_all(places.iter().map(|place| self.remove_from(place))).await.into_iter().collect()
     }
 
     async fn remove_from(&self, place: &LockKey) -> Result<(), StoreError> {
-        let mut owned = Owned::new(place, &self.job.token_state.token, self.job.command_timeout);
+        let mut owned = Owned::new(place, &self.cleanup.token_state.token, self.cleanup.command_timeout);
         owned.pass_on = self.store.has_queue().then_some(&PassOn::CLEAN_UP);
         if let Some(giver) = &self.traces.giver {
             // The previous holder (the giver) sent a command that hands its lock over to this
@@ -225,7 +228,7 @@ impl<'a> Pass<'a> {
         // token with one that lasts until `kept_until`. The releases below then no longer match,
         // and cannot delete the lock. For a semaphore, only the place (permit) that the work held
         // is kept.
-        if let Some(until) = self.job.kept_until.filter(|_| place == self.job.key()) {
+        if let Some(until) = self.cleanup.kept_until.filter(|_| place == self.cleanup.key()) {
             self.release(owned, Some(until)).await?;
             is_gone = true;
         }
@@ -246,13 +249,13 @@ impl<'a> Pass<'a> {
         if self.traces.is_asking {
             return repeated.await.map(|()| true);
         }
-        let unanswered = &self.job.token_state.unanswered;
+        let unanswered = &self.cleanup.token_state.unanswered;
         // `store.clean_up` sends a release on the connection of the unanswered attempt, so the
         // store executes it after that attempt. Its answer proves that the attempt cannot arrive
         // any more, and saves repeating the release for a whole TTL. So this release gets a long
         // timeout.
-        let patient = Owned { timeout: self.give_up.since(self.job.now()).max(owned.timeout), ..owned };
-        let mut in_order = pin!(self.job.engine.store.clean_up(patient, unanswered));
+        let patient = Owned { timeout: self.give_up.since(self.cleanup.now()).max(owned.timeout), ..owned };
+        let mut in_order = pin!(self.cleanup.engine.store.clean_up(patient, unanswered));
         let result = match timeout(owned.timeout, &mut in_order).await {
             Ok(result) => result,
             Err(_) => tokio::select! {
@@ -286,10 +289,10 @@ impl<'a> Pass<'a> {
             // The store answered a release, so the token is gone, unless a delayed attempt stores
             // it again. The cleanup continues for that case, but tells the table that the next
             // request for the key need not wait for it any longer.
-            self.job.report(Presence::Lingering);
-            let now = self.job.now();
+            self.cleanup.report(Presence::Lingering);
+            let now = self.cleanup.now();
             if now >= *first_answer.get_or_insert(now) + DRAIN_WAITS {
-                drop(self.job.token_state.take_task());
+                drop(self.cleanup.token_state.take_task());
             }
             if self.gives_up() {
                 return Ok(());
@@ -301,9 +304,9 @@ impl<'a> Pass<'a> {
     /// Sends [`give_back`] until the store answers, the error is permanent, or the cleanup gives
     /// up.
     async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
-        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.job.token_state.token.seed());
+        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.cleanup.token_state.token.seed());
         loop {
-            let result = match give_back(self.store, owned, kept_until, self.job.now()).await {
+            let result = match give_back(self.store, owned, kept_until, self.cleanup.now()).await {
                 Ok(Release::Missing) => self.keep_after_expiry(owned, kept_until).await,
                 result => result,
             };
@@ -325,7 +328,7 @@ impl<'a> Pass<'a> {
         owned: Owned<'_>,
         kept_until: Option<Moment>,
     ) -> Result<Release, StoreError> {
-        if let Some(rest) = rest(kept_until, self.job.now()) {
+        if let Some(rest) = rest(kept_until, self.cleanup.now()) {
             let finished = owned.token.finished();
             let unanswered = Unanswered::new();
             self.store.acquire(Attempt::new(owned.key, &finished, rest, owned.timeout, &unanswered)).await?;
@@ -337,13 +340,13 @@ impl<'a> Pass<'a> {
     /// removed. The first such removal is logged and counted in the metrics, unless the token was
     /// only waiting in the store's queue.
     fn count_removal(&self, owned: Owned<'_>, release: Release) -> bool {
-        let Cleanup { token_state, metrics, was_removed, .. } = self.job;
+        let Cleanup { token_state, metrics, was_removed, .. } = self.cleanup;
         let is_removal = release.has_ended_lock() && *owned.token == token_state.token;
         if is_removal {
             let is_first = !was_removed.swap(true, Ordering::Relaxed);
             if is_first && self.traces.may_hold_lock() {
                 metrics.log().debug(owned.key, format_args!("lock cleaned up: its request has ended"));
-                metrics.cleaned_up(self.job.key(), &Ok(release));
+                metrics.cleaned_up(self.cleanup.key(), &Ok(release));
             }
         }
         is_removal
@@ -353,8 +356,9 @@ impl<'a> Pass<'a> {
     /// only the health probe sends commands.
     async fn pause(&self, pause: Duration) {
         sleep(pause).await;
-        let job = self.job;
-        while job.now() < self.give_up && job.engine.availability.fails_fast(job.now()).is_some() {
+        let cleanup = self.cleanup;
+        while cleanup.now() < self.give_up && cleanup.engine.availability.fails_fast(cleanup.now()).is_some()
+        {
             sleep(PROBE_EVERY).await;
         }
     }
@@ -365,9 +369,9 @@ impl<'a> Pass<'a> {
     /// still too many. While the whole store is down, none stops early, because no other cleanup
     /// would benefit.
     fn gives_up(&self) -> bool {
-        let Engine { background, availability, .. } = &*self.job.engine;
+        let Engine { background, availability, .. } = &*self.cleanup.engine;
         let backlog = background.backlog();
-        let now = self.job.now();
+        let now = self.cleanup.now();
         let are_too_many =
             backlog.is_congested() && (self.stored.is_none() || backlog.has_many_stored_tokens());
         now >= self.give_up || are_too_many && availability.fails_fast(now).is_none()

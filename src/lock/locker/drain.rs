@@ -18,7 +18,7 @@ const MAX_LOGGED: usize = 5;
 /// After its timeout, a drain stops all work that still holds a lock, and repeats that at this
 /// interval. Once is not enough: a lock can be granted later, and a response stream cannot be
 /// stopped while it is being polled.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const READ_EVERY: Duration = Duration::from_millis(50);
 /// When the timeout of a drain has passed, it stops the remaining work. This is how long that work
 /// gets to reach its next await, where it is dropped. The drain then waits two more command
 /// timeouts for the release.
@@ -107,7 +107,7 @@ impl Locker {
                     hold.stop();
                     asked.insert(Arc::as_ptr(&hold).addr(), hold);
                 }
-                if timeout(LOOK_EVERY, tasks.wait()).await.is_ok() {
+                if timeout(READ_EVERY, tasks.wait()).await.is_ok() {
                     return;
                 }
             }

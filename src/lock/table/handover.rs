@@ -93,7 +93,7 @@ impl<H> KeyQueue<H> {
             Handover::Unanswered => {}
         }
         if result != Handover::Unanswered {
-            update.deferred().records.extend(claim.token_state.hand_over_answered());
+            update.deferred().token_states.extend(claim.token_state.hand_over_answered());
         }
         // Record that the lock is held. Otherwise a new request with no `max_wait` would ask the
         // store itself, and could get the lock before this waiting one.

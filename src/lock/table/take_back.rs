@@ -93,7 +93,7 @@ impl<H> Table<H> {
                 if queue.claims[index].detached_at.is_some() {
                     // The request has ended, so this may be the last reference to its token state,
                     // which must be dropped outside the mutex.
-                    update.deferred().records.push(Arc::clone(&queue.claims[index].token_state));
+                    update.deferred().token_states.push(Arc::clone(&queue.claims[index].token_state));
                     return queue.end_claim(index, &receiver.id, None, update);
                 }
             }
@@ -195,7 +195,7 @@ impl<H> KeyQueue<H> {
                 (presence, Left { abandoned: Some(abandoned), task: None })
             }
             Disposal::CleanupRuns => {
-                self.await_clean_up_again(index);
+                self.await_cleanup_again(index);
                 (Presence::Gone, Left::default())
             }
         };
@@ -253,7 +253,7 @@ impl<H> KeyQueue<H> {
                 Left { abandoned: Some(abandoned), task: None }
             }
             Disposal::CleanupRuns => {
-                self.await_clean_up_again(index);
+                self.await_cleanup_again(index);
                 Left::default()
             }
         }
@@ -262,7 +262,7 @@ impl<H> KeyQueue<H> {
     /// Called when a request ends or continues with a new token while a cleanup of its old token is
     /// already running. The request's last attempt may only now have stored that token again. This
     /// makes the next request for the key wait until the cleanup has sent one more release.
-    fn await_clean_up_again(&mut self, index: usize) {
+    fn await_cleanup_again(&mut self, index: usize) {
         let token_state = Arc::clone(&self.claims[index].token_state);
         for entry in &mut self.claims {
             if entry.phase == Phase::Lingering && Arc::ptr_eq(&entry.token_state, &token_state) {

@@ -221,10 +221,10 @@ fn snapshot_shows_position_and_refusals() {
     let rig = Rig::new();
     let seen = || rig.0.snapshot().0.iter().map(|seen| (seen.position, seen.refusals)).collect::<Vec<_>>();
     let (first, _) = rig.enter("a");
-    let (companion_key, _) = rig.enter_at("a", Duration::ZERO, 3, NOW);
+    let (second, _) = rig.enter_at("a", Duration::ZERO, 3, NOW);
     let _waiters = [rig.enter("a"), rig.enter("a")];
     (0..2).for_each(|_| drop(rig.0.refused(&first, Refusal { error: contended(), is_last: false }, NOW)));
     assert_eq!(seen(), [(0, 2), (0, 0), (1, 0), (2, 0)]);
-    [first, companion_key].iter().for_each(|id| rig.leave(id));
+    [first, second].iter().for_each(|id| rig.leave(id));
     assert_eq!(seen(), [(0, 0), (1, 0)]);
 }

@@ -239,7 +239,7 @@ impl TokenState {
     /// Returns `false`, and the cleanup has to try again, if an attempt to acquire the lock was in
     /// flight then and has ended since: that attempt may have stored the token after the release.
     /// If the attempt is still in flight, the request starts a new cleanup later, if one is needed.
-    pub(crate) fn end_clean_up(&self, removed: &Traces) -> bool {
+    pub(crate) fn end_cleanup(&self, removed: &Traces) -> bool {
         let mut state = self.state.lock();
         let is_asking = state.traces.is_asking;
         if removed.is_asking && !is_asking {

@@ -153,6 +153,6 @@ impl Several<'_> {
 async fn check_at_intervals(gate: &HeldLock) -> Infallible {
     loop {
         sleep(STEP_EVERY).await;
-        gate.hold().look_for_token().await;
+        gate.hold().verify_token().await;
     }
 }
