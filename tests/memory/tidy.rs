@@ -32,6 +32,7 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &[
             "lock/background/",
             "http/request/run_to_end.rs",
+            "http/unread/",
             "jobs/fill.rs",
             "log.rs",
             "telemetry/prometheus.rs",

@@ -98,17 +98,17 @@ impl<B> FromFn<B> {
     /// tells the caller later whether reading it has failed.
     pub(crate) async fn derive(
         &self,
-        config: &LayerState,
+        layer_state: &LayerState,
         head: &mut Parts,
         body: RequestBody,
     ) -> Result<(Derived, RequestBody, Option<Failure>), Refusal> {
-        config.locker.register_metrics();
-        if !config.applies_to(&head.method) {
+        layer_state.locker.register_metrics();
+        if !layer_state.applies_to(&head.method) {
             return Ok((Derived::Unlocked(BypassReason::Disabled), body, None));
         }
-        let (clock, metrics) = (&config.locker.context.engine.clock, config.locker.metrics());
+        let (clock, metrics) = (&layer_state.locker.context.engine.clock, layer_state.locker.metrics());
         let started = clock.now();
-        let mut upload = self.upload(head, body, config);
+        let mut upload = self.upload(head, body, layer_state);
         let keys = self.call(head, &mut upload).await;
         if let Err(refusal) = &keys {
             self.log(refusal, metrics);
@@ -168,7 +168,7 @@ impl<B> FromFn<B> {
         }
     }
 
-    fn upload(&self, head: &mut Parts, body: RequestBody, config: &LayerState) -> Upload {
+    fn upload(&self, head: &mut Parts, body: RequestBody, layer_state: &LayerState) -> Upload {
         let Limits { body_limit, body_timeout, read_body_if, max_buffered, memory, .. } = &self.limits;
         let size = (self.limit_of)(head, *body_limit);
         let twice = size.map_or(0, |size| size.bytes.saturating_mul(2));
@@ -178,8 +178,8 @@ impl<B> FromFn<B> {
             max_buffered: max_buffered.unwrap_or(MAX_BUFFERED.max(twice)),
         };
         let is_wanted = read_body_if.as_ref().is_none_or(|condition| condition(head));
-        let discarder = config.discarder.for_request(head);
-        Upload::new(body, is_wanted, limits, memory, discarder, config.locker.metrics().clone())
+        let discarder = layer_state.discarder.for_request(head);
+        Upload::new(body, is_wanted, limits, memory, discarder, layer_state.locker.metrics().clone())
     }
 }
 

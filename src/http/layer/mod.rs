@@ -128,7 +128,7 @@ pub struct LockLayer<K = FromHead> {
 
 impl<K: Clone> LockLayer<K> {
     pub(crate) fn with_keys(locker: Locker, keys: K) -> Self {
-        Self { setup: Arc::new(Setup { config: LayerState::new(&locker), keys }) }
+        Self { setup: Arc::new(Setup { layer_state: LayerState::new(&locker), keys }) }
     }
 
     pub(crate) fn change_keys(mut self, change: impl FnOnce(&mut K)) -> Self {
@@ -137,7 +137,7 @@ impl<K: Clone> LockLayer<K> {
     }
 
     fn change(mut self, change: impl FnOnce(&mut LayerState)) -> Self {
-        change(&mut Arc::make_mut(&mut self.setup).config);
+        change(&mut Arc::make_mut(&mut self.setup).layer_state);
         self
     }
 }
@@ -153,8 +153,8 @@ impl<S, K> Layer<S> for LockLayer<K> {
 impl<K> fmt::Debug for LockLayer<K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LockLayer")
-            .field("locker", &self.setup.config.locker)
-            .field("methods", &self.setup.config.methods)
+            .field("locker", &self.setup.layer_state.locker)
+            .field("methods", &self.setup.layer_state.methods)
             .finish_non_exhaustive()
     }
 }

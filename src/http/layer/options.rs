@@ -23,7 +23,7 @@ impl<K: Clone> LockLayer<K> {
     /// [`Locker::with_name`](crate::Locker::with_name).
     #[must_use]
     pub fn name(self, name: impl Into<Cow<'static, str>>) -> Self {
-        self.change(|config| config.locker = config.locker.with_name(name))
+        self.change(|layer_state| layer_state.locker = layer_state.locker.with_name(name))
     }
 
     /// How long a request waits for its locks, instead of the `max_wait` of the settings. Zero: one
@@ -36,8 +36,8 @@ impl<K: Clone> LockLayer<K> {
     #[must_use]
     #[track_caller]
     pub fn max_wait(self, wait: Duration) -> Self {
-        match self.setup.config.locker.settings().to_builder().max_wait(wait).build() {
-            Ok(settings) => self.change(|config| config.max_wait = Some(wait)).settings(settings),
+        match self.setup.layer_state.locker.settings().to_builder().max_wait(wait).build() {
+            Ok(settings) => self.change(|layer_state| layer_state.max_wait = Some(wait)).settings(settings),
             Err(error) => panic!("{error}"),
         }
     }
@@ -46,7 +46,7 @@ impl<K: Clone> LockLayer<K> {
     /// from `locker.settings().to_builder()`.
     #[must_use]
     pub fn settings(self, settings: LockSettings) -> Self {
-        self.change(|config| config.set_settings(&settings))
+        self.change(|layer_state| layer_state.set_settings(&settings))
     }
 
     /// What happens to a running handler when its client disconnects. Default [`OnDisconnect::Stop`].
@@ -56,7 +56,7 @@ impl<K: Clone> LockLayer<K> {
     /// method other than `GET` and `HEAD`.
     #[must_use]
     pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
-        self.change(|config| config.on_disconnect = Some(policy))
+        self.change(|layer_state| layer_state.on_disconnect = Some(policy))
     }
 
     /// Lets up to `limit` requests with the same key run at a time, over all instances, as
@@ -69,7 +69,7 @@ impl<K: Clone> LockLayer<K> {
     #[must_use]
     #[doc(alias = "semaphore")]
     pub fn at_most(self, limit: NonZeroU8) -> Self {
-        self.change(|config| config.at_most = Some(limit))
+        self.change(|layer_state| layer_state.at_most = Some(limit))
     }
 
     /// Answers rejections in the application's own format. `response` gets the head of the request
@@ -116,9 +116,9 @@ impl<K: Clone> LockLayer<K> {
         self,
         response: impl Fn(Rejection, &Parts) -> R + Send + Sync + 'static,
     ) -> Self {
-        self.change(|config| {
-            config.on_rejection = None;
-            config.reject_with =
+        self.change(|layer_state| {
+            layer_state.on_rejection = None;
+            layer_state.reject_with =
                 Some(Arc::new(move |rejection, head| response(rejection, head).into_refusal()));
         })
     }
@@ -129,25 +129,25 @@ impl<K: Clone> LockLayer<K> {
     /// let it refuse the methods that are not locked. `GET` includes `HEAD`, because axum answers both with the same handler.
     #[must_use]
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
-        self.change(|config| config.methods = Some(methods.into_iter().collect()))
+        self.change(|layer_state| layer_state.methods = Some(methods.into_iter().collect()))
     }
 
     /// Whether the lock is held until the handler returns or until the response body ends. Default [`HoldUntil::BodyEnd`].
     #[must_use]
     pub fn hold_until(self, end: HoldUntil) -> Self {
-        self.change(|config| config.hold_until = end)
+        self.change(|layer_state| layer_state.hold_until = end)
     }
 
     /// Whether the response waits until the store has confirmed the release. Default [`ReleaseMode::BeforeResponse`].
     #[must_use]
     pub fn release(self, mode: ReleaseMode) -> Self {
-        self.change(|config| config.release = mode)
+        self.change(|layer_state| layer_state.release = mode)
     }
 
     /// What happens to a request when the lock store cannot be used. Default [`OnStoreError::Reject`].
     #[must_use]
     pub fn on_store_error(self, policy: OnStoreError) -> Self {
-        self.change(|config| config.on_store_error = policy)
+        self.change(|layer_state| layer_state.on_store_error = policy)
     }
 
     /// A label for the request, such as its id. It is stored with the lock, so that other processes can log which request
@@ -165,7 +165,7 @@ impl<K: Clone> LockLayer<K> {
     /// ```
     #[must_use]
     pub fn request_label(self, label: impl Fn(&Parts) -> Option<OwnerLabel> + Send + Sync + 'static) -> Self {
-        self.change(|config| config.request_label = Some(Arc::new(label)))
+        self.change(|layer_state| layer_state.request_label = Some(Arc::new(label)))
     }
 
     /// Reads from the request how long its client waits for the response. The request waits no longer than that for
@@ -178,7 +178,7 @@ impl<K: Clone> LockLayer<K> {
         self,
         timeout: impl Fn(&Parts) -> Option<Duration> + Send + Sync + 'static,
     ) -> Self {
-        self.change(|config| config.client_timeout = ClientTimeout::new(timeout))
+        self.change(|layer_state| layer_state.client_timeout = ClientTimeout::new(timeout))
     }
 
     /// Makes the response to a rejection, without the head of the request. Prefer
@@ -193,9 +193,9 @@ impl<K: Clone> LockLayer<K> {
         self,
         response: impl Fn(&Rejection) -> Response<Bytes> + Send + Sync + 'static,
     ) -> Self {
-        self.change(|config| {
-            config.reject_with = None;
-            config.on_rejection = Some(Arc::new(response));
+        self.change(|layer_state| {
+            layer_state.reject_with = None;
+            layer_state.on_rejection = Some(Arc::new(response));
         })
     }
 }

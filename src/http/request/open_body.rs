@@ -136,18 +136,18 @@ impl<'a> OpenBody<'a> {
 
     /// For a request that is refused before its handler is called.
     #[cold]
-    pub(super) fn discard(mut self, head: &Parts, config: &LayerState) {
-        if let Some(discarder) = config.discarder.for_request(head).filter(|_| !awaits_continue(head)) {
+    pub(super) fn discard(mut self, head: &Parts, layer_state: &LayerState) {
+        if let Some(discarder) = layer_state.discarder.for_request(head).filter(|_| !awaits_continue(head)) {
             discarder.discard(self.take());
         }
     }
 
     /// For a request that can still be refused while its handler has the body.
-    pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, config: &LayerState) {
+    pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, layer_state: &LayerState) {
         if self.is_small(head) {
             return;
         }
-        if let Some(discarder) = config.discarder.for_request(head) {
+        if let Some(discarder) = layer_state.discarder.for_request(head) {
             let body = self.take();
             self.put(DiscardOnDrop { body, is_arriving: !awaits_continue(head), when, discarder });
         }

@@ -35,7 +35,7 @@ pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
     /// Whether outer layers hold some of the locks.
     is_nested: bool,
     client: Client,
-    config: &'a LayerState,
+    layer_state: &'a LayerState,
 }
 
 impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
@@ -45,7 +45,7 @@ impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
         mut head: Parts,
         body: B,
         own: Option<&RequestLocks>,
-        config: &'a LayerState,
+        layer_state: &'a LayerState,
     ) -> Self
     where
         S: Service<Request<B>, Future = F>,
@@ -54,7 +54,7 @@ impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
         let is_nested = own.map_or(!locks.is_empty(), |own| own.is_nested);
         let client = Client::add(&mut head.extensions);
         let handler = Box::pin(inner.call(Request::from_parts(head, body)));
-        Self { handler: Some(handler), locks, is_nested, client, config }
+        Self { handler: Some(handler), locks, is_nested, client, layer_state }
     }
 }
 
@@ -92,10 +92,10 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
         // A shutdown waits for the locks, and so for a handler that stops when they are lost. Any
         // other handler can outlive its locks, so register it as a task that a shutdown waits for.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
-        let task = outlives_locks.then(|| self.config.locker.context.engine.shutdown.tasks.token());
+        let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
         let share = RequestLocks { locks: shares, is_own: false, is_nested: false };
         let finish = finish(handler, share, task).in_current_span();
-        runtime.spawn(self.config.detached.track_future(finish));
+        runtime.spawn(self.layer_state.detached.track_future(finish));
     }
 }
 
