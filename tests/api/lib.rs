@@ -1,5 +1,5 @@
 //! Uses every public item of commits e6190f8, 7b3d18b, ee4acef, 774e89d and b405415, and of version
-//! 0.1.4: paths, signatures, variants, fields, trait implementations and metric names, each with no
+//! 0.1.5: paths, signatures, variants, fields, trait implementations and metric names, each with no
 //! more features than it needed then.
 //!
 //! Nothing here runs. If it no longer compiles, some program of a user does not either: change the
@@ -56,6 +56,7 @@ mod inspection;
 mod key_functions;
 mod layer;
 mod leaders_and_checks;
+mod limits_and_accessors;
 mod locks;
 mod metric_names;
 mod monitor_and_recorders;
