@@ -11,8 +11,9 @@ use crate::key::{KeyError, LockKey, keeping_texts};
 /// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
-/// The result is the key that [`LockKey::from_parts`] makes of all their parts. If one of them is a closure that returns
-/// `None`, the request runs without a lock. If one of them has a limit, so has the result.
+/// The result is the key that [`LockKey::from_parts`] builds from all their parts. If one extractor
+/// is a closure that returns `None`, the request runs without a lock. If one key is a semaphore
+/// (`at_most`), so is the result.
 ///
 /// Joining can fail for a key of over 1 KiB that was built elsewhere, such as in a middleware. The
 /// request then gets 500. Build such a key in the closure that returns it, or use [`LockKey::hashed`].

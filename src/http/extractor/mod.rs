@@ -53,7 +53,7 @@ pub trait KeyExtractor: Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Why there is no key. The handler does not run.
+    /// A [`KeyError`] if no key can be derived. The handler then does not run.
     fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError>;
 }
 
@@ -85,7 +85,7 @@ pub trait IntoExtracted {
     ///
     /// # Errors
     ///
-    /// Why there is no key.
+    /// A [`KeyError`] if no key can be derived.
     fn into_extracted(self) -> Result<Option<LockKey>, KeyError>;
 }
 
@@ -165,7 +165,7 @@ mod tests {
         }
     }
 
-    /// gRPC servers read both.
+    /// gRPC servers accept base64 with and without padding.
     #[test]
     fn binary_metadata_with_and_without_padding_gives_one_key() {
         let account = HeaderKey::new("account-bin").expect("valid");

@@ -122,7 +122,7 @@ fn without_route(head: &Parts) -> KeyError {
     match head.extensions.get::<OriginalUri>() {
         // The request reached a fallback, or a service with its own router.
         Some(_) => KeyError::NoRoute,
-        // axum 0.8 has not routed this request. The layer is outside of the router, or the router
+        // axum 0.8 has not routed this request. The layer is outside the router, or the router
         // is of another axum version, whose extensions have other types.
         None => {
             KeyError::Application("the lock is outside of an axum 0.8 router: add it with route_layer".into())

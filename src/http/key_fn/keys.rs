@@ -52,13 +52,13 @@ pub(crate) struct DistinctKeys {
     pub(crate) listed: Option<Box<Listed>>,
 }
 
-/// What the layer remembers about the list that a key function has returned.
+/// What the layer remembers about the list that a key function returned.
 pub(crate) struct Listed {
     /// For each entry of the list, the index of its key in [`DistinctKeys::keys`]. The handler gets
     /// its `HeldLocks` in this order, with the repeats.
     pub(crate) order: Vec<usize>,
     /// How long the key function and the upload took. The layer subtracts this from the client's
-    /// time-out, because the client has been waiting meanwhile.
+    /// timeout, because the client has been waiting meanwhile.
     pub(crate) spent: Duration,
 }
 
@@ -128,8 +128,8 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
         let mut items = items.into_iter().map(T::into_keys);
         while let Some(item) = items.next() {
             let Ok(more) = item.keys else { return item };
-            // Hashing a long key is slow. After such a key, count the entries that the iterator
-            // still announces, so that a list that is too long fails before they are built.
+            // Hashing a long key is slow. After such a key, also count the remaining entries in the
+            // iterator's size hint, so that an oversized list fails before they are hashed.
             let expected = if more.iter().any(LockKey::is_shortened) { items.size_hint().0 } else { 0 };
             keys.extend(more);
             if keys.len().saturating_add(expected) > MAX_LISTED {

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 /// much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
 /// Cancelling an upload below this size frees little memory, so larger stalled uploads are
-/// cancelled first. Also the most that an upload has to grow for a step of progress.
+/// cancelled first. Growth by more than this size always counts as progress.
 const TINY_BODY: usize = 16 * 1024;
 
 /// The memory that the request bodies of one layer use together.
@@ -32,11 +32,11 @@ struct Accounts {
 /// The memory of one request, and how fast its upload is.
 struct Account {
     bytes: usize,
-    /// The tick and the size of the body at its last step of progress. `None` once the layer has
-    /// stopped reading the body; other uploads then cannot cancel this one.
+    /// The logical time and the body's size when the upload last made progress. `None` once the
+    /// layer has stopped reading the body; other uploads then cannot cancel this one.
     progress: Option<(u64, usize)>,
-    /// The tick of the step before the last one. Another upload that has made no progress since
-    /// this tick counts as slower than this one.
+    /// The logical time of this upload's second-to-last progress. Another upload that has made no
+    /// progress since then counts as slower than this one.
     previous_step: u64,
     cancellation: CancellationToken,
 }
@@ -77,9 +77,9 @@ impl Accounts {
     /// Chooses the uploads to cancel, so that the upload `own` gets `missing` bytes. Returns `None`
     /// if all candidates together would free too little.
     ///
-    /// Stalled uploads, which have made no progress since the tick `since`, are chosen first. Then
-    /// come large uploads that are newer than `own` and not faster, the newest first. Among equally
-    /// fast uploads, the oldest ones therefore finish.
+    /// Stalled uploads, which have made no progress since the logical time `since`, are chosen
+    /// first. Then come large uploads that are newer than `own` and not faster, the newest first.
+    /// Among equally fast uploads, the oldest ones therefore finish.
     fn uploads_to_cancel(&self, own: u64, since: u64, mut missing: usize) -> Option<Vec<u64>> {
         let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_step, .. })| {
             let (last_step, _) = progress?;

@@ -95,7 +95,7 @@ impl<B> FromFn<B> {
     /// Runs the key function and reads the body, without contacting the store.
     ///
     /// Returns the keys and the body for the handler. If the body is streamed, the third value
-    /// tells the caller later whether reading it has failed.
+    /// tells the caller later whether reading it failed.
     pub(crate) async fn derive(
         &self,
         layer_state: &LayerState,

@@ -1,4 +1,4 @@
-//! Reads the body of a request into memory before its lock.
+//! Reads the body of a request into memory before its lock is acquired.
 
 use std::time::Duration;
 
@@ -90,7 +90,7 @@ impl Upload {
     }
 
     /// Returns the body for the handler. If the body is streamed, the second value tells the caller
-    /// later whether reading it has failed.
+    /// later whether reading it failed.
     pub(super) fn into_body(self) -> (RequestBody, Option<Failure>) {
         (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
     }
@@ -105,7 +105,7 @@ impl Upload {
     }
 
     /// Takes the unread body and applies the limits to it. Returns `None` if the layer has nothing
-    /// to read, and fails at once if the announced length is too large.
+    /// to read, and fails immediately if the announced length is too large.
     fn start(&mut self, size: SizeLimit) -> Result<Option<LimitedBody>, Rejection> {
         let is_pending = std::mem::take(&mut self.is_pending);
         let Some(body) = self.body.unread.take_if(|_| is_pending) else { return Ok(None) };

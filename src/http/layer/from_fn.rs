@@ -46,7 +46,7 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// 1. The extractors run from left to right. If one fails, the client gets its rejection
     ///    unchanged, and nothing is sent to the store.
-    /// 2. The body is read after the extractors of the head, also if the key is not in it. So a
+    /// 2. The body is read after the extractors of the head, even if the key is not in it. So a
     ///    slow upload holds no lock. See [`body_limit`](Self::body_limit),
     ///    [`max_buffered`](Self::max_buffered) and [`read_body_if`](Self::read_body_if).
     /// 3. The keys are locked as by [`Locker::acquire_all`], within one `max_wait`.
@@ -127,7 +127,8 @@ pub trait KeyFn<T, S>: Clone + Send + Sync + 'static {
         Self::Output: IntoKeys;
 }
 
-/// Implements [`KeyFn`] for these extractors of the head, and one of the body if it is given.
+/// Implements [`KeyFn`] for functions with the given head extractors and an optional body
+/// extractor.
 macro_rules! key_fn {
     ([$($of_head:ident)*] $($of_body:ident)?) => {
         #[diagnostic::do_not_recommend]

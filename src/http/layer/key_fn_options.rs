@@ -26,10 +26,10 @@ impl<B> LockLayer<FromFn<B>> {
         self.change_keys(|source| source.limits.max_keys = keys)
     }
 
-    /// The longest body. A longer one gets 413, and its rest is
+    /// The maximum size of a request body. A larger body gets 413, and the remainder is
     /// [discarded](LockLayer#request-bodies). Default 2 MiB.
     ///
-    /// With [`from_fn`](LockLayer::from_fn), the default is that of a `DefaultBodyLimit` outside of
+    /// With [`from_fn`](LockLayer::from_fn), the default comes from a `DefaultBodyLimit` outside
     /// this layer, and a limit that is set here also applies to axum's extractors.
     #[must_use]
     pub fn body_limit(self, bytes: usize) -> Self {

@@ -1,6 +1,7 @@
 //! [`LockLayer`]. Its constructors and options have files of their own.
 
-// rustdoc lists the methods in the order of these modules, so the first ones are those used first.
+// rustdoc lists methods in the order of these modules, so the ones that users need first come
+// first.
 mod from_head;
 #[cfg(feature = "axum")]
 mod from_fn;
@@ -29,7 +30,7 @@ use crate::lock::Locker;
 /// | to … | call |
 /// |---|---|
 /// | lock by the path or a header | [`new`](Self::new) |
-/// | lock by the user, the body or a look-up, or several keys | [`from_fn`](Self::from_fn), [`from_fn_with_state`](Self::from_fn_with_state) |
+/// | lock by the user, the body or a lookup, or several keys | [`from_fn`](Self::from_fn), [`from_fn_with_state`](Self::from_fn_with_state) |
 /// | lock by the body in hyper or tonic | [`from_body_fn`](Self::from_body_fn) |
 /// | name the lock in metrics and logs | [`name`](Self::name) |
 /// | let requests wait or hold the lock longer | [`max_wait`](Self::max_wait), [`settings`](Self::settings) |
@@ -96,7 +97,7 @@ use crate::lock::Locker;
 ///   does not discard a body that such a client sends anyway.
 /// - The stream of a refused gRPC call is reset instead of discarded.
 /// - When the locker shuts down, discarding ends after 0.25 s. A drain does not wait for it.
-/// - The timer of a `RequestBodyTimeoutLayer` outside of this layer starts with the buffering.
+/// - The timer of a `RequestBodyTimeoutLayer` outside this layer starts with the buffering.
 /// - A layer with a key function reads the body before it waits, within
 ///   [`max_buffered`](Self::max_buffered). Only the limits for discarding apply to it.
 ///

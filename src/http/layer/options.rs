@@ -59,10 +59,11 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.on_disconnect = Some(policy))
     }
 
-    /// Lets up to `limit` requests with the same key run at a time, over all instances, as
-    /// [`LockKey::at_most`](crate::LockKey::at_most) does. A further one waits up to `max_wait` and then gets 429. A request
-    /// counts until its response body has ended. A lock for the same key without the limit excludes only one of them; to
-    /// exclude all, follow the [recipe for an import](crate::guide::layers#exclusive-imports).
+    /// Makes the lock a semaphore: up to `limit` requests with the same key run concurrently across
+    /// all instances, as with [`LockKey::at_most`](crate::LockKey::at_most). An additional request
+    /// waits up to `max_wait` and then gets 429. A request counts until its response body ends. A
+    /// plain lock on the same key takes only one of the permits; to exclude all requests, follow
+    /// the [recipe for an import](crate::guide::layers#exclusive-imports).
     ///
     /// The [guide](crate::guide::layers#semaphores) has an example. If tenants have
     /// different limits, let the extractor return keys with a limit.
@@ -185,8 +186,8 @@ impl<K: Clone> LockLayer<K> {
     /// [`reject_with`](Self::reject_with), unless its copy of each request's head costs too much.
     /// Of the two, the one that is set last applies.
     ///
-    /// The response is sent as it is, also to gRPC clients, so set its status and `Retry-After`.
-    /// A status of 200 is logged as a warning. The rejection is put into its extensions. Default:
+    /// The response is sent as it is, even to gRPC clients, so set its status and `Retry-After`. A
+    /// status of 200 is logged as a warning. The rejection is put into its extensions. Default:
     /// [`Rejection::to_response`], and [`Rejection::to_grpc_response`] for gRPC.
     #[must_use]
     pub fn on_rejection(

@@ -1,4 +1,4 @@
-//! The time-out of the client, which limits how long its request waits for a lock.
+//! The timeout of the client, which limits how long its request waits for a lock.
 
 use std::sync::Arc;
 use std::time::Duration;

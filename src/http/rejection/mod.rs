@@ -1,7 +1,7 @@
 //! [`Rejection`]: the status codes and bodies of the responses that the layer makes.
 //!
-//! One rule holds for all of them: only a response to a request whose work has not started has
-//! `Retry-After`. So a client can repeat such a request without further knowledge.
+//! A response has `Retry-After` only if the request's work did not start, so a client can always
+//! retry such a request safely.
 
 pub(super) mod custom;
 
@@ -24,8 +24,8 @@ use crate::telemetry::RejectionStatus;
 /// application/grpc…`. It is also in the extensions of the response, for outer layers.
 /// [`LockLayer::reject_with`](crate::LockLayer::reject_with) makes other responses.
 ///
-/// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start. So
-/// a handler that acquires a further lock should do so before it changes anything.
+/// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start. So a
+/// handler that acquires another lock should do so before it changes anything.
 ///
 /// An axum handler can return it, and an error type of your own can store it and answer with its
 /// `into_response`. All errors of a lock convert into it:
@@ -53,7 +53,8 @@ pub enum Rejection {
         /// When to try again.
         retry_after: Duration,
     },
-    /// As many requests run as the limit of the key allows: 429. See [`LockKey::at_most`](crate::LockKey::at_most).
+    /// All permits of the key's semaphore are taken: 429. See
+    /// [`LockKey::at_most`](crate::LockKey::at_most).
     LimitReached {
         /// When to try again.
         retry_after: Duration,
@@ -207,7 +208,7 @@ impl Rejection {
     }
 
     /// The text for `Display` and `grpc-message`. These have no `work_may_be_done` member, so the
-    /// text of `Interrupted` says itself that the work had started.
+    /// text of `Interrupted` must itself say that the work had started.
     fn message(&self) -> &'static str {
         match self {
             Self::Interrupted { .. } => "The lock service failed after the work had started",
@@ -334,7 +335,7 @@ impl From<LockError> for Rejection {
     }
 }
 
-/// Rounded up, at least 1.
+/// Returns `span` in seconds, rounded up and at least 1.
 fn whole_seconds(span: Duration) -> u64 {
     (span.as_secs() + u64::from(span.subsec_nanos() > 0)).max(1)
 }

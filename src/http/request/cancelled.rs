@@ -11,13 +11,14 @@ use super::locks::RequestLocks;
 use crate::lock::is_being_stopped;
 
 thread_local! {
-    /// Lets an inner layer tell the outer layers of its request that they have nothing to report.
-    /// All of them are dropped in one call. A value in the extensions would cost every request an
-    /// allocation.
+    /// Set by an inner lock layer, so that outer layers do not count the same handler as cancelled.
+    /// A thread-local works because all layers of a request are dropped in one call. A request
+    /// extension would cost every request an allocation.
     static IS_SETTLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Call this while an inner layer is dropped, if it has counted the handler or lets it continue.
+/// Keeps outer layers from counting the handler as cancelled. An inner layer calls this while it is
+/// dropped, if it already counted the handler or lets it continue.
 pub(super) fn settle_for_outer_layers() {
     IS_SETTLED.set(true);
 }

@@ -1,4 +1,4 @@
-//! Tells the layers inside of a handler that its client has disconnected.
+//! Notifies nested lock layers that the client disconnected.
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
@@ -28,8 +28,8 @@ impl Client {
     }
 }
 
-/// Runs `work`, a wait before the handler starts. Fails if the [`Client`] in `extensions` has
-/// disconnected. With `None`, the wait continues in any case.
+/// Awaits `work`, a step before the handler starts, and fails if the [`Client`] in `extensions`
+/// disconnects. If `extensions` is `None`, disconnects are ignored.
 ///
 /// No waker is registered for the disconnect: the outer layer then moves its handler to a new task,
 /// whose first poll reaches this future.

@@ -32,10 +32,11 @@ use crate::lock::is_being_stopped;
 /// An acquisition that takes longer than this counts as waiting. A free lock needs one round trip
 /// to the store, and its request should not pay for a copy of the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
-/// A body up to this length gets no timer and no wrapper. Even on all 200 streams that hyper allows
-/// for a connection, such bodies fill only a fifth of its window.
+/// A body up to this length is not read ahead or wrapped. Even on all 200 streams that hyper allows
+/// per HTTP/2 connection, such bodies fill only a fifth of the flow control window.
 const SMALL_BODY: u64 = 1024;
-/// The same over HTTP/1, where such a body fits into the socket's buffer and blocks no other one.
+/// Like [`SMALL_BODY`], for HTTP/1: such a body fits into the socket's buffer and blocks no other
+/// request.
 const SMALL_HTTP1_BODY: u64 = 32 * 1024;
 
 /// What the layer may do with the body of a request.
@@ -82,8 +83,9 @@ impl<'a> OpenBody<'a> {
 
     fn take(&mut self) -> BoxBody {
         match self {
-            // `put` wraps each error in an `axum::Error` again. axum's extractors look through only
-            // two of these, and with a third would answer 400 instead of 413 at an outer limit.
+            // `put` wraps each error in an `axum::Error` again. axum's extractors unwrap only two
+            // levels, so remove one here. Otherwise a body that exceeds an outer size limit would
+            // get 400 instead of 413.
             #[cfg(feature = "axum")]
             Self::Axum(body) => take(*body).map_err(::axum::Error::into_inner).boxed_unsync(),
             Self::Own(body) => take(*body).boxed_unsync(),
@@ -103,12 +105,13 @@ impl<'a> OpenBody<'a> {
         self.size_hint().exact().is_some_and(|length| length <= small)
     }
 
-    /// A part of a body that cannot fit is not worth its memory: the rest fills the window anyway.
+    /// Whether to buffer the body while the request waits. A body that is too large to buffer
+    /// completely is skipped: its remainder would fill the HTTP/2 flow control window anyway.
     pub(super) fn is_worth_reading_ahead(&self, head: &Parts) -> bool {
         !self.is_small(head) && self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
     }
 
-    /// Runs `acquiring`, and reads ahead if that takes a while.
+    /// Awaits `acquiring`, and buffers the body meanwhile if that takes longer than [`READ_AFTER`].
     pub(super) async fn read_during<F: Future + Unpin>(
         mut self,
         mut acquiring: F,
@@ -134,7 +137,7 @@ impl<'a> OpenBody<'a> {
         result
     }
 
-    /// For a request that is refused before its handler is called.
+    /// Discards the body of a request that is refused before its handler is called.
     #[cold]
     pub(super) fn discard(mut self, head: &Parts, layer_state: &LayerState) {
         if let Some(discarder) = layer_state.discarder.for_request(head).filter(|_| !awaits_continue(head)) {
@@ -142,7 +145,8 @@ impl<'a> OpenBody<'a> {
         }
     }
 
-    /// For a request that can still be refused while its handler has the body.
+    /// Wraps the body, so that it can still be discarded if the request is refused after the
+    /// handler received it.
     pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, layer_state: &LayerState) {
         if self.is_small(head) {
             return;

@@ -39,7 +39,8 @@ pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
 }
 
 impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
-    /// `own` has the locks of this layer, or is `None` if the store is down.
+    /// Calls the inner service. `own` contains this layer's locks, or is `None` if the store is
+    /// down.
     pub(crate) fn call<S, B>(
         inner: &mut S,
         mut head: Parts,
@@ -84,12 +85,12 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
             if held.lost_reason().is_some() && stops_on_loss(held) {
                 return held.hold().handler_aborted();
             }
-            // Take a share even if the lock is lost. Its token may still be stored, and keeps other
-            // handlers out for as long as a share exists.
+            // Take a guard even if the lock is lost. Its token may still be in the store, where it
+            // excludes other handlers, and is not removed while a guard exists.
             shares.extend(held.hold().share());
         }
         self.client.disconnected();
-        // A shutdown waits for the locks, and so for a handler that stops when they are lost. Any
+        // A shutdown waits for held locks, which covers handlers that stop when a lock is lost. Any
         // other handler can outlive its locks, so register it as a task that a shutdown waits for.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());

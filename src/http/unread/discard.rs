@@ -19,14 +19,14 @@ use crate::http::BoxBody;
 
 /// The most bodies that one layer discards concurrently. Each keeps a connection or a stream open.
 const MAX_BODIES: usize = 1024;
-/// The most bytes that are read of one body.
+/// The maximum number of bytes to read from one body.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// A frame counts as at least this many bytes, because tiny frames cost CPU time too.
 const MIN_FRAME: usize = 256;
 /// How long a client may continue to send. A proxy stops as soon as it has read the response.
 const MAX_TIME: Duration = Duration::from_secs(2);
-/// The same during a shutdown, in which the server waits for the connection. Zero would turn the
-/// 503 of a drain into a proxy's 502.
+/// Replaces [`MAX_TIME`] during a shutdown, when the server waits for open connections. With zero,
+/// a proxy would see a connection reset and answer 502 instead of our 503.
 const MAX_TIME_IN_SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Discards bodies for one layer and its clones.
@@ -54,8 +54,9 @@ impl Discarder {
         (!is_grpc).then(|| self.clone())
     }
 
-    /// Returns immediately. The task runs on the caller's runtime, as the connection does, and a
-    /// drain does not wait for it. Without a runtime, the body is only dropped.
+    /// Spawns a task that discards `body`, and returns immediately. The task runs on the caller's
+    /// runtime, as the connection does, and a drain does not wait for it. Without a runtime, the
+    /// body is only dropped.
     pub(crate) fn discard(&self, body: BoxBody) {
         if body.is_end_stream() {
             return;

@@ -16,9 +16,10 @@ use tower::BoxError;
 
 use crate::http::BoxBody;
 
-/// The memory for a layer's waiting requests of one HTTP version: the default of `max_buffered`.
+/// The memory limit for a layer's buffered bodies, per HTTP version. It equals the default of
+/// `max_buffered`.
 const MAX_MEMORY: usize = 64 * 1024 * 1024;
-/// The memory for the frames of one request, so that one endless stream leaves room for others.
+/// The most memory that one body may use, so that an endless stream leaves room for other requests.
 pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
 /// What a frame needs in addition to its bytes: its entry in the queue, and the allocator's header.
 const FRAME_OVERHEAD: usize = 96;
@@ -30,7 +31,8 @@ fn server_buffers(frame: usize) -> usize {
     frame.clamp(8 * 1024, 256 * 1024) * 4
 }
 
-/// The memory of one layer and its clones. A permit is a byte.
+/// The memory for buffered bodies, shared by a layer and its clones. Each semaphore permit is one
+/// byte.
 ///
 /// HTTP/1 has a budget of its own. Its uploads could otherwise use up the memory, and only over
 /// HTTP/2 does an unread body block other requests.
@@ -59,12 +61,14 @@ pub(crate) struct ReadAhead {
     /// Copies of the data frames. A short frame can point into a large buffer of the server, which
     /// would stay allocated without being counted.
     copies: VecDeque<Bytes>,
-    /// What has stopped the reading: trailers, an error, or data for which there was no memory.
+    /// The frame that ended the buffering: trailers, an error, or data for which there was no
+    /// memory.
     last: NextFrame,
     rest: BoxBody,
     /// Whether `fill` is waiting for the client's next frame.
     is_reading: bool,
-    /// The task of [`finish_read`](Self::finish_read). It returns that frame and `rest`.
+    /// The task that [`finish_read`](Self::finish_read) spawned. It returns the next frame and the
+    /// rest of the body.
     last_read: Option<AbortOnDropHandle<(NextFrame, BoxBody)>>,
     /// The size hint of the original body, minus what the handler has read. An exact size for a
     /// body that had none would make a handler that forwards it over HTTP/1 lose the trailers.
@@ -88,8 +92,9 @@ impl ReadAhead {
     /// Reads until the body ends or reaches its limit, and pauses while the budget is spent. The
     /// caller drops this future when its acquisition ends, which loses no frame.
     ///
-    /// A pause never follows a pending poll of the body. Such a poll starts the timer of an outer
-    /// `RequestBodyTimeoutLayer`, which would then blame the client for the pause.
+    /// This never pauses after a poll of the body that returned `Pending`. Such a poll starts the
+    /// timer of an outer `RequestBodyTimeoutLayer`, which would then blame the client for the
+    /// pause.
     pub(crate) async fn fill(&mut self, budget: &Arc<Semaphore>) {
         let (mut buffered, mut longest_frame) = (0, 0);
         self.reserve(server_buffers(longest_frame), budget).await;

@@ -15,10 +15,10 @@ use crate::telemetry::names::*;
 use crate::telemetry::recorder::series_key::{counter, histogram};
 use crate::telemetry::{AcquisitionOutcome, Details, Event, LockMetrics, WakeCause};
 
-/// Users filter their logs by this name, so it does not follow the module's path.
+/// Users filter their logs by this target, so it stays the same even if the module moves.
 const LOG_TARGET: &str = "tower_redis_lock::telemetry::acquisition_metrics";
 
-/// Counts the acquisition when this is dropped, as cancelled unless an outcome was set.
+/// Records one lock acquisition when dropped. It counts as cancelled unless an outcome was set.
 pub(crate) struct AcquisitionMetrics<'a> {
     metrics: &'a LockMetrics,
     attempts: u32,
@@ -61,7 +61,7 @@ impl<'a> AcquisitionMetrics<'a> {
         self.attempts += 1;
     }
 
-    /// The acquisition waits behind `ahead` requests of this process for the same key.
+    /// Records that the acquisition waits behind `ahead` requests of this process for the same key.
     pub(crate) fn queued(&self, ahead: usize) {
         let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
         histogram(QUEUE_DEPTH, &[("lock", self.metrics.name())]).record(ahead);
@@ -93,8 +93,8 @@ impl<'a> AcquisitionMetrics<'a> {
         if let AcquireError::Contended(holder) = error {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
-            // Asking again for a lock that the caller holds is a mistake, unless the key has a
-            // limit: one handler may take several of its places.
+            // Asking again for a lock that the caller holds is a mistake, unless the key is a
+            // semaphore: one handler may take several permits.
             if is_own && !key.has_limit() {
                 return self.metrics.log().of_key(Event::AcquiredTwice, key);
             }
@@ -123,9 +123,9 @@ impl<'a> AcquisitionMetrics<'a> {
         self.outcome = AcquisitionOutcome::Skipped;
     }
 
-    /// Sets the outcome of a scheduled job's attempt, which the job repeats until its tick has run. A
-    /// held lock is normal then, and is not logged. An error is not counted: it fails no request, and
-    /// the retries of one tick would use up the error budget of a day.
+    /// Sets the outcome of a scheduled job's failed attempt to lock. The job retries until the
+    /// scheduled run is done, so a held lock is normal and is not logged. Errors are not counted:
+    /// they fail no request, and the retries for one run would use up a day's error budget.
     #[cold]
     pub(crate) fn stood_by(&mut self, error: &AcquireError) {
         match error {

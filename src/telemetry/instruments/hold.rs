@@ -16,7 +16,7 @@ use crate::telemetry::names::LEADER;
 use crate::telemetry::recorder::series_key::gauge;
 use crate::telemetry::recorder::versions::current_recorder;
 
-/// Users filter their logs by this name, so it does not follow the module's path.
+/// Users filter their logs by this target, so it stays the same even if the module moves.
 const LOG_TARGET: &str = "tower_redis_lock::telemetry::hold_metrics";
 
 /// The metrics and the span of one held lock. The gauge of held locks counts it until this is
@@ -37,16 +37,16 @@ struct HoldSpan {
 }
 
 enum Role {
-    /// Any lock but a leader's. It counts in the gauge of the oldest hold only from its first
-    /// renewal on, so that a short hold does not pay for that gauge.
+    /// A lock that is not used for leader election. The gauge of the longest-held lock includes it
+    /// only after its first renewal, so that short-lived locks avoid that overhead.
     Ordinary(Age),
-    /// A leader's lock, with the leader gauge that it has raised in each recorder. There can be
+    /// A leader's lock, with the leader gauge that it incremented in each recorder. There can be
     /// several, because the application may install a recorder while this process leads.
     Leader(Vec<(usize, RaisedGauge)>),
 }
 
 impl LockMetrics {
-    /// A lock was granted. The hold ends when the result is dropped.
+    /// Records that a lock was acquired. It counts as held until the returned value is dropped.
     pub(crate) fn hold_started(&self, key: &LockKey, now: Moment) -> HoldMetrics {
         let mut hold = HoldMetrics::new(self, key, now, RaisedGauge::new(&self.series(now).held));
         if self.is_leader() {
@@ -77,8 +77,8 @@ impl HoldMetrics {
         Self { span, role: Role::Ordinary(Age::new(started)), _held: held }
     }
 
-    /// Updates the gauge of the oldest hold, or for a leader the leader gauge. The engine calls
-    /// this after each renewal attempt.
+    /// Updates the gauge of the longest-held lock, or for a leader the leader gauge. The engine
+    /// calls this after each renewal attempt.
     pub(crate) fn still_held(&mut self, metrics: &LockMetrics) {
         contain_panic(|| match &mut self.role {
             Role::Ordinary(age) => age.publish(metrics),

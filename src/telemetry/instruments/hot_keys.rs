@@ -109,7 +109,7 @@ impl Windows {
     }
 }
 
-/// How often a key was found held, and by how much that number may be too high.
+/// How many times a key was found held, and by how much that number may be too high.
 #[derive(Clone, Debug)]
 pub(crate) struct HotKeyCount {
     pub(crate) lock: &'static str,

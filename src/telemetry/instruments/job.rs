@@ -74,22 +74,22 @@ impl JobMetrics {
         CountedRun::new(&self.metrics)
     }
 
-    /// Records the tick that the job follows or waits for. If an earlier tick has not succeeded, its
-    /// deadline stays, so that the job remains overdue.
+    /// Records the scheduled run that the job is tracking or waiting for. If an earlier run has not
+    /// succeeded, its deadline stays, so that the job remains overdue.
     pub(crate) fn awaits(&self, run: ExpectedRun) {
         self.change(|gauges| gauges.awaits(run));
     }
 
-    /// Records that the schedule has failed to return a tick. The job is overdue from `now` until
-    /// the schedule recovers.
+    /// Records that the schedule failed to return the next run time. The job is overdue from `now`
+    /// until the schedule recovers.
     pub(crate) fn has_no_tick(&self, now: WallTime) {
         self.change(|gauges| {
             gauges.owes(ExpectedRun { due: now, window: Duration::ZERO, period: Duration::ZERO })
         });
     }
 
-    /// Records the newest tick that has succeeded on any instance, and the first one that still
-    /// needs a run.
+    /// Records the latest scheduled run that succeeded on any instance, and the earliest one that
+    /// is still outstanding.
     pub(crate) fn progress(&self, success: Option<WallTime>, owed: Option<ExpectedRun>) {
         self.change(|gauges| {
             if let Some(due) = success {
@@ -101,8 +101,8 @@ impl JobMetrics {
         });
     }
 
-    /// Forgets a success after `latest`. It came from a clock that was far ahead, and would hide all
-    /// real ones.
+    /// Forgets the last success if its time is later than `latest`. Such a time came from a clock
+    /// that was far ahead, and would hide all real successes.
     pub(crate) fn forget_success_after(&self, latest: WallTime) {
         self.gauges.lock().forget_success_after(latest);
     }
@@ -127,8 +127,8 @@ impl JobMetrics {
         self.metrics.log().write(event, Details { key: Some(&self.key), ..details });
     }
 
-    /// Logs an event that costs the job a tick. The rate is limited for each job instead of each name,
-    /// because only the log shows which tenants need a manual run.
+    /// Logs an event that makes the job miss a scheduled run. The rate is limited for each job
+    /// instead of each name, because only the log shows which tenants need a manual run.
     pub(crate) fn write_lost_tick(&self, event: Event, details: Details<'_>) {
         let (log, mut throttles) = (self.metrics.log(), self.throttles.lock());
         let index = throttles.iter().position(|(known, _)| *known == event).unwrap_or(throttles.len());

@@ -23,31 +23,32 @@ static REPORTS: Mutex<BTreeMap<(Series, Values), u32>> = Mutex::new(BTreeMap::ne
 /// The id of a recorder, and the name of the job.
 type Series = (usize, &'static str);
 
-/// Points in time count from 1970. The derived order sorts by the deadline.
+/// The gauge values of one job. Timestamps count from the Unix epoch. The derived `Ord` sorts by
+/// deadline first.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Values {
-    /// `Duration::MAX` if no further run is expected.
+    /// `Duration::MAX` if no more runs are expected.
     deadline: Duration,
     last_success: Duration,
     period: Duration,
 }
 
-/// A tick that needs a run, which has to start within `window`.
+/// A scheduled run that is still outstanding, and has to start within `window`.
 #[derive(Clone, Copy)]
 pub(crate) struct ExpectedRun {
     pub(crate) due: WallTime,
     pub(crate) window: Duration,
-    /// Zero if the schedule has failed to return a tick.
+    /// Zero if the schedule failed to return the next run time.
     pub(crate) period: Duration,
 }
 
 pub(crate) struct JobGauges {
     name: &'static str,
     last_success: Option<WallTime>,
-    /// The oldest tick without a success. Only a success advances it, so that an alert fires if the
-    /// job fails, hangs, crashes or cannot start.
+    /// The oldest scheduled run that has not succeeded. Only a success advances it, so that an
+    /// alert fires if the job fails, hangs, crashes or cannot start.
     owed: Option<ExpectedRun>,
-    /// The tick that this process follows or waits for.
+    /// The scheduled run that this process is tracking or waiting for.
     awaited: Option<ExpectedRun>,
     reported: Option<(Series, Values)>,
     /// Cancelled when the process is about to end.
@@ -61,12 +62,12 @@ impl JobGauges {
 
     pub(crate) fn awaits(&mut self, run: ExpectedRun) {
         self.awaited = Some(run);
-        // The schedule has a tick again, so the deadline of its fault ends.
+        // The schedule returns run times again, so clear the deadline that was set when it failed.
         self.owed.take_if(|owed| owed.period.is_zero());
         self.owes(run);
     }
 
-    /// Makes `run` the deadline, unless it has succeeded or an earlier tick has not.
+    /// Takes the deadline from `run`, unless it already succeeded or an earlier run is outstanding.
     pub(crate) fn owes(&mut self, run: ExpectedRun) {
         if !self.has_succeeded(run.due) && self.owed.is_none_or(|owed| run.due < owed.due) {
             self.owed = Some(run);
@@ -87,7 +88,8 @@ impl JobGauges {
         self.last_success.take_if(|success| *success > latest);
     }
 
-    /// Compares whole milliseconds, because the store has the ticks in that form.
+    /// Whether the run at `due`, or a later one, succeeded. Compares whole milliseconds, because
+    /// the store keeps times at that precision.
     fn has_succeeded(&self, due: WallTime) -> bool {
         self.last_success.is_some_and(|success| unix_millis(due) <= unix_millis(success))
     }
@@ -118,8 +120,8 @@ impl JobGauges {
         }
         match new {
             Some(new) => *reports.entry(new).or_default() += 1,
-            // The job ends with its process, and its runs are still expected. If the last scrapes
-            // showed no deadline, the job would look removed.
+            // Keep the gauges during a shutdown, because the job is still expected to run. If the
+            // last scrapes showed no deadline, the job would look removed.
             None if self.shutdown.is_cancelled() => return,
             None => {}
         }

@@ -184,7 +184,8 @@ impl LockMetrics {
         }
     }
 
-    /// The store did not confirm a release, or the lock was not held any more. Returns the log line.
+    /// Reports that the store did not confirm a release, or the lock was not held any more. Returns
+    /// the log line.
     pub(crate) fn release_failed(
         &self,
         key: &LockKey,
@@ -204,12 +205,12 @@ impl LockMetrics {
         counter(RENEWALS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
-    /// Records which share of the lease, from 0 to 1, was left when a renewal succeeded.
+    /// Records which fraction of the lease, from 0 to 1, was left when a renewal succeeded.
     pub(crate) fn renewed_with(&self, share_left: f64) {
         histogram(RENEWAL_MARGIN, &[("lock", self.name())]).record(share_left);
     }
 
-    /// Counts a loss, and returns its log line.
+    /// Counts a lost lock, and returns its log line.
     pub(crate) fn lost(
         &self,
         key: &LockKey,
@@ -229,7 +230,7 @@ impl LockMetrics {
         })
     }
 
-    /// A lock was refused because its key exists and has no expiry: another program has set it.
+    /// Reports a lock that was refused because another program set its key without a TTL.
     pub(crate) fn no_expiry(&self, key: &LockKey, holder: &Holder) {
         counter(KEYS_WITHOUT_EXPIRY, &[("lock", self.name())]).increment(1);
         self.log().write(Event::NoExpiry, Details { holder: Some(holder), ..Details::of(key) });
@@ -239,7 +240,7 @@ impl LockMetrics {
         counter(HANDOVERS, &[("lock", self.name())]).increment(1);
     }
 
-    /// A clean-up ended with this answer of the store.
+    /// Records the result of a cleanup, which removes a leftover lock token from the store.
     pub(crate) fn cleaned_up(&self, key: &LockKey, result: &Result<Release, StoreError>) {
         self.count_clean_up(match result {
             Ok(Release::Released | Release::PassedOn) => CleanupOutcome::Removed,
@@ -251,7 +252,8 @@ impl LockMetrics {
         });
     }
 
-    /// Too many releases and clean-ups are waiting, so this one is not tried.
+    /// Records a cleanup that was skipped because too many releases and cleanups are already
+    /// queued.
     pub(crate) fn clean_up_dropped(&self, key: &LockKey) {
         self.log_clean_up(key, "too many are waiting".to_owned());
         self.count_clean_up(CleanupOutcome::Dropped);
@@ -292,7 +294,8 @@ impl LockMetrics {
         counter(REJECTIONS, &[("lock", self.name()), ("status", status.as_str())]).increment(1);
     }
 
-    /// This runs in a `Drop`, where a panic of the recorder could abort the process.
+    /// Counts a cancelled handler. This runs in a `Drop`, where a panic of the recorder could abort
+    /// the process.
     pub(crate) fn handler_cancelled(&self) {
         contain_panic(|| counter(HANDLERS_CANCELLED, &[("lock", self.name())]).increment(1));
     }
@@ -302,7 +305,7 @@ impl LockMetrics {
     }
 }
 
-/// One release by force. If it is dropped without a result, it counts as failed.
+/// Reports one forced release. If it is dropped without a result, it counts as failed.
 pub(crate) struct ForcedRelease<'a> {
     metrics: &'a LockMetrics,
     key: &'a LockKey,

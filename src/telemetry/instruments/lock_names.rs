@@ -61,8 +61,8 @@ impl LockNames {
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         process_wide::add_locker(Arc::<Self>::downgrade(&names));
         // This must follow `add_locker`. If `prometheus::install` runs at the same time, either it
-        // finds this locker, or this call sees its flag. One of them then sets the recorder of
-        // 0.25.
+        // finds this locker, or this call sees its flag. One of them then sets the recorder for
+        // `metrics` 0.25.
         #[cfg(feature = "prometheus")]
         later::collect_now();
         names

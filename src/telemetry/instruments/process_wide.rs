@@ -2,8 +2,8 @@
 //! the same series.
 //!
 //! Some gauges depend on several lockers or locks. Each of them reports a value through a
-//! [`Report`] or an [`Age`], and the gauge uses the lowest value. So the oldest hold sets the age,
-//! and the store counts as down if one locker finds it down.
+//! [`Report`] or an [`Age`], and the gauge uses the lowest value. So the longest-held lock sets the
+//! age, and the store counts as down if one locker finds it down.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -74,7 +74,7 @@ impl Series {
         }
     }
 
-    /// Sets the gauge to what `show` makes of the lowest reported value.
+    /// Sets the gauge to the result of calling `show` with the lowest reported value.
     fn publish(self, show: impl FnOnce(Option<u64>) -> f64) {
         // Hold the mutex until the gauge is set. Another thread could otherwise set a newer value
         // in between, which this one would overwrite.
@@ -131,7 +131,8 @@ impl Drop for Report {
     }
 }
 
-/// Counts one held lock in the age of the oldest hold, from the first `publish` until this is dropped.
+/// Includes one lock in the age gauge of the longest-held lock, from the first `publish` until this
+/// is dropped.
 ///
 /// Every held lock has one, so keep it small: a [`Report`] would add 150 bytes to each lock.
 pub(crate) struct Age {

@@ -17,7 +17,7 @@ use crate::telemetry::recorder::cached_handle::CachedHandle;
 use crate::telemetry::recorder::once::OncePerRecorder;
 use crate::telemetry::recorder::series_key::{SeriesKey, counter};
 
-/// Users filter their logs by this name, so it does not follow the module's path.
+/// Users filter their logs by this target, so it stays the same even if the module moves.
 const LOG_TARGET: &str = "tower_redis_lock::telemetry::store_metrics";
 
 /// Counts and logs the events of one store. Cheap to clone.
@@ -38,7 +38,7 @@ struct Shared {
     durations: [(SeriesKey, CachedHandle<Histogram>); Operation::ALL.len()],
 }
 
-/// Period with at most one log line for each kind of error. An outage can continue for hours.
+/// Each kind of error is logged at most once in this period, because an outage can last for hours.
 const PERIOD: Duration = Duration::from_secs(60);
 /// The most "lock store restored" lines in one [`BURST_PERIOD`]. A store can fail and recover again
 /// and again, and five lines are enough to show that.
@@ -132,7 +132,8 @@ impl StoreMetrics {
         counter(STORE_ERRORS, &[("store", store), ("operation", label), ("kind", kind.as_str())])
             .increment(1);
         if operation == Operation::Watch {
-            // Log no error here: locks work without the watch, and it logs itself when it closes.
+            // Log no error here: locks work without change notifications, and the connection that
+            // receives them logs when it closes.
             return;
         }
         self.0.failures[kind as usize].log(|suppressed| {

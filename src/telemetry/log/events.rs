@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tracing::Level;
 
-/// How many lines are logged for one event and lock name. Further lines are suppressed, and the
+/// How many lines are logged for one event and lock name. Additional lines are suppressed, and the
 /// next line that is logged reports their number.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rate {
@@ -14,7 +14,7 @@ pub(crate) enum Rate {
     OneIn10s,
     /// For events that can continue for hours.
     FiveInAMinute,
-    /// For events that can be normal, but help to find a holder or a mistake. Further lines are
+    /// For events that can be normal, but help to find a holder or a mistake. Additional lines are
     /// logged at debug.
     OneInAMinute,
     /// For rare events that clients cannot cause.
@@ -57,13 +57,13 @@ macro_rules! events {
 }
 
 events! {
-    // The end of a lock.
+    // A lock is lost or released.
     Lost: WARN, FiveIn10s, "lock lost";
     ReleaseFailed: WARN, FiveInAMinute, "lock release failed";
     CleanupFailed: WARN, FiveInAMinute, "lock clean-up failed";
     ForcedRelease: WARN, Unlimited, "lock released by force";
 
-    // An acquisition has given up.
+    // A lock could not be acquired.
     HeldHere: INFO, OneInAMinute, "lock held by this process";
     HeldElsewhere: INFO, OneInAMinute, "lock held by another process";
     Kept: INFO, OneInAMinute, "lock kept on purpose: its work is done, and must not run again yet";
@@ -97,8 +97,8 @@ events! {
     BodyUnreadable: INFO, OneInAMinute, "request refused: body cannot be read";
     MaxBuffered: WARN, OneInAMinute, "request refused: max_buffered is full";
 
-    // Jobs, leaders and fills. These are logged because the caller may ignore the result, or may
-    // have been dropped.
+    // Jobs, leaders and cache fills. These are logged because the caller may ignore the result, or
+    // may have been dropped.
     JobFailed: WARN, FiveIn10s, "job returned an error: the next call of run_once runs it again";
     JobCanRepeat: ERROR, FiveIn10s, "job took longer than at_least: the next call of run_once runs it again";
     Scheduled: INFO, Unlimited, "job scheduled";
@@ -133,7 +133,7 @@ events! {
     FillIsSlow: WARN, FiveInAMinute, "fill runs for longer than max_wait";
     FillNotFound: WARN, FiveInAMinute, "value missing after its fill: let fill store it where look_up reads";
 
-    // A drain.
+    // Graceful shutdown.
     ServerDropped: WARN, Unlimited,
         "server dropped by serve_until, because it has not ended: let it stop at its StopSignal, or increase the limit";
     DrainWaitsForWork: INFO, FiveInAMinute, "drain waits for the work of this lock";

@@ -38,7 +38,7 @@ impl fmt::Display for ShownKey<'_> {
 }
 
 /// The format for log fields. A plain key is put in quotes, because a client could otherwise choose
-/// a key that looks like further fields.
+/// a key that looks like additional fields.
 impl fmt::Debug for ShownKey<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.display {

@@ -19,7 +19,7 @@ use crate::log;
 use crate::store::{Holder, OwnerToken, StoreError};
 use crate::telemetry::{KeyDisplay, ShownKey};
 
-/// Users filter their logs by this name, so it does not follow the module's path.
+/// Users filter their logs by this target, so it stays the same even if the module moves.
 const LOG_TARGET: &str = "tower_redis_lock::telemetry::lock_log";
 
 /// Logs the events of one lock name.
@@ -87,7 +87,7 @@ impl LockLog {
         self.write(event, Details::of(key));
     }
 
-    /// Logs a rare step in the life of a lock, such as a hand-over, at the level `debug`. The line
+    /// Logs a rare step in the life of a lock, such as a handover, at the level `debug`. The line
     /// shows the fingerprint of the key, never the key. Do not call this while the table's mutex is
     /// held, because it can run the application's subscriber.
     #[inline]

@@ -14,8 +14,8 @@ use parking_lot::RwLock;
 use super::versions::current_recorder;
 use crate::clock::Moment;
 
-/// How long a handle is cached. This is far below the idle time-outs after which exporters drop a
-/// series, and long enough to make the cost of a look-up negligible.
+/// How long a handle is cached. This is far below the idle timeouts after which exporters drop a
+/// series, and long enough to make the cost of a lookup negligible.
 const LIFETIME: Duration = Duration::from_millis(20);
 
 /// The handle of a series, or of several series.

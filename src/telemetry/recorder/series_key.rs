@@ -26,7 +26,7 @@ fn key(name: &'static str, labels: &Labels) -> Key {
 }
 
 /// The prebuilt key of a series that is looked up often. Building and hashing the key is half of
-/// the cost of a look-up.
+/// the cost of a lookup.
 #[derive(Debug)]
 pub(crate) struct SeriesKey(Key);
 
