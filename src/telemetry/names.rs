@@ -128,8 +128,8 @@ pub fn label_names(metric: &str) -> Vec<&'static str> {
     [metric.subject].into_iter().chain(metric.labels.iter().map(|&(label, _)| label)).collect()
 }
 
-/// Bucket edges of [`ACQUIRE_DURATION`]. 0.25 is the edge of the latency objective. Others lie just
-/// above usual time limits, so that a wait of 1.002 s is not shown as 2.5 s.
+/// Bucket edges of [`ACQUIRE_DURATION`]. 0.25 is the edge of the latency objective. Other edges are
+/// just above usual time limits, so that a wait of 1.002 s is not shown as 2.5 s.
 pub const ACQUIRE_BUCKETS: &[f64] = &[
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.55, 1.0, 1.1, 1.5, 2.5, 3.5, 5.0, 5.5,
     10.0,

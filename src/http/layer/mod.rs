@@ -25,7 +25,7 @@ use crate::lock::Locker;
 ///
 /// A second request for the same key waits up to `max_wait` and then gets 409.
 ///
-/// # Which method to take
+/// # Choosing a method
 ///
 /// | to … | call |
 /// |---|---|

@@ -35,7 +35,7 @@ pub(crate) struct LockLog {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Details<'a> {
     pub(crate) key: Option<&'a LockKey>,
-    /// The tick of a scheduled job, the number of its try, and how long that try has run.
+    /// When a scheduled run was due, which try this is, and how long that try has been running.
     pub(crate) tick: Option<WallTime>,
     pub(crate) try_number: Option<u32>,
     pub(crate) duration: Option<Duration>,

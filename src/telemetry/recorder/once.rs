@@ -1,4 +1,4 @@
-//! Which metrics recorder is installed.
+//! Runs a setup step once for each metrics recorder.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

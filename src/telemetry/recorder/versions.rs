@@ -6,7 +6,7 @@
 //! `prometheus::install` also collects what the application records with 0.25. A global recorder
 //! cannot be replaced, and the application may be about to install its own. So the 0.25 recorder is
 //! set as late as possible: with the first locker, the first scrape, or the first event of the
-//! thread that has called `install`.
+//! thread that called `install`.
 
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ macro_rules! forward_updates {
     };
 }
 
-/// Passes this crate's metrics to the recorder of 0.25.
+/// Passes this crate's metrics to the `metrics` 0.25 recorder.
 struct To0_25;
 
 impl Recorder for To0_25 {
@@ -86,14 +86,14 @@ pub(crate) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
         } else if let Some(address) = address_of_0_25() {
             f(&To0_25, address)
         } else {
-            // No recorder seems to be installed. Call the one of 0.24 anyway: it may be a
+            // No recorder seems to be installed. Call the 0.24 recorder anyway: it may be a
             // zero-sized local recorder, which looks like the no-op one.
             f(of_0_24, std::ptr::from_ref(of_0_24).addr())
         }
     })
 }
 
-/// Passes what the application records with 0.25 to the recorder of 0.24.
+/// Forwards what the application records with `metrics` 0.25 to the 0.24 recorder.
 #[cfg(feature = "prometheus")]
 pub(crate) mod later {
     use std::cell::RefCell;
@@ -115,15 +115,15 @@ pub(crate) mod later {
     forward_updates!(metrics_0_25::GaugeFn => metrics::Gauge, f64, increment decrement set);
     forward_updates!(metrics_0_25::HistogramFn => metrics::Histogram, f64, record);
 
-    /// Set by [`collect_soon`], to allow [`collect_now`] to install the recorder of 0.25.
+    /// Set by [`collect_soon`], to allow [`collect_now`] to install the `metrics` 0.25 recorder.
     static IS_WANTED: AtomicBool = AtomicBool::new(false);
 
     thread_local! {
         static UNTIL_FIRST_EVENT: RefCell<Option<LocalRecorderGuard<'static>>> = RefCell::default();
     }
 
-    /// A temporary 0.25 recorder for the thread that has called [`collect_soon`]. At the thread's
-    /// first event, it installs the global recorder, so that the event is not lost.
+    /// A temporary 0.25 recorder for the thread that called [`collect_soon`]. At the thread's first
+    /// event, it installs the global recorder, so that the event is not lost.
     struct FirstEvent;
 
     impl FirstEvent {
@@ -181,7 +181,7 @@ pub(crate) mod later {
 }
 
 /// Returns the id of the current recorder, as [`with_recorder`] passes it. Every event calls this,
-/// so the usual case, a recorder of 0.24, has a short path of its own.
+/// so the usual case, a `metrics` 0.24 recorder, has a fast path.
 #[inline(never)]
 pub(crate) fn current_recorder() -> usize {
     #[inline(never)]
