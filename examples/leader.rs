@@ -58,7 +58,7 @@ async fn work(leader: Leadership, verbose: bool) {
     let mut term = None;
     loop {
         let at_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-        // After the time was taken, because the process can be paused in between.
+        // Check after reading the clock, because the process can be paused in between.
         if leader.held().is_held() {
             let term = term.get_or_insert_with(|| Term::start(fencing_token, at_us));
             term.at_us = at_us;

@@ -1,4 +1,4 @@
-//! The tests that `tests/run.sh portable-clock` repeats with the clock of other systems than Linux.
+//! The tests that `tests/run.sh portable-clock` repeats with the clock of systems other than Linux.
 //! They have a program of their own, so that the step does not compile all other tests again.
 #![cfg(unix)] // The support library pauses and ends processes with signals.
 #![allow(clippy::unwrap_used, clippy::expect_used)]

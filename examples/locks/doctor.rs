@@ -19,7 +19,7 @@ pub(crate) async fn doctor(store: &RedisStore, prefix: &str) -> ! {
     std::process::exit(diagnosis.error().is_some().into())
 }
 
-/// The beginning of a stored key that has the prefix with a line end, a blank or a quote beside it.
+/// The beginning of a stored key that has the prefix with a stray newline, space or quote.
 async fn stray_prefix(store: &RedisStore, prefix: &str) -> Option<String> {
     let name = prefix.trim_end_matches(':');
     if name.is_empty() {

@@ -5,7 +5,7 @@
 //! 3,failed,1798336800000,2,0,1798250400000,1798336800000,9
 //! ```
 //!
-//! Times are milliseconds since 1970, or `-`. `DAYS` is the ttl with which the record was written.
+//! Times are milliseconds since 1970, or `-`. `DAYS` is the TTL with which the record was written.
 //! A later version may append fields.
 
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tower_redis_lock::Holder;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// What has become of a try.
+/// The outcome of a try.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Running,

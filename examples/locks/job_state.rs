@@ -15,7 +15,7 @@ use crate::job_record::{Record, State};
 
 /// By how much the clocks of the instances may differ.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
-/// How often a job is read if it changes each time. The last result is then shown.
+/// How many times a job is read if it changes each time. The last result is then shown.
 const MOST_READS: usize = 4;
 
 /// What Redis shows of a job. Each field is `None` if it is not known.
@@ -31,7 +31,7 @@ pub(crate) struct Job {
     pub(crate) success: Option<u64>,
     /// The holder of the job's key.
     pub(crate) holder: Option<Holder>,
-    /// Whether that holder is something else than a scheduled run.
+    /// Whether that holder is something other than a scheduled run.
     is_held_otherwise: bool,
 }
 
@@ -134,8 +134,8 @@ impl Job {
     }
 }
 
-/// Sorts the ticks of marks. Beside a record, those in the future are left out: an instance with a
-/// wrong clock has written them, and they would hide the runs of all other instances.
+/// Sorts the ticks of marks. If a record exists, those in the future are left out: an instance with
+/// a wrong clock has written them, and they would hide the runs of all other instances.
 fn newest_first(marks: &[u64], record: Option<Record>) -> Vec<u64> {
     let latest = UNIX_EPOCH.elapsed().unwrap_or_default() + CLOCK_DIFFERENCE;
     let mut ticks = marks.to_vec();

@@ -43,7 +43,8 @@ pub(crate) async fn list(
         let inspected = holder.token().and_then(|token| ages.get(token.as_str().get(..TOKEN_SHOWN)?));
         let (digest, age) = match inspected {
             Some((digest, age)) => (digest.clone(), Some(*age)),
-            // Logs show a digest of the whole key. It is unknown if the key was shortened or is a further place of a limit.
+            // Logs show a digest of the whole key. It is unknown if the key was shortened or is an
+            // additional place of a limit.
             None if key.as_bytes().len() <= 256 && !key.as_bytes().starts_with(b"place:") => {
                 (locker.shown_key(&key), None)
             }

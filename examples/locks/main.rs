@@ -11,7 +11,7 @@
 //! cargo run --example locks -- release order:42 TOKEN --yes
 //! ```
 //!
-//! `doctor` writes keys with random names. All else but `release --yes` only reads.
+//! `doctor` writes keys with random names. All other commands except `release --yes` are read-only.
 //! `list` and `jobs` need the permission for `SCAN`, which the user of a service does not have: run
 //! them as an administrator. With that permission, `doctor` also finds locks whose prefix has a
 //! stray character.
@@ -134,7 +134,7 @@ enum Command {
 
 /// A key need not be UTF-8.
 fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
-    // It would be shortened once more.
+    // A longer key would be shortened again.
     if text.len() > 256 {
         return Err("a shortened key cannot be given: use redis-cli, with the prefix".to_owned());
     }

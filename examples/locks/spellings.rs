@@ -67,7 +67,7 @@ pub(crate) async fn has_record(locker: &Locker, key: &LockKey) -> Result<bool> {
     exists(locker, &record_key(key)?).await
 }
 
-/// Each colon doubles the number of keys to read, so further ones count as text of the last part.
+/// Each colon doubles the number of keys to read, so later ones count as text of the last part.
 const MOST_COLONS: usize = 10;
 
 /// The keys that a service can build from this text: each colon either separates two parts, or

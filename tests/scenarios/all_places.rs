@@ -1,4 +1,4 @@
-//! A job that takes several places of a limit, beside requests that take one each.
+//! A job that takes several places of a limit, alongside requests that take one each.
 
 use std::num::NonZeroU8;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ pub(crate) fn limited(places: u8) -> LockKey {
     key("bookings").at_most(NonZeroU8::new(places).unwrap())
 }
 
-/// Starts `jobs` jobs at once, beside clients in a loop. Returns how long the last job has waited, and
-/// how many turns the clients had meanwhile.
+/// Starts `jobs` jobs concurrently, alongside clients in a loop. Returns how long the last job has
+/// waited, and how many turns the clients had meanwhile.
 pub(crate) async fn run_jobs(
     lockers: &[Locker],
     places: u8,

@@ -21,7 +21,8 @@ use tower_redis_lock::redis::{
 
 use crate::options::Options;
 
-/// Of a command with its retries. A request then gets 503 instead of waiting for the cache.
+/// The timeout of a command, including retries. A request then gets 503 instead of waiting for the
+/// cache.
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// For a broken connection, and the redirects of a cluster.
 const RETRIES: usize = 3;

@@ -22,7 +22,7 @@ impl Cache {
     /// Connects when it is first used.
     pub(crate) fn new(options: &Options) -> Self {
         let Some(url) = &options.redis_url else { return Self::Memory(Mutex::default()) };
-        // A value must not have the key of its lock. The colon is that of the locks' prefix, so the
+        // A value must not have the key of its lock. The colon matches the locks' prefix, so the
         // same permissions apply.
         let colon =
             if options.prefix.ends_with(|last: char| last.is_ascii_alphanumeric()) { ":" } else { "" };

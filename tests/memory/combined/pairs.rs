@@ -82,7 +82,7 @@ async fn limit_that_is_used_up_elsewhere_refuses_at_once_beside_a_client_that_ke
         sleep(ms(33)).await;
         let start = Instant::now();
         assert!(matches!(locker.acquire(&key).await, Err(AcquireError::LimitReached(_))));
-        // One round trip for the clean-ups that were under way, and one for the attempt.
+        // One round trip for the cleanups that were in flight, and one for the attempt.
         assert!(start.elapsed() <= ms(22), "{:?}", start.elapsed());
     }
 }

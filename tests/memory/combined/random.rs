@@ -1,4 +1,5 @@
-//! All features at once on three lockers, with cancellations, losses, drains and broken connections.
+//! All features together on three lockers, with cancellations, losses, drains and broken
+//! connections.
 //!
 //! No token may be removed under running work, unless the test has deleted it. And no token may stay
 //! for more than 2 s after the last fault. A failure shows the seed and the events of the call.
@@ -66,7 +67,7 @@ async fn all_features_on_a_failing_store_exclude_each_other_and_leave_nothing() 
     for seed in 0..12 {
         let store = ScriptedStore::distant(ms(seed % 3));
         for locker in check(seed, secs(3), &store).await {
-            // The clean-up of an attempt on a closed connection can last for the ttl.
+            // The cleanup of an attempt on a closed connection can last for the TTL.
             assert_eq!(locker.shutdown(secs(35)).await.unfinished(), 0, "seed {seed}");
         }
         assert!(store.memory().is_empty(), "seed {seed}");

@@ -18,7 +18,7 @@ fn held(locker: &Locker) -> Vec<(String, bool)> {
     held
 }
 
-/// The key and position of each acquisition under way, sorted.
+/// The key and position of each acquisition in progress, sorted.
 fn waiting(locker: &Locker) -> Vec<(String, usize)> {
     let inspection = locker.inspect();
     let mut waiting: Vec<_> =

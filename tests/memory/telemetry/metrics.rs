@@ -488,7 +488,7 @@ async fn counters_and_histograms_are_consistent_after_a_random_run() {
     for task in running {
         task.end().await;
     }
-    // The last hand-overs, clean-ups and losses.
+    // The last handovers, cleanups and losses.
     sleep(secs(10)).await;
     recorded.check_settled(ACQUISITIONS_STARTED).await;
     let inspection = locker.inspect();

@@ -54,7 +54,7 @@ async fn listed_locks_can_be_shown_by_their_key() {
         assert!(digest.len() >= 16, "{line}");
     }
 
-    // Without an inspection, the digests of further places and of shortened keys are unknown.
+    // Without an inspection, the digests of additional places and of shortened keys are unknown.
     let digests = |list: &[String]| -> Vec<String> {
         let digest = |line: &String| line.split([' ', '/']).next().unwrap().to_owned();
         list[1..].iter().map(digest).collect()

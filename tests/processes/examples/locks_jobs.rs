@@ -1,4 +1,4 @@
-//! `locks jobs`, `show` and `list` beside scheduled jobs.
+//! `locks jobs`, `show` and `list` alongside scheduled jobs.
 
 use std::ffi::OsStr;
 use std::future::pending;

@@ -28,7 +28,7 @@ fn image_of_the_demo_stack_copies_all_files_that_cargo_needs() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Services share the block that builds `orders`, so a tag in it would be built twice at once.
+/// Services share the block that builds `orders`, so a tag in it would be built twice concurrently.
 #[test]
 fn services_of_the_demo_stack_build_no_common_tag() {
     let compose = include_str!("../../../examples/observability/compose.yml");

@@ -1,4 +1,4 @@
-//! No example prints a secret, also if it is given in the wrong place.
+//! No example prints a secret, even if it is given in the wrong place.
 
 use test_support::tls::Certificates;
 

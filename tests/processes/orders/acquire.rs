@@ -205,7 +205,7 @@ async fn all_connected_waiters_are_served() {
     until_waiting(&orders, 15.0).await;
     holder.hang_up();
 
-    // `max_wait` of 20 s is below the ttl of 30 s, so no waiter acquires an expired lock.
+    // `max_wait` of 20 s is below the TTL of 30 s, so no waiter acquires an expired lock.
     let holdings: Vec<_> = ends(connected).await.iter().map(|answer| answer.shipped()).collect();
     check_exclusive(&holdings);
     assert_eq!(orders.acquisitions("cancelled").await, 5.0);
@@ -265,7 +265,7 @@ async fn request_without_any_reply_gets_503_and_leaves_no_key() {
             return Err(format!("the command was not repeated in time on a second connection: {answer:?}"));
         }
         answer.refused(Refusal::StoreUnavailable);
-        // Long before its ttl of 30 s.
+        // Long before its TTL of 30 s.
         redis.until_no_key(&key_of("42"), secs(15)).await;
 
         eventually("one log line about the outage", secs(15), async || {
@@ -304,7 +304,7 @@ async fn client_that_disconnects_during_the_first_command_leaves_no_key() {
     }
     proxy.delay_commands(ms(0));
     proxy.delay_replies(ms(0));
-    // Long before their ttl of 30 s.
+    // Long before their TTL of 30 s.
     eventually("all keys to be deleted", secs(8), async || {
         redis.order_locks().await.is_empty() && orders.metrics().await.sum("tower_lock_waiting", &[]) == 0.0
     })

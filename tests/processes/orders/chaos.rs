@@ -214,7 +214,7 @@ impl Chaos {
     }
 }
 
-/// Prints a line also if the test passes. The output of `eprintln` is hidden then.
+/// Prints a line even if the test passes. The output of `eprintln` is hidden then.
 fn say(line: &str) {
     let _no_terminal = writeln!(std::io::stderr(), "chaos: {line}");
 }

@@ -99,7 +99,8 @@ async fn connections_that_are_killed_are_replaced() {
     check_no_orphans(&redis, secs(30)).await;
 }
 
-/// Starts `orders` with an unusable URL, and returns its log. The process exits at once, or refuses each request.
+/// Starts `orders` with an unusable URL, and returns its log. The process exits immediately, or
+/// refuses each request.
 async fn errors_with(url: &str, requests: usize) -> Vec<String> {
     match Orders::at(url).max_wait("300ms").try_start().await {
         Ok(mut orders) => {

@@ -14,7 +14,8 @@ use test_support::redis_server::RedisServer;
 use test_support::running::{Load, Running, ends};
 use test_support::settled::{check_no_orphans, check_settled};
 
-/// Asserts that the lock is released when `disconnect` ends a request of a minute, with a ttl of 30 s.
+/// Asserts that the lock is released when `disconnect` ends a request of a minute, with a TTL of 30
+/// s.
 async fn check_disconnect_releases(disconnect: impl AsyncFnOnce(&RunningOrders, &RedisServer)) {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).start().await;

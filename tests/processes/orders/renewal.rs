@@ -10,7 +10,7 @@ use test_support::redis_server::{RIVAL, RedisServer};
 use test_support::running::{Running, ends};
 use test_support::settled::{check_lost, check_no_orphans, check_settled};
 
-/// Runs a handler for 8 s with a ttl of 6 s, while Redis is unusable for longer than the 2 s
+/// Runs a handler for 8 s with a TTL of 6 s, while Redis is unusable for longer than the 2 s
 /// between two renewals.
 async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
     let redis = RedisServer::start().await;
@@ -233,7 +233,7 @@ async fn many_locks_are_renewed_at_different_times() {
     let monitor = redis.monitor().await;
     let mut held = Vec::new();
     while held.len() < LOCKS {
-        // On a busy machine, the commands of all requests at once would exceed their time limit.
+        // On a busy machine, the commands of all requests together would exceed their time limit.
         for _ in 0..20 {
             held.push(orders.start_to_ship(&format!("o{}", held.len()), 8000));
         }

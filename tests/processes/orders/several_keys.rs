@@ -1,4 +1,4 @@
-//! Transfers that lock two orders, beside shipments that lock one.
+//! Transfers that lock two orders, alongside shipments that lock one.
 
 use http::StatusCode;
 use test_support::environment::load_factor;

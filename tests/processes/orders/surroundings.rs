@@ -64,7 +64,7 @@ async fn outage_from_before_a_pause_lets_no_handler_run_beside_a_holder() {
     }
 }
 
-/// Imitates a first name server that is silent: each look-up takes over 5 s.
+/// Imitates a first name server that is silent: each lookup takes over 5 s.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn service_starts_and_locks_with_a_slow_name_server() {

@@ -96,7 +96,7 @@ impl<D: LockStore + Clone> Ledger<D> {
         visit.check_tokens().await;
     }
 
-    /// Deletes the token of a random place, as a fail-over or an operator does.
+    /// Deletes the token of a random place, as a failover or an operator does.
     pub(crate) async fn delete_a_token(&self, random: &mut fastrand::Rng) {
         let place = random.choice(places()).unwrap();
         let Some(token) = self.token_in(&place).await else { return };

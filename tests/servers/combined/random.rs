@@ -1,4 +1,5 @@
-//! All features at once on three lockers, with cancellations, losses, drains and broken connections.
+//! All features together on three lockers, with cancellations, losses, drains and broken
+//! connections.
 //!
 //! No token may be removed under running work, unless the test has deleted it. And no token may stay
 //! for more than 2 s after the last fault. A failure shows the seed and the events of the call.
@@ -22,7 +23,7 @@ struct ProxiedRedis {
 impl Network for ProxiedRedis {
     type Store = RedisStore;
     type Direct = RedisStore;
-    /// With room for a busy machine. The ttl is 30 s.
+    /// With room for a busy machine. The TTL is 30 s.
     const FREE_WITHIN: Duration = secs(5);
 
     fn store(&self) -> RedisStore {

@@ -23,9 +23,9 @@ async fn make_store() -> (RedisStore, Arc<Cluster>) {
 
 tower_redis_lock::store_contract!(make_store);
 
-/// With this ttl, the first renewal is after 4 to 10 s.
+/// With this TTL, the first renewal is after 4 to 10 s.
 const LONG: Duration = secs(30);
-/// With this ttl, the first renewal is after 80 s at the earliest. So a loss that is noticed within
+/// With this TTL, the first renewal is after 80 s at the earliest. So a loss that is noticed within
 /// [`REPORTED`] was reported by Redis.
 const NOT_RENEWED: Duration = secs(600);
 const REPORTED: Duration = secs(10);
@@ -155,7 +155,7 @@ async fn killed_master_stops_a_cluster_that_needs_full_coverage_until_the_electi
         }
         *time = start.elapsed();
     }
-    // Half a second of this is the delay of new work after a fail-over.
+    // Half a second of this is the delay of new work after a failover.
     assert!(times[0] < secs(1) + 3 * times[1], "{times:?}");
     tokio::time::sleep(secs(5)).await;
     for guard in guards {

@@ -82,7 +82,7 @@ async fn unix_socket_is_used_with_the_credentials_and_database_of_its_url() {
     assert_eq!(lock_once(&store, &key).await.unwrap_err().kind(), StoreErrorKind::Auth);
 }
 
-/// After a fail-over, it can be the old master, whose replicas follow its successor.
+/// After a failover, it can be the old master, whose replicas follow its successor.
 #[tokio::test]
 async fn server_without_its_replicas_is_not_believed() {
     let server = RedisServer::start().await;

@@ -227,7 +227,7 @@ async fn moving() -> String {
 
 #[tokio::test]
 async fn redirects_after_a_try_without_an_answer_leave_the_outcome_unknown() {
-    // The last try has little more than 100 ms, so on a busy machine it can end with a time-out.
+    // The last try has little more than 100 ms, so on a busy machine it can end with a timeout.
     check_in_one_of_four_rounds(async || {
         let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
         let store = RedisStore::new(&moving().await).unwrap();

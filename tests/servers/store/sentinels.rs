@@ -182,7 +182,7 @@ async fn release_whose_answer_was_lost_is_repeated_on_the_next_master() {
     masters.second.until_no_key("held", secs(5)).await;
 }
 
-/// The old master still accepts commands, as for some seconds after a planned fail-over.
+/// The old master still accepts commands, as for some seconds after a planned failover.
 #[tokio::test]
 async fn all_connections_of_a_store_change_to_a_new_master_at_once() {
     let masters = Masters::start().await;

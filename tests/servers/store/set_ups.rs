@@ -1,4 +1,4 @@
-//! Set-ups in which every command works, but a lock can have two holders or cannot be listed.
+//! Setups in which every command works, but a lock can have two holders or cannot be listed.
 
 use std::process::Command;
 

@@ -9,8 +9,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// Calls `probe` until it returns a value, and returns that.
 ///
-/// `bound` only prevents that a test hangs. It is not a requirement on the speed. In a test with paused time, it is
-/// paused too, so a busy machine cannot exceed it.
+/// `bound` only keeps a test from hanging. It is not a requirement on the speed. In a test with
+/// paused time, it is paused too, so a busy machine cannot exceed it.
 ///
 /// # Panics
 ///

@@ -27,7 +27,7 @@ pub enum Violation {
 }
 
 impl Violation {
-    /// From when to when it lasted. A hold with a wrong time can be at any time.
+    /// The start and end of the hold. A hold with a wrong time can be at any time.
     pub fn time(&self) -> (u64, u64) {
         match self {
             Self::Overlap(first, second) => {

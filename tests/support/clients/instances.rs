@@ -56,7 +56,7 @@ impl Arrivals {
         Self { key: key.clone(), requests: Vec::new(), order: Arc::default() }
     }
 
-    /// Starts a request, and returns at once.
+    /// Starts a request, and returns immediately.
     pub fn add(&mut self, locker: &Locker) {
         let (locker, key, order) = (locker.clone(), self.key.clone(), Arc::clone(&self.order));
         let number = self.requests.len();

@@ -32,7 +32,7 @@ pub fn redis_locker(url: &str, prefix: &str, settings: LockSettingsBuilder) -> L
     builder_on(RedisStore::new(url).unwrap(), prefix, settings).build().unwrap()
 }
 
-/// For a test whose subject is no time limit.
+/// For a test that is not about timeouts.
 pub fn tolerant_locker(url: &str, prefix: &str) -> Locker {
     redis_locker(url, prefix, tolerant())
 }

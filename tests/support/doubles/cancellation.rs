@@ -37,7 +37,7 @@ pub async fn check_clean(what: &str, store: &ScriptedStore, recorded: &Recorded,
     assert!(store.is_free(&key("/k")), "{what}: the key is held again");
 }
 
-/// The numbers of releases and clean-ups that were sent.
+/// The numbers of releases and cleanups that were sent.
 pub fn releases_and_clean_ups(store: &ScriptedStore) -> (usize, usize) {
     (store.count(Op::Release), store.count(Op::CleanUp))
 }

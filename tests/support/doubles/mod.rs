@@ -55,7 +55,7 @@ pub fn locker(store: impl LockStore, settings: LockSettingsBuilder) -> Locker {
     locker_builder(store, settings).build().unwrap()
 }
 
-/// A ttl of 3 s, so a renewal each second; one attempt.
+/// A TTL of 3 s, so a renewal each second; one attempt.
 pub fn quick() -> LockSettingsBuilder {
     LockSettings::builder().ttl(secs(3)).max_wait(secs(0))
 }

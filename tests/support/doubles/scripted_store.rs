@@ -35,11 +35,11 @@ pub enum Op {
 /// What the store does with a command.
 #[derive(Clone, Copy, Debug)]
 pub enum Act {
-    /// Executes it at once.
+    /// Executes it immediately.
     Do,
     /// Executes it after this time.
     Slow(Duration),
-    /// Executes it at once, and answers after this time, even if the time limit has passed.
+    /// Executes it immediately, and answers after this time, even if the time limit has passed.
     LateReply(Duration),
     /// Executes it after this time, and answers after the same time again, as over a network.
     Distant(Duration),
@@ -57,7 +57,7 @@ pub enum Act {
     HoldBack,
     /// Executes it after this number of polls.
     Pend(usize),
-    /// Executes it at the first poll, and answers after this number of further polls.
+    /// Executes it at the first poll, and answers after this number of additional polls.
     PendReply(usize),
 }
 
@@ -93,11 +93,11 @@ struct Shared {
     watch: Watch,
     /// Commands for keys that start with this are not answered.
     dead: Option<&'static str>,
-    /// The key, token and ttl of the acquisitions that met [`Act::HoldBack`].
+    /// The key, token and TTL of the acquisitions that met [`Act::HoldBack`].
     held_back: VecDeque<(LockKey, OwnerToken, Duration)>,
 }
 
-/// In [`Unanswered`]: a connection on which no clean-up can follow the attempt.
+/// In [`Unanswered`]: a connection on which no cleanup can follow the attempt.
 struct ClosedConnection;
 
 /// The state of the watches.
@@ -170,12 +170,12 @@ impl ScriptedStore {
         self.shared.lock().watch.panics = true;
     }
 
-    /// How often a watch was opened.
+    /// How many times a watch was opened.
     pub fn watches(&self) -> usize {
         self.shared.lock().watch.opened.len()
     }
 
-    /// How often a watch has read a key.
+    /// How many times a watch has read a key.
     pub fn looks(&self) -> usize {
         self.shared.lock().watch.looks
     }
@@ -216,7 +216,7 @@ impl ScriptedStore {
         self.shared.lock().next.entry(op).or_default().extend(acts);
     }
 
-    /// Sets what happens to all further commands of this kind, after those of [`next`](Self::next).
+    /// Sets what happens to all later commands of this kind, after those of [`next`](Self::next).
     pub fn always(&self, op: Op, act: Act) {
         self.shared.lock().always.insert(op, act);
     }

@@ -1,4 +1,5 @@
-//! A front before a real Redis. With a profile, it imitates a service that cannot run in a test.
+//! A proxy in front of a real Redis. With a profile, it imitates a service that cannot run in a
+//! test.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -38,7 +38,8 @@ struct Faults {
 /// any command.
 type Swallows = Arc<Mutex<Vec<(Option<String>, usize)>>>;
 
-/// How often each of the next replies is delivered, the oldest first. Further replies are delivered once.
+/// How many times each of the next replies is delivered, the oldest first. Later replies are
+/// delivered once.
 type Copies = Arc<Mutex<VecDeque<usize>>>;
 
 /// What happens to a connection from which a command is held back. No later command is forwarded.
@@ -104,7 +105,7 @@ impl Proxy {
         super::tunnel::RUNTIME.spawn(Self::to(target)).await.expect("the proxy starts")
     }
 
-    /// Where it listens.
+    /// The listening address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
@@ -114,7 +115,7 @@ impl Proxy {
         format!("redis://{}/", self.addr)
     }
 
-    /// Forwards nothing, also on new connections, and keeps all sockets open.
+    /// Forwards nothing, even on new connections, and keeps all sockets open.
     pub fn freeze(&self) {
         self.faults.send_modify(|faults| faults.frozen = true);
     }
@@ -134,7 +135,8 @@ impl Proxy {
         self.faults.send_modify(|faults| faults.delay_replies = by);
     }
 
-    /// Forwards the next command, and swallows its reply and all further ones, on `count` connections.
+    /// Forwards the next command, and swallows its reply and all later ones, on `count`
+    /// connections.
     pub fn swallow(&self, count: usize) {
         self.add_swallow(None, count);
     }
@@ -165,7 +167,7 @@ impl Proxy {
         self.faults.send_modify(|faults| faults.generation += 1);
     }
 
-    /// Resets each new connection at once.
+    /// Resets each new connection immediately.
     pub fn refuse(&self) {
         self.faults.send_modify(|faults| faults.refusing = true);
     }

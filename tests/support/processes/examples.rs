@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-/// The program of an example. Cargo builds it into the folder beside that of the test program.
+/// The program of an example. Cargo builds it into the sibling of the test program's folder.
 ///
 /// # Panics
 ///

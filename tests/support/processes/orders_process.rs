@@ -158,7 +158,8 @@ impl Orders {
         }
     }
 
-    /// Like [`start`](Self::start), for a process that may end at once. Then it returns the status and stderr.
+    /// Like [`start`](Self::start), for a process that may end immediately. Then it returns the
+    /// status and stderr.
     pub async fn try_start(self) -> Result<RunningOrders, (ExitStatus, Vec<String>)> {
         let mut process = self.spawn();
         let started = eventually_some("`orders` to listen", secs(60), async || {
@@ -176,10 +177,10 @@ impl Orders {
     }
 }
 
-/// A process that listens. Dropping it kills it.
+/// A process that listens. The process is killed on drop.
 #[derive(Debug)]
 pub struct RunningOrders {
-    /// Where it listens.
+    /// The listening address.
     pub addr: SocketAddr,
     /// An HTTP/1.1 client for it.
     pub http: HttpClient,
@@ -187,7 +188,7 @@ pub struct RunningOrders {
 }
 
 impl RunningOrders {
-    /// Prevents the process from opening further files and connections.
+    /// Prevents the process from opening more files and connections.
     #[cfg(target_os = "linux")]
     pub fn forbid_new_files(&self) {
         self.process.forbid_new_files();
@@ -266,7 +267,7 @@ impl RunningOrders {
         &self.process.stderr
     }
 
-    /// SIGKILL: the process ends without any clean-up.
+    /// SIGKILL: the process ends without any cleanup.
     pub fn kill(&mut self) {
         self.process.kill();
     }

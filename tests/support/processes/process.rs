@@ -117,7 +117,7 @@ impl Process {
             .unwrap_or_else(|error| panic!("cannot send {signal:?} to {pid:?}: {error}"));
     }
 
-    /// Prevents the process from opening further files and connections.
+    /// Prevents the process from opening more files and connections.
     #[cfg(target_os = "linux")]
     pub fn forbid_new_files(&self) {
         use rustix::process::prlimit;

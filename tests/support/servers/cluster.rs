@@ -72,9 +72,9 @@ impl Cluster {
 
     /// Introduces the nodes to each other, and gives them their slots and masters.
     ///
-    /// A node gives up on a `CLUSTER MEET` after its node time-out, and `redis-cli` then waits
-    /// forever for that node. On a busy machine, a handshake can take over a second, above all with
-    /// TLS. So the nodes have a long time-out until they have met.
+    /// A node gives up on a `CLUSTER MEET` after its node timeout, and `redis-cli` then waits
+    /// forever for that node. On a busy machine, a handshake can take over a second, especially
+    /// with TLS. So the nodes have a long timeout until they have met.
     async fn join_nodes(&self, tls: bool) {
         const TIMEOUT: &str = "cluster-node-timeout";
         let (_name, configured): (String, String) = self.nodes[0].command(&["CONFIG", "GET", TIMEOUT]).await;

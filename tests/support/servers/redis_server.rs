@@ -95,8 +95,8 @@ impl RedisServer {
             .unwrap()
     }
 
-    /// Opens and closes connections, so that the ids of further ones are greater than `count`, as on a
-    /// server that has run for some time.
+    /// Opens and closes connections, so that the ids of later ones are greater than `count`, as on
+    /// a server that has run for some time.
     pub async fn use_connection_ids(&self, count: u64) {
         for _ in 0..count {
             tokio::net::TcpStream::connect(self.addr()).await.expect("redis-server listens");
@@ -115,7 +115,7 @@ impl RedisServer {
         self.process.pid()
     }
 
-    /// Where it listens.
+    /// The listening address.
     pub fn addr(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.port))
     }

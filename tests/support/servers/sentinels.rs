@@ -146,7 +146,7 @@ impl Sentinels {
         self.set_down_after(ms(500)).await;
     }
 
-    /// Starts a planned fail-over. A sentinel refuses it until a replica has answered recently.
+    /// Starts a planned failover. A sentinel refuses it until a replica has answered recently.
     pub async fn fail_over(&self) {
         eventually("the sentinel to accept the fail-over", secs(30), async || {
             self.command::<()>(&["SENTINEL", "FAILOVER", "m"]).await.is_ok()
@@ -169,7 +169,7 @@ impl Sentinels {
         .await
     }
 
-    /// Waits until the first sentinel reports another master than the original one.
+    /// Waits until the first sentinel reports a different master.
     pub async fn announced(&self) {
         eventually("the new master to be announced", secs(20), async || {
             let address = self.command(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "m"]).await;

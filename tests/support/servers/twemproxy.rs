@@ -1,4 +1,4 @@
-//! twemproxy before three Redis servers.
+//! twemproxy in front of three Redis servers.
 
 use std::process::Command;
 

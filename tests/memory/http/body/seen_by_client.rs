@@ -40,7 +40,8 @@ async fn body_that_fails_is_never_a_complete_response() {
     }
 }
 
-/// A proxy forwards this header from its upstream server. With a content-length beside it, hyper sends no response.
+/// A proxy forwards this header from its upstream server. With a content-length alongside it, hyper
+/// sends no response.
 #[tokio::test]
 async fn chunked_response_that_is_complete_at_once_reaches_the_client() {
     for chunks in 0..4 {
@@ -133,7 +134,8 @@ impl Drop for Work {
     }
 }
 
-/// HTTP/2 servers read a body to its end, also after the last byte of its content-length. HTTP/1 servers drop it there.
+/// HTTP/2 servers read a body to its end, even after the last byte of its content-length. HTTP/1
+/// servers drop it there.
 #[tokio::test]
 async fn work_after_the_last_byte_of_a_body_runs_with_the_lock_or_not_at_all() {
     for end in [ms(0), ms(50)] {

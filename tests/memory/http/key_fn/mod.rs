@@ -17,7 +17,7 @@ struct User {
     tenant: String,
 }
 
-/// Removes the header, so that a second look-up fails.
+/// Removes the header, so that a second lookup fails.
 impl<S: Sync> FromRequestParts<S> for User {
     type Rejection = (StatusCode, [(&'static str, &'static str); 1], &'static str);
 

@@ -284,7 +284,7 @@ async fn two_clients_of_one_key_leave_it_to_other_processes_twice_a_second() {
         }
     }))
     .await;
-    // Each other turn is a hand-over.
+    // Each other turn is a handover.
     let pauses = store.count(Op::Acquire) - 1;
     assert!((4..=5).contains(&pauses), "{pauses} pauses in 2.2 s");
 }

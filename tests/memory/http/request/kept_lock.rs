@@ -15,7 +15,7 @@ use tower_redis_lock::{HeldLock, LockLayer};
 
 #[tokio::test(start_paused = true)]
 async fn second_click_within_hold_at_least_gets_409_with_the_real_remaining_time() {
-    // `hold_at_least` is longer than the first ttl, and shorter than the second.
+    // `hold_at_least` is longer than the first TTL, and shorter than the second.
     for ttl in [secs(2), secs(30)] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());
         let handler = service_fn(async |request: Request<TestBody>| {

@@ -1,4 +1,5 @@
-//! Watched keys: losses are noticed and waiters wake at once. Without a watch, both take longer.
+//! Watched keys: losses are noticed and waiters wake immediately. Without a watch, both take
+//! longer.
 
 use test_support::doubles::Tune;
 use test_support::doubles::logged::Logged;

@@ -36,7 +36,8 @@ async fn clean_up_of_an_attempt_that_never_arrives_ends_after_the_ttl() {
     assert_eq!(store.commands(), commands);
 }
 
-/// The clean-up removes the token of the second attempt first, which does not show that the first one has arrived.
+/// The cleanup removes the token of the second attempt first, which does not show that the first
+/// one has arrived.
 #[tokio::test(start_paused = true)]
 async fn attempt_that_arrives_after_the_clean_up_of_a_lost_lock_is_removed() {
     let store = ScriptedStore::new();

@@ -1,4 +1,4 @@
-//! A token that the store has is removed, also if its request has never seen the grant.
+//! A token that the store has is removed, even if its request has never seen the grant.
 
 use futures_util::future::join_all;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};

@@ -14,7 +14,7 @@ use tower_redis_lock::telemetry::names::{LOST, RENEWALS};
 use tower_redis_lock::{LockError, LockGuard, LockSettingsBuilder, Locker, LostReason};
 
 const TICK: Duration = ms(2);
-/// The ttl of 3 s minus the margin of 1 % and 2 ms.
+/// The TTL of 3 s minus the margin of 1 % and 2 ms.
 const DEADLINE: Duration = ms(3000 - 32);
 
 async fn held(store: &ScriptedStore, settings: LockSettingsBuilder) -> (Locker, LockGuard) {

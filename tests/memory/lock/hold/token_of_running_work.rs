@@ -1,4 +1,4 @@
-//! Work that runs has a share of its token, also after a loss. The last share removes the token.
+//! Work that runs has a share of its token, even after a loss. The last share removes the token.
 
 use std::sync::Arc;
 

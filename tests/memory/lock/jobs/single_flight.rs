@@ -53,7 +53,7 @@ impl Cache {
         locker.single_flight(&key("k"), look_up, |_held| fill).await
     }
 
-    /// Starts after another caller has got the lock.
+    /// Starts after another caller has acquired the lock.
     async fn check_one_fill(&self, lockers: &[Locker], callers: usize) {
         sleep(ms(1)).await;
         for result in join_all(lockers.iter().cycle().take(callers).map(|locker| self.get(locker))).await {

@@ -228,7 +228,7 @@ fn numbered(count: usize) -> Vec<LockKey> {
 #[tokio::test(start_paused = true)]
 async fn free_keys_that_are_left_after_max_wait_take_one_round_trip() {
     for (count, max_wait) in [(3, ms(0)), (100, ms(0)), (100, secs(1))] {
-        // One round trip is under way when `max_wait` ends, and one is for all other keys.
+        // One round trip is in flight when `max_wait` ends, and one is for all other keys.
         let bound = max_wait + ms(300) * 2;
         let locker = locker(ScriptedStore::distant(ms(150)), quick().max_wait(max_wait));
         let (keys, start) = (numbered(count), Instant::now());

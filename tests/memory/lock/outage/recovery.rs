@@ -1,4 +1,5 @@
-//! During an outage of the store, acquisitions fail at once. They succeed again when it has ended.
+//! During an outage of the store, acquisitions fail immediately. They succeed again when it has
+//! ended.
 
 use std::convert::Infallible;
 
@@ -52,7 +53,7 @@ async fn waiter_reports_no_outage_after_the_store_has_answered_another_request()
 #[test]
 fn acquisitions_recover_after_the_runtime_that_noticed_the_outage_has_ended() {
     let one_thread = || Builder::new_current_thread().enable_all().build().unwrap();
-    // The runtime ends at once, or while the store is probed in the background.
+    // The runtime ends immediately, or while the store is probed in the background.
     for ends_after in [ms(0), ms(150)] {
         let store = ScriptedStore::over(MemoryStore::new());
         store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
@@ -104,7 +105,7 @@ async fn locks_that_cannot_be_released_are_refused_and_that_is_no_outage() {
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 }
 
-/// Their clean-ups repeat their commands until the store answers.
+/// Their cleanups repeat their commands until the store answers.
 #[tokio::test(start_paused = true)]
 async fn end_of_an_outage_is_noticed_at_once_although_many_requests_were_cancelled() {
     let store = ScriptedStore::new();

@@ -1,4 +1,4 @@
-//! Waiters of this process that are dropped before, during and after a hand-over.
+//! Waiters of this process that are dropped before, during and after a handover.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ async fn waiter_dropped_at_any_time_during_a_hand_over_leaves_no_lock() {
     }
 }
 
-/// The hand-over was carried out, its answer was lost, and the next holder was dropped.
+/// The handover was carried out, its answer was lost, and the next holder was dropped.
 #[tokio::test(start_paused = true)]
 async fn waiter_dropped_during_an_unanswered_hand_over_leaves_no_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
@@ -61,7 +61,7 @@ async fn waiter_dropped_during_an_unanswered_hand_over_leaves_no_lock() {
     eventually("the hand-over to be sent", secs(5), async || store.count(Op::HandOver) == 1).await;
     drop(waiter);
     release.end().await.unwrap_err();
-    // After every time limit, and before the ttl.
+    // After every time limit, and before the TTL.
     tokio::time::sleep(secs(5)).await;
     assert!(store.is_free(&key("/k")));
     check_clean("after the clean-up", &store, &recorded, 2).await;

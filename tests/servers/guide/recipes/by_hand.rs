@@ -1,4 +1,4 @@
-//! "A run by hand" in `guide/jobs.md`.
+//! "Manual runs" in `guide/jobs.md`.
 
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, Schedule};

@@ -1,4 +1,4 @@
-//! "One fill of a cache" in `guide/jobs.md`.
+//! "Cache stampedes" in `guide/jobs.md`.
 
 use std::{sync::Arc, time::Duration};
 

@@ -62,7 +62,7 @@ fn start_job(locker: &Locker) -> Running<Result<(), BoxError>> {
     Running::start(async move { import_as_job(&locker, 7).await })
 }
 
-/// Shorter than the ttl, so a place that is left to expire fails the test.
+/// Shorter than the TTL, so a place that is left to expire fails the test.
 async fn until_all_places_are_free(redis: &RedisServer) {
     let is_free =
         async || redis.keys("shop:place:*").await.is_empty() && redis.get("shop:tenant:7").await.is_none();

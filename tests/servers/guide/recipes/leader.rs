@@ -1,4 +1,4 @@
-//! "One leader" in `guide/jobs.md`.
+//! "Leader election" in `guide/jobs.md`.
 
 use std::cell::Cell;
 use std::sync::Arc;

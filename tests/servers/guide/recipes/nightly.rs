@@ -1,4 +1,4 @@
-//! "A job on several instances" and "Change a schedule" in `guide/jobs.md`.
+//! "Scheduled jobs" and "Change a schedule" in `guide/jobs.md`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -100,7 +100,7 @@ async fn each_tenant_gets_one_report_a_day_from_its_creation_until_its_removal()
     service.sleep_until(at(24, 30)).await;
     assert_eq!(db.take_reports(), [7, 8]);
 
-    // Without `not_before`, the new tenant would get the report of midnight at once.
+    // Without `not_before`, the new tenant would get the report of midnight immediately.
     db.tenants.lock().insert(9, at(24, 30));
     db.tenants.lock().remove(&7);
     update(&mut instances, &db).await;

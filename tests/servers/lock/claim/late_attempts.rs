@@ -10,9 +10,9 @@ use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
-/// Longer than a clean-up that gives up after a few time-outs.
+/// Longer than a cleanup that gives up after a few timeouts.
 const LATE: Duration = secs(2);
-/// The promised 2 s with room for a busy machine. The ttl is 30 s.
+/// The promised 2 s with room for a busy machine. The TTL is 30 s.
 const FREE_WITHIN: Duration = secs(5);
 
 /// A locker with the default time limit of commands, whose connection is open and whose

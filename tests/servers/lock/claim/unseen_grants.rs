@@ -1,4 +1,4 @@
-//! A token that the store has is removed, also if its request has never seen the grant.
+//! A token that the store has is removed, even if its request has never seen the grant.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! After a restart or fail-over that loses locks, their holders notice the loss before new work starts.
+//! After a restart or failover that loses locks, their holders notice the loss before new work
+//! starts.
 //! Each locker stands for a process.
 
 use std::convert::Infallible;
@@ -110,7 +111,8 @@ async fn holders_with_a_pool_notice_an_empty_restart_before_new_work_starts() {
     check_empty_restart(instance_with_pool, ms(200)).await;
 }
 
-/// The server accepts connections at once, and refuses commands for longer than new work is delayed.
+/// The server accepts connections immediately, and refuses commands for longer than new work is
+/// delayed.
 #[tokio::test]
 async fn holders_notice_a_restart_with_a_slowly_loaded_snapshot_before_new_work_starts() {
     let mut redis = start_server().await;
@@ -239,7 +241,7 @@ async fn holders_notice_that_their_address_leads_to_a_late_replica_before_new_wo
     tokio::join!(rivals.check_holders_notice_first(), failover);
 }
 
-/// The master accepts connections at once, and answers `CLUSTERDOWN` for its first two seconds.
+/// The master accepts connections immediately, and answers `CLUSTERDOWN` for its first two seconds.
 #[tokio::test]
 async fn holders_notice_the_empty_restart_of_a_cluster_master_before_new_work_starts() {
     let mut cluster = Cluster::start(3, &USER_WITHOUT_WATCH).await;

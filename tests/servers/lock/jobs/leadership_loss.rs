@@ -1,4 +1,4 @@
-//! A loss reaches `leadership_changed`, also while the leader's work blocks its thread.
+//! A loss reaches `leadership_changed`, even while the leader's work blocks its thread.
 
 use std::pin::pin;
 use std::sync::{Arc, mpsc};
@@ -20,7 +20,7 @@ async fn check_is_announced(
     let mut redis = RedisServer::start().await;
     let builder = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "p:");
     let locker = builder.settings(settings.build().unwrap()).build().unwrap();
-    // The work ends when the sender is dropped, so also if this test fails.
+    // The work ends when the sender is dropped, and therefore even if this test fails.
     let (_keeps_blocking, end) = mpsc::channel::<()>();
     let (own, gate, end) = (locker.clone(), Gate::new(), Arc::new(Mutex::new(end)));
     let own_gate = gate.clone();

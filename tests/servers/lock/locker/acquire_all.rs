@@ -25,7 +25,8 @@ async fn batches_of_many_keys_are_acquired_beside_clients_of_single_keys() {
         })
     });
     let _clients: Vec<_> = clients.collect();
-    // A batch that tried to acquire all its keys at once would be refused even after this time.
+    // A batch that tried to acquire all its keys concurrently would be refused even after this
+    // time.
     let patient = instances[0].with_settings(settings().max_wait(secs(30)).build().unwrap());
     for _ in 0..25 * load_factor() {
         sleep(ms(200)).await;

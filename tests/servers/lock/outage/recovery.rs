@@ -1,4 +1,5 @@
-//! During an outage of the store, acquisitions fail at once. They succeed again when it has ended.
+//! During an outage of the store, acquisitions fail immediately. They succeed again when it has
+//! ended.
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};

@@ -138,7 +138,7 @@ async fn replaced_under_standbys(
     let holder = tolerant_locker(&endpoint.url(), "p:");
     let mut instances = vec![start(holder.clone(), starts.clone())];
     eventually("the first work", secs(60), async || !starts.lock().is_empty()).await;
-    // The holder's work continues, but it takes no further lock, so a standby gets the lost one.
+    // The holder's work continues, but it takes no other lock, so a standby gets the lost one.
     holder.shutdown(Duration::ZERO).await;
     for _ in 0..3 {
         instances.push(start(tolerant_locker(&endpoint.url(), "p:"), starts.clone()));

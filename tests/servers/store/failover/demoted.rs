@@ -1,4 +1,5 @@
-//! The old master after a fail-over: an outdated replica that keeps its connections. New ones lead to its successor.
+//! The old master after a failover: an outdated replica that keeps its connections. New ones lead
+//! to its successor.
 
 use std::time::Duration;
 

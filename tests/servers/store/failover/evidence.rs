@@ -1,4 +1,4 @@
-//! Restarts, fail-overs and stalls in which the evidence of a replacement is weak or misleading.
+//! Restarts, failovers and stalls in which the evidence of a replacement is weak or misleading.
 
 use std::pin::pin;
 

@@ -49,7 +49,7 @@ async fn request_without_max_wait_is_delayed_and_not_refused_after_a_restart() {
     assert_eq!(logged.lines_with(WARNING).len(), 1, "{}", logged.text());
 }
 
-/// A busy machine can delay a renewal for longer than this ttl.
+/// A busy machine can delay a renewal for longer than this TTL.
 #[tokio::test]
 async fn lock_with_a_ttl_below_the_delay_is_renewed_until_its_work_starts() {
     check_in_one_of_four_rounds(async || {

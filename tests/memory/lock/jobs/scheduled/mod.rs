@@ -182,14 +182,14 @@ impl Service {
 }
 
 impl Instance {
-    /// Sets what happens to all further commands of this instance.
+    /// Sets what happens to all later commands of this instance.
     fn store_does(&self, act: Act) {
         for op in [Op::Acquire, Op::Renew, Op::Release, Op::HandOver, Op::CleanUp, Op::Holder] {
             self.store.always(op, act);
         }
     }
 
-    /// As `kill -9`: the job ends, and no further command reaches the store.
+    /// As `kill -9`: the job ends, and no more commands reach the store.
     fn kill(self) {
         self.store_does(Act::Fail(StoreErrorKind::NoPermission));
     }

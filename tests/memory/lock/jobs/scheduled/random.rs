@@ -1,4 +1,4 @@
-//! Random kills, drains, blocks and lost commands beside a job that sometimes fails.
+//! Random kills, drains, blocks and lost commands alongside a job that sometimes fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};

@@ -1,4 +1,4 @@
-//! How often a tick is tried, and by which instance.
+//! How many times a tick is tried, and by which instance.
 
 use super::*;
 
@@ -65,7 +65,7 @@ async fn only_try_is_not_used_up_by_a_lost_answer_or_an_outage_before_the_work()
         let service = Service::at(2 * HOUR);
         let instances = [(); 2].map(|()| service.start(&nightly().max_tries(1), succeeds));
         service.until(DAY).await;
-        // From the second tick on, a try is counted with a hand-over.
+        // From the second tick on, a try is counted with a handover.
         instances.iter().for_each(|instance| instance.store.next(Op::HandOver, acts.clone()));
         service.until(2 * DAY).await;
         assert_eq!(service.ticks(), [2 * HOUR, DAY + 2 * HOUR], "{acts:?}");

@@ -1,4 +1,4 @@
-//! A job that takes several places of a limit, beside requests that take one each.
+//! A job that takes several places of a limit, alongside requests that take one each.
 
 use std::num::NonZeroU8;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use test_support::eventually::{ms, secs};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
-/// The names of further places begin with `place:`, and these sort before and after that.
+/// The names of additional places begin with `place:`, and these sort before and after that.
 const NAMES: [&str; 4] = ["a", "bookings", "uploads", "z"];
 const WORK: Duration = ms(100);
 

@@ -1,4 +1,4 @@
-//! Which work gets further locks during a drain.
+//! Which work gets additional locks during a drain.
 
 use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::doubles::{key, locker};

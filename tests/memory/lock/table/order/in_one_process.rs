@@ -249,7 +249,7 @@ async fn waiter_whose_future_is_not_polled_does_not_block_its_key() {
     });
     tokio::task::yield_now().await;
     first.release().await.unwrap();
-    // The request that is not polled got the lock, which expires after its ttl of 3 s.
+    // The request that is not polled got the lock, which expires after its TTL of 3 s.
     behind.end().await.expect("the lock after the ttl");
     sleep(secs(3600)).await;
     drop(locker.acquire(&key("k")).await.expect("the lock an hour later"));
@@ -299,7 +299,7 @@ async fn hand_over_whose_future_is_not_polled_does_not_block_the_next_request() 
 
 #[tokio::test(start_paused = true)]
 async fn request_is_not_passed_after_a_hand_over_that_took_longer_than_its_own_time_limit() {
-    // The answer arrives when the waiter's ttl has passed.
+    // The answer arrives when the waiter's TTL has passed.
     for hand_over in [Act::Hang, Act::Slow(secs(4))] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), quick().max_wait(secs(60)));

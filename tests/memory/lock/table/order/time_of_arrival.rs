@@ -1,4 +1,4 @@
-//! A request keeps its time of arrival, also if it is not polled for a while or wants several keys.
+//! A request keeps its time of arrival, even if it is not polled for a while or wants several keys.
 
 use test_support::doubles::locker;
 use test_support::doubles::scripted_store::ScriptedStore;

@@ -11,7 +11,7 @@ async fn unpolled_waiter_does_not_block_another_instance_on_redis() {
     let redis = RedisServer::start().await;
     let [own, other] = [(); 2].map(|()| Locker::new(RedisStore::new(&redis.url()).unwrap(), "p:").unwrap());
     for max_wait in [ms(200), secs(60)] {
-        // With room for a busy machine, and far below the ttl.
+        // With room for a busy machine, and far below the TTL.
         check_is_taken_back(&own, max_wait, &other, secs(5)).await;
     }
 }

@@ -35,7 +35,7 @@ async fn drain_ends_at_once_after_jobs_whose_attempts_were_taken_back() {
     };
     let results: Vec<_> = (0..20).map(job).collect::<FuturesUnordered<_>>().collect().await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    // Without the answers, the clean-ups would let a drain wait for 3.5 s more.
+    // Without the answers, the cleanups would let a drain wait for 3.5 s more.
     let report = own.drain(secs(1)).await;
     assert_eq!((report.unfinished(), redis.keys("p:k*").await), (0, vec![]));
 }

@@ -1,4 +1,4 @@
-//! A job that takes several places of a limit, beside requests that take one each.
+//! A job that takes several places of a limit, alongside requests that take one each.
 
 use futures_util::future::join_all;
 use test_support::environment::load_factor;

@@ -128,7 +128,7 @@ async fn healthy_shard_keeps_its_order_after_a_shard_of_twemproxy_dies_under_a_h
     check_queue_is_used(&lockers, &healthy, &proxy.shards[0], &logged).await;
 }
 
-/// The backend is back at once, so the script without the queue would succeed.
+/// The backend is back immediately, so the script without the queue would succeed.
 #[tokio::test]
 async fn order_is_kept_after_a_proxy_has_failed_one_script_with_an_error_of_its_backend() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
