@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::Run;
+use super::admission::stagger;
 use super::record::reconcile::Reconciler;
 use super::retry_policy::{POLL_INTERVAL, READ_EVERY};
 use super::ticker::{NextTick, Ticker};
@@ -90,7 +91,7 @@ impl Job {
                 NextTick::Ahead(_) => tokio::select! {
                     biased;
                     () = signalled.cancelled() => {}
-                    () = self.ticker.sleep_until(tick.due) => {}
+                    () = self.ticker.sleep_until(tick.due, || stagger(&self.key, &tick, self.group.size())) => {}
                     () = async {
                         Box::pin(catch_up(&mut self.record, &self.group, Some(tick.due))).await;
                         pending().await

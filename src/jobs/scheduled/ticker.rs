@@ -131,21 +131,29 @@ impl Ticker {
         }
     }
 
-    /// Returns at `due`, or earlier if the clock was set back, which can make an earlier tick the next.
-    pub(super) async fn sleep_until(&mut self, due: WallTime) {
-        let slice = if self.clock.can_be_set() { READ_EVERY } else { Duration::MAX };
-        // Start from the reading by which `next` chose the tick, because the clock may have been set
-        // back since. The job would otherwise sleep until a tick of the wrong year.
-        let mut longest = due.duration_since(self.read.0).unwrap_or_default();
-        while let Ok(rest) = due.duration_since(self.now())
-            && !rest.is_zero()
-            && rest <= longest
-        {
-            longest = rest;
+    /// Returns `stagger()` after `due`. Returns earlier if the clock was set back, which can make an
+    /// earlier tick the next.
+    pub(super) async fn sleep_until(&mut self, due: WallTime, stagger: impl Fn() -> Duration) {
+        loop {
+            // The first comparison is with the reading by which `next` chose the tick. A job that
+            // missed a correction since then would sleep until a tick of the wrong year.
+            let previous = self.read.0;
+            let now = self.now();
+            let wake_at = due.checked_add(stagger()).unwrap_or(due);
+            let rest = wake_at.duration_since(now).unwrap_or_default();
+            if rest.is_zero() || now < previous {
+                return;
+            }
             // Set the job's gauges again before each sleep. A metrics recorder that was installed
             // after they were last set would otherwise lack them until the next tick.
             self.metrics.publish();
-            sleep(rest.min(slice)).await;
+            // Read the clock whole seconds before `wake_at`, so that these wakeups are staggered too.
+            let slice = match rest.subsec_nanos() {
+                _ if !self.clock.can_be_set() => rest,
+                0 => READ_EVERY,
+                nanos => Duration::from_nanos(nanos.into()),
+            };
+            sleep(slice).await;
         }
     }
 }
