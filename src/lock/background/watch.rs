@@ -274,7 +274,7 @@ impl Watch {
                 self.all_interested().iter().for_each(|observer| observer.unwatched());
                 self.observers.clear();
                 log::write(|| {
-                    tracing::info!(
+                    tracing::debug!(
                         "lock watch not supported by this store: waiting requests retry at intervals"
                     )
                 });
