@@ -25,7 +25,7 @@ struct Accounts {
     used: usize,
     /// A logical clock, which advances when an upload starts or makes progress. Its value at the
     /// start is the id of the upload, so a higher id means a newer upload.
-    tick: u64,
+    logical_time: u64,
     open: HashMap<u64, Account>,
 }
 
@@ -54,8 +54,8 @@ impl Memory {
     /// Returns an empty reservation. It can grow until all reservations together have `max` bytes.
     pub(super) fn reserve(&self, max: usize) -> Reservation {
         let (mut accounts, cancellation) = (self.0.lock(), CancellationToken::new());
-        accounts.tick += 1;
-        let id = accounts.tick;
+        accounts.logical_time += 1;
+        let id = accounts.logical_time;
         accounts.open.insert(
             id,
             Account {
@@ -125,8 +125,8 @@ impl Reservation {
         if let Some((last_step, before)) = own.progress
             && size > before + (before / 8).min(TINY_BODY)
         {
-            accounts.tick += 1;
-            (own.previous_step, own.progress) = (last_step, Some((accounts.tick, size)));
+            accounts.logical_time += 1;
+            (own.previous_step, own.progress) = (last_step, Some((accounts.logical_time, size)));
         }
         let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
         // An upload that has just begun cannot tell yet which others are slower. Let it exceed the

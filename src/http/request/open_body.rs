@@ -122,7 +122,7 @@ impl<'a> OpenBody<'a> {
             // `sleep` panics without a runtime.
             if Handle::try_current().is_ok() {
                 sleep(READ_AFTER).await;
-                buffer.insert(ReadAhead::new(self.take())).fill(budget).await;
+                buffer.insert(ReadAhead::new(self.take())).read(budget).await;
             }
         };
         let result = tokio::select! {

@@ -65,7 +65,7 @@ pub(crate) struct ReadAhead {
     /// memory.
     last: NextFrame,
     rest: BoxBody,
-    /// Whether `fill` is waiting for the client's next frame.
+    /// Whether `read` is waiting for the client's next frame.
     is_reading: bool,
     /// The task that [`finish_read`](Self::finish_read) spawned. It returns the next frame and the
     /// rest of the body.
@@ -95,7 +95,7 @@ impl ReadAhead {
     /// This never pauses after a poll of the body that returned `Pending`. Such a poll starts the
     /// timer of an outer `RequestBodyTimeoutLayer`, which would then blame the client for the
     /// pause.
-    pub(crate) async fn fill(&mut self, budget: &Arc<Semaphore>) {
+    pub(crate) async fn read(&mut self, budget: &Arc<Semaphore>) {
         let (mut buffered, mut longest_frame) = (0, 0);
         self.reserve(server_buffers(longest_frame), budget).await;
         loop {
@@ -123,7 +123,7 @@ impl ReadAhead {
         }
     }
 
-    /// Lets a task complete the read that `fill` has begun. The timer of an outer
+    /// Lets a task complete the read that `read` has begun. The timer of an outer
     /// `RequestBodyTimeoutLayer` would otherwise keep running after the frame has arrived, and a handler
     /// that reads its body late would get a timeout.
     pub(crate) fn finish_read(&mut self) {

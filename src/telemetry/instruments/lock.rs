@@ -206,8 +206,8 @@ impl LockMetrics {
     }
 
     /// Records which fraction of the lease, from 0 to 1, was left when a renewal succeeded.
-    pub(crate) fn renewed_with(&self, share_left: f64) {
-        histogram(RENEWAL_MARGIN, &[("lock", self.name())]).record(share_left);
+    pub(crate) fn renewed_with(&self, fraction_left: f64) {
+        histogram(RENEWAL_MARGIN, &[("lock", self.name())]).record(fraction_left);
     }
 
     /// Counts a lost lock, and returns its log line.

@@ -17,7 +17,7 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 
 const FILL_LIMIT: Duration = Duration::from_secs(10);
 
-// Call this once, at start-up.
+// Call this once, at startup.
 async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error> {
     let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
     let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + FILL_LIMIT).build()?;
