@@ -1,0 +1,231 @@
+//! The contenders.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
+use redis::io::tcp::TcpSettings;
+use redis::{IntoConnectionInfo, Script};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tower_redis_lock::{LockGuard, LockKey, LockSettings, Locker, RedisStore};
+use uuid::Uuid;
+
+use crate::servers::server::Server;
+
+pub(crate) const TTL: Duration = Duration::from_secs(30);
+pub(crate) const TTL_MS: u64 = 30_000;
+
+pub(crate) trait Peer: Clone + Send + Sync + 'static {
+    const NAME: &'static str;
+    type Key: Send + Sync + 'static;
+    type Held: Send;
+
+    fn key(&self, name: &str) -> Self::Key;
+
+    fn acquire(&self, key: &Self::Key) -> impl Future<Output = Self::Held> + Send;
+
+    fn release(&self, key: &Self::Key, held: Self::Held) -> impl Future<Output = ()> + Send;
+}
+
+/// This crate, with its defaults.
+#[derive(Clone, Debug)]
+pub(crate) struct Ours(pub(crate) Locker);
+
+impl Ours {
+    pub(crate) async fn new(server: &Server) -> Self {
+        Self::at(&server.url()).await
+    }
+
+    pub(crate) async fn at(url: &str) -> Self {
+        let settings = LockSettings::builder().ttl(TTL).max_wait(Duration::from_secs(120)).build();
+        let store = RedisStore::new(url).expect("a valid URL");
+        let locker = Locker::builder(store, "ours:").name("bench").settings(settings.expect("valid"));
+        Self(locker.build().expect("a locker"))
+    }
+}
+
+impl Peer for Ours {
+    const NAME: &'static str = "ours";
+    type Key = LockKey;
+    type Held = LockGuard;
+
+    fn key(&self, name: &str) -> LockKey {
+        LockKey::new(name).expect("valid")
+    }
+
+    async fn acquire(&self, key: &LockKey) -> LockGuard {
+        self.0.acquire(key).await.expect("acquired")
+    }
+
+    async fn release(&self, _: &LockKey, held: LockGuard) {
+        held.release().await.expect("released");
+    }
+}
+
+pub(crate) const COMPARE_AND_DELETE: &str =
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) else return 0 end";
+
+static RELEASE: LazyLock<Script> = LazyLock::new(|| Script::new(COMPARE_AND_DELETE));
+
+/// `SET NX PX` and a compare-and-delete on the connection manager of the redis crate.
+#[derive(Clone)]
+pub(crate) struct Handwritten(ConnectionManager);
+
+impl Handwritten {
+    pub(crate) async fn at(url: &str) -> Self {
+        Self::with_tcp(url, TcpSettings::default()).await
+    }
+
+    /// As an expert writes it: no command waits in the socket until the previous one is answered.
+    pub(crate) async fn without_delay(url: &str) -> Self {
+        Self::with_tcp(url, TcpSettings::default().set_nodelay(true)).await
+    }
+
+    async fn with_tcp(url: &str, tcp: TcpSettings) -> Self {
+        let info = url.into_connection_info().expect("a valid URL").set_tcp_settings(tcp);
+        let client = redis::Client::open(info).expect("a valid URL");
+        // A busy machine must not end the benchmark.
+        let config = ConnectionManagerConfig::new().set_response_timeout(Some(Duration::from_secs(30)));
+        let connection = client.get_connection_manager_with_config(config).await;
+        Self(connection.expect("a connection"))
+    }
+
+    /// The token, if the lock was free.
+    pub(crate) async fn try_acquire(&self, key: &str) -> Option<String> {
+        let token = Uuid::new_v4().to_string();
+        let mut set = redis::cmd("SET");
+        set.arg(key).arg(&token).arg("NX").arg("PX").arg(TTL_MS);
+        let acquired: Option<String> = set.query_async(&mut self.0.clone()).await.expect("SET");
+        acquired.map(|_| token)
+    }
+
+    pub(crate) async fn release(&self, key: &str, token: &str) {
+        let removed: i64 =
+            RELEASE.key(key).arg(token).invoke_async(&mut self.0.clone()).await.expect("the script");
+        assert_eq!(removed, 1, "{key} was held");
+    }
+}
+
+impl Peer for Handwritten {
+    const NAME: &'static str = "hand-written";
+    type Key = String;
+    type Held = String;
+
+    fn key(&self, name: &str) -> String {
+        format!("handwritten:{name}")
+    }
+
+    async fn acquire(&self, key: &String) -> String {
+        self.try_acquire(key).await.expect("a free lock")
+    }
+
+    async fn release(&self, key: &String, token: String) {
+        self.release(key, &token).await;
+    }
+}
+
+/// The crate rslock on one server, as its README shows it.
+#[derive(Clone)]
+pub(crate) struct Rslock(rslock::LockManager);
+
+impl Rslock {
+    pub(crate) fn new(server: &Server) -> Self {
+        Self(rslock::LockManager::new(vec![server.url()]))
+    }
+}
+
+impl Peer for Rslock {
+    const NAME: &'static str = "rslock";
+    type Key = String;
+    type Held = rslock::LockGuard;
+
+    fn key(&self, name: &str) -> String {
+        format!("rslock:{name}")
+    }
+
+    async fn acquire(&self, key: &String) -> rslock::LockGuard {
+        self.0.acquire(key.as_str(), TTL).await.expect("acquired")
+    }
+
+    async fn release(&self, _: &String, held: rslock::LockGuard) {
+        held.release().await;
+    }
+}
+
+/// The lower limit: the same two commands on one open connection, without time limits, reconnecting, error handling
+/// and secure tokens.
+#[derive(Clone)]
+pub(crate) struct Bare(MultiplexedConnection);
+
+impl Bare {
+    pub(crate) async fn new(server: &Server) -> Self {
+        let bare = Self(server.connection().await);
+        RELEASE.prepare_invoke().load_async(&mut bare.0.clone()).await.expect("the script is loaded");
+        bare
+    }
+}
+
+impl Peer for Bare {
+    const NAME: &'static str = "bare";
+    type Key = String;
+    type Held = String;
+
+    fn key(&self, name: &str) -> String {
+        format!("bare:{name}")
+    }
+
+    async fn acquire(&self, key: &String) -> String {
+        let token = format!("{:032x}", fastrand::u128(..));
+        let mut set = redis::Cmd::with_capacity(6, 128);
+        set.arg("SET").arg(key).arg(&token).arg("NX").arg("PX").arg(TTL_MS);
+        let acquired: Option<redis::Value> = set.query_async(&mut self.0.clone()).await.expect("SET");
+        acquired.map(|_| token).expect("a free lock")
+    }
+
+    async fn release(&self, key: &String, token: String) {
+        let mut script = redis::Cmd::with_capacity(5, 192);
+        script.arg("EVALSHA").arg(RELEASE.get_hash()).arg(1).arg(key).arg(token);
+        let removed: i64 = script.query_async(&mut self.0.clone()).await.expect("the script");
+        assert_eq!(removed, 1, "{key} was held");
+    }
+}
+
+/// The optimum for waiting requests of one process: a fair mutex, and one script per turn on an open
+/// connection. No timeout, no renewal, no other process.
+#[derive(Clone)]
+pub(crate) struct Ideal {
+    turn: Arc<Mutex<()>>,
+    connection: MultiplexedConnection,
+}
+
+static SWAP: LazyLock<Script> = LazyLock::new(|| {
+    Script::new("redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) return 1")
+});
+
+impl Ideal {
+    pub(crate) async fn new(server: &Server) -> Self {
+        Self { turn: Arc::default(), connection: server.connection().await }
+    }
+}
+
+impl Peer for Ideal {
+    const NAME: &'static str = "ideal";
+    type Key = String;
+    type Held = OwnedMutexGuard<()>;
+
+    fn key(&self, name: &str) -> String {
+        format!("ideal:{name}")
+    }
+
+    async fn acquire(&self, _: &String) -> OwnedMutexGuard<()> {
+        Arc::clone(&self.turn).lock_owned().await
+    }
+
+    async fn release(&self, key: &String, held: OwnedMutexGuard<()>) {
+        let token = Uuid::new_v4().to_string();
+        let mut swap = SWAP.key(key);
+        let _one: i64 =
+            swap.arg(token).arg(TTL_MS).invoke_async(&mut self.connection.clone()).await.expect("the script");
+        drop(held);
+    }
+}

@@ -1,0 +1,87 @@
+//! Prints tables and figures, and writes them to `BENCHMARKS.md`.
+
+use super::rounds::{Contender, median, quantile};
+
+/// What was measured, in order.
+#[derive(Debug)]
+pub(crate) struct Report {
+    writes: bool,
+    figures: Vec<Vec<String>>,
+}
+
+impl Report {
+    /// With `writes`, tables are also written to `BENCHMARKS.md`.
+    pub(crate) fn new(writes: bool) -> Self {
+        Self { writes, figures: Vec::new() }
+    }
+
+    pub(crate) fn figure(&mut self, name: impl Into<String>, value: f64) {
+        self.figures.push(vec![name.into(), short(value)]);
+    }
+
+    pub(crate) fn ratio(&mut self, name: impl Into<String>, ratio: String) {
+        self.figures.push(vec![name.into(), ratio]);
+    }
+
+    /// Prints a table that `BENCHMARKS.md` contains.
+    pub(crate) fn table(&mut self, name: &str, head: Vec<String>, rows: Vec<Vec<String>>) {
+        let rule = vec!["---".to_owned(); head.len()];
+        let lines = [head, rule].into_iter().chain(rows).map(|cells| format!("|{}|\n", cells.join("|")));
+        let table = lines.collect::<String>();
+        println!("\n{table}");
+        if self.writes {
+            write(name, &table);
+        }
+    }
+
+    /// Single figures come from several sections, so only a complete run replaces their table.
+    pub(crate) fn results(mut self, is_complete: bool) {
+        self.writes &= is_complete;
+        let figures = std::mem::take(&mut self.figures);
+        self.table("results", ["figure", "measured"].map(str::to_owned).into(), figures);
+    }
+}
+
+/// Replaces a table of `BENCHMARKS.md`, which is between `<!-- name -->` and `<!-- end -->`.
+fn write(name: &str, table: &str) {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../BENCHMARKS.md");
+    let mut text = std::fs::read_to_string(path).expect("the document is readable");
+    let mark = format!("<!-- {name} -->\n");
+    let start = text.find(&mark).expect("the document has a place for each table") + mark.len();
+    let length = text[start..].find("<!-- end -->").expect("the place ends");
+    text.replace_range(start..start + length, table);
+    std::fs::write(path, text).expect("the document is writable");
+}
+
+/// The median of the ratios of single rounds, and the range of their middle half.
+pub(crate) fn ratio(ours: &[f64], theirs: &[f64]) -> String {
+    let rounds: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+    let [low, high] = [0.25, 0.75].map(|share| quantile(rounds.clone(), share));
+    format!("{:.2} ({low:.2}–{high:.2})", median(rounds))
+}
+
+/// A heading, and the figure to be printed below it.
+type Column<'a, T> = (&'a str, &'a dyn Fn(&T) -> f64);
+
+/// One line per contender: the median over the rounds, and the range.
+pub(crate) fn table<T>(title: &str, contenders: &[Contender<'_, T>], columns: &[Column<'_, T>]) {
+    println!("\n{title}: median of {} rounds (lowest to highest)", contenders[0].samples.len());
+    for contender in contenders {
+        print!("  {:<14}", contender.name);
+        for (name, value) in columns {
+            let values: Vec<f64> = contender.samples.iter().map(value).collect();
+            let low = quantile(values.clone(), 0.0);
+            let high = quantile(values.clone(), 1.0);
+            print!("  {name} {:>8} ({} to {})", short(quantile(values, 0.5)), short(low), short(high));
+        }
+        println!();
+    }
+}
+
+pub(crate) fn short(value: f64) -> String {
+    match value.abs() {
+        magnitude if magnitude >= 100.0 || magnitude == 0.0 => format!("{value:.0}"),
+        magnitude if magnitude >= 10.0 => format!("{value:.1}"),
+        _ => format!("{value:.2}"),
+    }
+}
