@@ -14,7 +14,7 @@ use crate::harness::report::{Report, short};
 use crate::harness::rounds::{median, quantile};
 use crate::servers::server::Server;
 
-/// Places, clients, the mean time of their work in ms, and jobs that start at once.
+/// Places, clients, the mean time of their work in ms, and jobs that start together.
 const LOADS: [(u8, usize, u64, usize); 4] =
     [(64, 16, 200, 1), (32, 64, 100, 1), (32, 16, 100, 2), (100, 16, 100, 1)];
 

@@ -105,7 +105,7 @@ impl Server {
         self.try_run(words).await.unwrap_or_else(|error| panic!("{words:?} failed: {error}"))
     }
 
-    /// Makes the ids of further connections higher than those of a new server, as after health checks.
+    /// Makes the ids of later connections higher than those of a new server, as after health checks.
     /// A client then cannot tell from its id that this server has replaced another one.
     pub(crate) async fn raise_connection_ids(&self) {
         self.redis.use_connection_ids(200).await;

@@ -227,7 +227,7 @@ mod tests {
         }
         let windows = hot_keys.0.lock();
         for sketch in windows["orders"].current.iter().chain(&windows["orders"].earlier) {
-            assert!(sketch.num_active_items() <= SIZE * 3 / 4);
+            assert!(sketch.num_retained() <= SIZE * 3 / 4);
             assert_eq!(sketch.max_map_size(), SIZE);
             assert_eq!(sketch.total_weight(), 50_000);
         }

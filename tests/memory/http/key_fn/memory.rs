@@ -207,7 +207,8 @@ async fn key_function_with_3_mb_of_long_keys_joins_earlier_keys_and_those_of_clo
     }
     let part = "w".repeat(100_000);
     let (constant, expected) = (lock_key!(part).unwrap(), lock_key!(part, part).unwrap());
-    assert_eq!(constant.to_string(), format!("{}#{:x}", &part[..256], Sha256::digest(&part)));
+    let digest: String = Sha256::digest(&part).iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(constant.to_string(), format!("{}#{digest}", &part[..256]));
     let joined = JoinedKey::new(constant).and(move |_: &Parts| lock_key!(part));
 
     let (sender, results) = std::sync::mpsc::channel();
