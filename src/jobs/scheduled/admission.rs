@@ -4,7 +4,6 @@
 //! The job takes them in this order, so it holds no lock while it waits for `max_concurrent`. The
 //! exception is a key that requests hold: the job queues for that first, so that other jobs can run.
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +12,10 @@ use tokio::time::{sleep, timeout};
 
 use super::followed::{Followed, Status};
 use super::job::Job;
+use super::order::order_of;
 use super::retry_policy::READ_EVERY;
-use crate::clock::unix_millis;
 use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
-use crate::key::LockKey;
 use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
 
 /// The status when it is too late to start the run. The job then reads its stored record once more,
@@ -35,23 +33,6 @@ pub(super) struct Admitted {
     /// The permit to send commands. `None` if the job queued for its key behind requests, which
     /// needs no permit.
     pub(super) store_permit: Option<Permit>,
-}
-
-/// A pseudorandom number that orders the jobs of a tick. All instances compute the same one, so each
-/// soon sees the runs of the others. An instance that has not seen a success would repeat the run
-/// if Redis lost its data.
-fn order_of(key: &LockKey, tick: &Tick) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::new().hash_one((key.as_bytes(), unix_millis(tick.due)))
-}
-
-/// How long after its tick one of `jobs` jobs wakes up. If 30,000 tasks woke together, requests would
-/// wait behind them in tokio's run queue for most of a second. Jobs wake faster than the store can
-/// run them, so the last one does not start later.
-pub(super) fn stagger(key: &LockKey, tick: &Tick, jobs: usize) -> Duration {
-    const WAKE_TOGETHER: usize = 1000;
-    const PER_JOB: Duration = Duration::from_micros(100);
-    let spread = PER_JOB.mul_f64(jobs.saturating_sub(WAKE_TOGETHER) as f64).min(tick.window / 10);
-    spread.mul_f64(order_of(key, tick) as f64 / u64::MAX as f64)
 }
 
 impl Job {
@@ -177,23 +158,5 @@ fn key_or_status(
         Ok(key) => Continue(key),
         Err(error) if error.is_busy() => Break(Status::HolderUnknown),
         Err(_) => Break(followed.later()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::from_unix_millis;
-
-    #[test]
-    fn only_thousands_of_jobs_wake_at_different_times_and_within_a_tenth_of_the_window() {
-        let latest = |jobs, window| {
-            let tick = Tick { due: from_unix_millis(0), window: Duration::from_secs(window), period: None };
-            let keys = (0..1000).map(|tenant| LockKey::new(format!("t{tenant}")).expect("valid"));
-            keys.map(|key| stagger(&key, &tick, jobs).as_millis()).max().expect("some keys")
-        };
-        assert_eq!(latest(1000, 3600), 0);
-        assert!((2800..=2900).contains(&latest(30_000, 3600)));
-        assert!((900..=1000).contains(&latest(30_000, 10)));
     }
 }

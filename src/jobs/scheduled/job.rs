@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::Run;
-use super::admission::stagger;
+use super::order::stagger;
 use super::record::reconcile::Reconciler;
 use super::retry_policy::{POLL_INTERVAL, READ_EVERY};
 use super::ticker::{NextTick, Ticker};

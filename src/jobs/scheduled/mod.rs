@@ -43,6 +43,7 @@
 //! | `job`, `ticker` | the loop over the ticks, and the sleep between them |
 //! | `follow`, `followed` | the transitions above, and their state |
 //! | `admission` | the permits and the key that a try needs |
+//! | `order` | the order of jobs with the same tick |
 //! | `run`, `failure` | one try, and the text of its error |
 //! | `retry_policy` | when the next try may start |
 //! | `record` | the job's state in the store |
@@ -52,6 +53,7 @@ mod failure;
 mod follow;
 mod followed;
 mod job;
+mod order;
 mod record;
 mod ticker;
 mod retry_policy;
