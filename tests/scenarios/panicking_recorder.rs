@@ -93,6 +93,7 @@ pub(crate) async fn check_lock_is_released<S: LockStore>(
     new_store: impl Fn() -> S,
     is_empty: impl AsyncFn(&S) -> bool,
 ) {
+    test_support::process::raise_file_limit();
     for number in 1.. {
         let store = new_store();
         let settings =

@@ -344,8 +344,11 @@ async fn dead_node_with_many_locks_does_not_delay_the_watch_of_others() {
     let (mut cluster, locker, _held) = with_many_locks_on_the_first_node().await;
     let names = ["c", "{c}2", "{c}3", "{c}4"];
     let others = join_all(names.map(|name| acquire(&locker, name))).await;
-    // The watch begins after 250 ms.
-    tokio::time::sleep(secs(1)).await;
+    // The first reads of keys are sent in order. Only later reports pass the reads of a dead node.
+    eventually("the keys to be watched", secs(60), async || {
+        cluster.nodes[1].command::<String>(&["INFO", "stats"]).await.contains("tracking_total_keys:4\r")
+    })
+    .await;
     cluster.nodes[0].kill();
     for (name, other) in names.into_iter().zip(others) {
         let () = cluster.nodes[1].command(&["DEL", name]).await;

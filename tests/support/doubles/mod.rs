@@ -42,6 +42,8 @@ pub fn prefixed_locker_builder(
     prefix: &str,
     settings: LockSettingsBuilder,
 ) -> LockerBuilder {
+    // Each runtime and each background thread has open files, even in a test without servers.
+    crate::process::raise_file_limit();
     Locker::builder(store, prefix)
         .settings(settings.build().unwrap())
         .keeper(KeeperMode::Task)

@@ -51,7 +51,7 @@ pub fn output_within(command: &mut Command, bound: Duration) -> Output {
 
 /// Raises the soft limit of open files, for this process and its later children. The usual 1,024
 /// are too few: tests run concurrently, and some open hundreds of connections to their servers.
-fn raise_file_limit() {
+pub fn raise_file_limit() {
     // The hard limit can be a billion, and HAProxy reserves memory for each file that it may open.
     const ENOUGH: u64 = 16_384;
     static RAISED: Once = Once::new();

@@ -199,7 +199,9 @@ async fn first_connection_of_a_runtime_is_delayed_once_while_an_older_one_waits_
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
-    let locker = default_locker(&endpoint.url(), "p:");
+    // With a short timeout, a renewal whose handshake is slow would borrow the silent connection. Its
+    // new silence would rightly delay the second runtime too.
+    let locker = tolerant_locker(&endpoint.url(), "p:");
     take_turn(&locker, &key("k")).await;
     old.pause().await;
     // The read is dropped before its connection would be replaced, so that gives no sign.
