@@ -34,8 +34,8 @@ const CROWDED: usize = 1_000;
 /// default `max_wait`.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Creates the future of a background action. If the runtime ends before that future does, this is
-/// called again, so that another runtime finishes the action.
+/// A factory for a background action's future. If the runtime shuts down before the future
+/// completes, the factory is called again so that another runtime can finish the action.
 type Action = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 type UrgentAction = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
@@ -125,14 +125,15 @@ impl Backlog {
         self.is_congested.load(Ordering::Relaxed)
     }
 
-    /// Counts one cleanup of a token that is known to be in the store, until the result is dropped.
+    /// Registers a cleanup whose token is known to be in the store. The cleanup is counted until
+    /// the returned `Arc` is dropped.
     pub(crate) fn count_stored_token(&self) -> Arc<()> {
         Arc::clone(&self.stored_tokens)
     }
 
-    /// Whether thousands of running cleanups are removing a token that is probably in the store.
-    /// Under overload, such cleanups give up only if this is true, because stopping all other
-    /// cleanups would then not be enough.
+    /// Whether thousands of running cleanups have a token that is probably still stored. Under
+    /// overload, cleanups of other tokens are abandoned first. If this returns `true`, that is not
+    /// enough, and cleanups of stored tokens are abandoned too.
     pub(crate) fn has_many_stored_tokens(&self) -> bool {
         Arc::strong_count(&self.stored_tokens) > CONGESTED
     }

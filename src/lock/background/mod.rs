@@ -62,12 +62,12 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     fn slot(&self) -> &TimerSlot;
     /// When this work has to run next. `None` if it has ended.
     fn due_at(&self) -> Option<Moment>;
-    /// Does the part of the due work that needs no waiting. If more is to be done, such as sending
-    /// a renewal, this returns a future for it, which the background task spawns.
+    /// Runs the synchronous part of the scheduled work. Any asynchronous part, such as sending a
+    /// renewal, is returned as a future for the background task to spawn.
     fn run_due(self: Arc<Self>, now: Moment, store: &Arc<dyn MeteredStore>)
     -> Option<BoxFuture<'static, ()>>;
-    /// If this work renews a lock that `which` selects, makes the renewal due immediately, because
-    /// the server may have lost the lock. Returns `true` in that case.
+    /// Schedules an immediate renewal, to check that the server still has the lock. Returns `false`
+    /// if this work is not a lock renewal or does not match the `which` filter.
     fn renew_now(self: Arc<Self>, _now: Moment, _which: Recheck) -> bool {
         false
     }
@@ -100,7 +100,7 @@ struct Shared {
     timers: Mutex<TimerQueue<Arc<dyn Scheduled>>>,
     backlog: Backlog,
     observers: Mutex<Vec<Arc<dyn Observer>>>,
-    /// Counts the locks that are held for long: each [`LongHold`] has a clone.
+    /// Counts long-held locks through its reference count: each [`LongHold`] owns a clone.
     long_holds: Arc<()>,
     store_metrics: StoreMetrics,
     wake: Notify,
@@ -168,7 +168,8 @@ impl Background {
     /// Runs an action in the background. If too many actions wait already, it is dropped, and this
     /// returns `false`.
     ///
-    /// If its runtime ends before the action does, another runtime calls it again.
+    /// If the runtime shuts down before the action completes, the action restarts on another
+    /// runtime.
     pub(crate) fn run(
         &self,
         action: impl Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
@@ -210,8 +211,8 @@ impl Background {
         self.0.ensure_running();
     }
 
-    /// Reports the owner of its key to `observer`, now and after each change, if the store reports
-    /// changes.
+    /// Subscribes `observer` to its key. The observer is told the key's owner initially and after
+    /// each change, provided that the store supports change notifications.
     pub(crate) fn watch(&self, observer: Arc<dyn Observer>) {
         self.0.observers.lock().push(observer);
         self.0.wake.notify_one();

@@ -17,11 +17,10 @@ const ROUND: usize = 16;
 /// A waiting request or a held lock that needs to know the owner of a key. The background task
 /// reads the key when the store reports a change, and passes the result to the observer.
 pub(crate) trait Observer: Send + Sync + 'static {
-    /// The key and the token with which the watch asks the store who holds the lock.
+    /// The key and token that the watch uses to query the lock's ownership.
     fn owned(&self) -> Owned<'_>;
-    /// The observer's current token, if it can change, as when the next request reuses a waiter's
-    /// observer. The store checks whether the key contains this token. With `None`, it checks for
-    /// the token in [`owned`](Self::owned).
+    /// Overrides the token in [`owned`](Self::owned) for ownership queries. This is needed when the
+    /// token can change, for example when a later request reuses this observer.
     fn token(&self) -> Option<OwnerToken> {
         None
     }
@@ -41,9 +40,9 @@ pub(crate) trait Observer: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     Immediate,
-    /// The watch reads the key later, at a limited rate ([`PacedReads`]). An observer asks for this
-    /// when the store has reported more changes than renewals and new holders explain, because each
-    /// read may itself cause the next report.
+    /// The read is deferred and rate-limited ([`PacedReads`]). Observers choose this when they get
+    /// more change notifications than renewals and ownership changes can account for, because the
+    /// reads themselves may be triggering the notifications.
     Paced,
 }
 

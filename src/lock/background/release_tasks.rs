@@ -1,4 +1,4 @@
-//! One task on each runtime of the application runs the releases that no request waits for.
+//! Runs fire-and-forget lock releases on a single shared task per application runtime.
 //!
 //! Spawning a task for each release would cost a busy server 5 to 7 % of its throughput.
 

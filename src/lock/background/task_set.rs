@@ -10,9 +10,8 @@ use tokio::time::timeout;
 /// How many slow tasks may run without counting against the caller's concurrency limit. Each needs
 /// about 3 KB, so all of them need 24 MB.
 const MAX_SLOW: usize = 8_192;
-/// With this many slow tasks, the set counts as congested: half of the room for them is used. When
-/// all of it is used, additional slow tasks keep counting against the caller's limit, and so delay
-/// new tasks.
+/// The number of slow tasks at which the set is considered congested. Beyond `MAX_SLOW`, additional
+/// slow tasks keep counting against the caller's concurrency limit and delay new tasks.
 pub(super) const CONGESTED: usize = MAX_SLOW / 2;
 
 /// A set of tasks in two groups. The caller limits how many *quick* tasks run at a time. A task
@@ -44,7 +43,8 @@ impl<T: Send + 'static> TaskSet<T> {
         self.slow.spawn(task);
     }
 
-    /// Returns when a task has ended or turned out to be slow, with the result if there is one. Cancel safe.
+    /// Waits until a task finishes or is reclassified as slow. Returns the task's output, if any.
+    /// Cancel safe.
     pub(super) async fn next(&mut self) -> Option<T> {
         tokio::select! {
             Some(ended) = self.quick.join_next() => self.ended(ended),

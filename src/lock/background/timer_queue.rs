@@ -50,7 +50,7 @@ impl<T> TimerQueue<T> {
         (id, self.sleeps_until.is_none_or(|until| due < until))
     }
 
-    /// Removes an entry. It is returned, because its destructor must not run inside the caller's
+    /// Removes and returns an entry, so that the caller can drop it after unlocking the queue's
     /// mutex.
     pub(super) fn remove(&mut self, id: EntryId) -> Option<T> {
         self.entries.remove(&id)

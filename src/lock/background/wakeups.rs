@@ -89,8 +89,8 @@ impl Wakeups {
         Self { places: places.into_iter().map(place).collect(), signals }
     }
 
-    /// Reuses the watches of a request that has ended for the next request, which has this token.
-    /// That saves subscribing to the keys again.
+    /// Transfers a finished request's subscriptions to the next request, identified by `token`, to
+    /// avoid subscribing to the same keys again.
     pub(crate) fn of(self, token: &OwnerToken) -> Self {
         *self.signals.token.lock() = token.clone();
         self
@@ -152,8 +152,8 @@ impl Wakeups {
         self.places.iter().any(|place| *place.state.lock() == Known::Free)
     }
 
-    /// Whether each wanted key is known to be held, and is watched, so that the request need not
-    /// poll.
+    /// Whether all requested keys are watched and known to be locked, in which case the request
+    /// does not need to poll.
     pub(crate) fn all_taken(&self) -> bool {
         self.places.iter().all(|place| *place.state.lock() == Known::Taken)
     }

@@ -46,9 +46,9 @@ const MIN_SWEEP: usize = 256;
 /// How many keys the watch reads at a time. Each read needs about as much memory as a held lock, so
 /// reading all keys concurrently would double the memory.
 const MAX_READS: usize = 32;
-/// A read that takes longer than this continues, but no longer counts against the limit of
-/// concurrent reads, see [`TaskSet`]. So each batch of reads that waits for a dead node of a
-/// cluster delays the reads on other nodes only by this time.
+/// The time after which a pending read stops counting against the concurrency limit, see
+/// [`TaskSet`]. A batch of reads stuck on a dead cluster node therefore delays reads on other nodes
+/// by at most this long.
 const SLOW_AFTER: Duration = Duration::from_millis(20);
 
 pub(super) struct Watch {
@@ -56,8 +56,8 @@ pub(super) struct Watch {
     clock: Clock,
     metrics: StoreMetrics,
     state: State,
-    /// Counts how many times the watch was opened. Each message carries this number, so that a late
-    /// one from an earlier watch is recognised.
+    /// A generation counter, incremented each time the watch is opened. Messages are tagged with
+    /// the generation so that stale ones from an earlier connection can be detected.
     number: u64,
     /// The observers, by their key and their address in memory. Few keys have more than one.
     observers: BTreeMap<(LockKey, usize), Weak<dyn Observer>>,
@@ -68,11 +68,12 @@ pub(super) struct Watch {
     sender: UnboundedSender<(u64, Change)>,
     changes: UnboundedReceiver<(u64, Change)>,
     tasks: JoinSet<Finished>,
-    /// The addresses of observers whose key could not be read. It is read again after [`CHECK_EVERY`].
+    /// The memory addresses of observers whose last read failed. Those reads are retried after
+    /// [`CHECK_EVERY`].
     paused: HashSet<usize>,
     reads: TaskSet<ReadResult>,
-    /// Keys that are read as soon as fewer reads are in flight: after a reported change, and for
-    /// new observers.
+    /// High-priority reads, triggered by a change notification or a new observer. They start as
+    /// soon as the concurrency limit allows.
     urgent: VecDeque<(Arc<dyn Observer>, Cause)>,
     paced: PacedReads,
     /// Keys that are read only to make sure that no change was missed. There can be many, so they
@@ -119,8 +120,8 @@ enum State {
     Unsupported,
 }
 
-/// The result of a task that the watch spawned: to open its connection, or to wait before a key is
-/// read again.
+/// The result of a helper task, which either opens the watch connection or sleeps before a failed
+/// read is retried.
 enum Finished {
     Opened(OpenedWatch),
     /// An earlier read of this observer's key failed, and it is now time to retry.
@@ -308,8 +309,7 @@ impl Watch {
                 let pause = self.backoff.next_delay();
                 self.close(pause);
             }
-            // The connection that closed is not the open one: the watch is not open now, or has
-            // been reopened since.
+            // Ignore a stale close event: the watch is already closed, or has since reconnected.
             Change::Closed => {}
         }
     }

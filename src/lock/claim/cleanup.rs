@@ -40,8 +40,8 @@ const REPEAT_EVERY: Duration = Duration::from_secs(1);
 const DRAIN_WAITS: Duration = Duration::from_secs(5);
 /// The resolution of expiry times in Redis.
 const SHORTEST_REST: Duration = Duration::from_millis(1);
-/// The lock of a finished job is stored again if it has expired in an outage, but only if the
-/// outage was shorter than this. That bounds the background work.
+/// If a finished job's lock expires during an outage, the cleanup restores the lock, unless the
+/// outage lasts longer than this. The limit bounds the background work.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(3600);
 
 /// The background action that removes one token from the store. When it is dropped, the token's
@@ -54,8 +54,8 @@ pub(super) struct Cleanup {
     /// The request asked for any free place (permit) of an `at_most` semaphore, not for a specific
     /// one.
     wants_any_place: bool,
-    /// If the lock has to stay held after its work, as for a finished job: until when. See
-    /// [`give_back`].
+    /// The time until which the lock must stay held after its work ends, for example to mark a job
+    /// as finished. See [`give_back`].
     kept_until: Option<Moment>,
     ttl: Duration,
     command_timeout: Duration,
@@ -64,17 +64,17 @@ pub(super) struct Cleanup {
     was_removed: AtomicBool,
 }
 
-/// One pass of a cleanup to remove its token from the store. It works with a copy of what was known
-/// about the token when the pass began.
+/// A single pass at removing a token from the store, based on a snapshot of the token's state taken
+/// at the start of the pass.
 struct Pass<'a> {
     cleanup: &'a Cleanup,
     store: &'a dyn MeteredStore,
     traces: Traces,
     /// When the cleanup stops trying, because everything that it would remove has expired by then.
     give_up: Moment,
-    /// Set if the token is probably in the store, or if its lock has to stay held. The backlog
-    /// counts these cleanups. When too many cleanups wait for a dead node, those without this value
-    /// give up first.
+    /// Marks this cleanup as high priority in the backlog: its token is probably stored, or its
+    /// lock must stay held. When too many cleanups are stuck on a dead node, unmarked ones are
+    /// abandoned first.
     stored: Option<Arc<()>>,
 }
 
@@ -244,8 +244,8 @@ impl<'a> Pass<'a> {
     /// token is also known to be gone.
     async fn outlast_attempts(&self, owned: Owned<'_>) -> Result<bool, StoreError> {
         let mut repeated = pin!(self.repeat_release(owned));
-        // The attempt is still in flight. The store tells us which connection it has used only when
-        // it ends, so wait for that.
+        // The acquire attempt is still in flight. Wait for it to finish, because only then does the
+        // store report which connection was used.
         if self.traces.is_asking {
             return repeated.await.map(|()| true);
         }
@@ -336,9 +336,9 @@ impl<'a> Pass<'a> {
         Ok(Release::Missing)
     }
 
-    /// Returns whether `release`, an answer of the store, says that this cleanup's own token was
-    /// removed. The first such removal is logged and counted in the metrics, unless the token was
-    /// only waiting in the store's queue.
+    /// Returns whether the store's reply (`release`) confirms that this cleanup's token was
+    /// removed. The first removal is logged and recorded in the metrics, unless the token was only
+    /// in the store's wait queue.
     fn count_removal(&self, owned: Owned<'_>, release: Release) -> bool {
         let Cleanup { token_state, metrics, was_removed, .. } = self.cleanup;
         let is_removal = release.has_ended_lock() && *owned.token == token_state.token;

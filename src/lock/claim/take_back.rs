@@ -43,9 +43,9 @@ fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
     metrics.log().debug(key, format_args!("lock taken back: the future that acquires it is not polled"));
 }
 
-/// Searches the table at intervals for overdue claims, whose futures are no longer polled, and
-/// takes their tokens back. It runs as long as any request is acquiring a lock. All claims share
-/// this one timer, so acquiring a free lock does not pay for its own timer.
+/// Periodically scans the table for requests whose futures are no longer being polled, and releases
+/// any locks they may have acquired. The scan runs while any acquisition is in progress. All
+/// requests share this timer, so an uncontended acquisition needs no timer of its own.
 struct Supervisor {
     engine: Weak<Engine>,
     /// The metrics of the locker whose request started this supervisor. Overdue claims can belong
@@ -154,8 +154,8 @@ impl ProvisionalLocks {
         self.put_after_work(index, lock);
     }
 
-    /// Adds a lock whose work has ended, while the caller still has to wait before it releases it.
-    /// `max_hold` continues to count, because a task that the work spawned may still keep the lock.
+    /// Adds a lock whose work has finished but which the caller cannot release yet. The `max_hold`
+    /// timer keeps running, because a task spawned by the work may still be holding the lock.
     pub(crate) fn put_after_work(&self, index: usize, lock: KeptLock) {
         let mut state = self.0.state.lock();
         debug_assert!(state.locks[index].is_none(), "a call acquires each key once");
@@ -167,7 +167,8 @@ impl ProvisionalLocks {
         }
     }
 
-    /// If the locks are taken back, the background task runs `undo` before it releases them.
+    /// Registers `undo` to run just before the background task releases these locks, which happens
+    /// if the call's future stops being polled.
     pub(crate) fn undo_with(&self, undo: Undo) {
         let _earlier = self.0.state.lock().undo.replace(undo);
     }
@@ -274,8 +275,8 @@ impl Scheduled for Shared {
         let locks: Vec<_> = state.locks.iter_mut().filter_map(Option::take).collect();
         state.is_taken_back |= !locks.is_empty();
         state.is_scheduled = false;
-        // If no locks are left here, the call has just returned them to its caller. Its writes must
-        // then not be undone.
+        // An empty list means that the locks were just returned to the caller. In that case, the
+        // call's writes to the store must not be rolled back.
         let undo = state.undo.take().filter(|_| !locks.is_empty());
         drop(state);
         for lock in &locks {

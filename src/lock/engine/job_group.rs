@@ -1,8 +1,8 @@
-//! The limits that the scheduled jobs of one name share.
+//! Concurrency limits shared by all scheduled jobs with the same name.
 //!
-//! Jobs use the same connection as requests. If thousands sent their commands at the same tick, all
-//! commands would time out, including those of requests. Each name has its own limits, so that a
-//! single job does not wait behind the tenants of another name.
+//! Jobs share a connection with requests. If thousands of jobs sent commands at the same tick,
+//! every command on that connection would time out. The limits apply per name, so a job with many
+//! tenants does not delay unrelated jobs.
 
 use std::sync::Arc;
 
@@ -14,12 +14,13 @@ use super::limiter::{Expiry, Limiter, Permit, Priority};
 /// How many jobs with the same name may send commands concurrently. That keeps a nearby Redis busy,
 /// and a request waits behind only a few dozen commands.
 const MAX_SENDING: usize = 32;
-/// Additional permits for [`Priority::Urgent`]. Jobs that wait for a dead cluster node can hold all
-/// ordinary permits, and each run would then wait for a timeout before it starts and ends.
+/// Extra permits reserved for [`Priority::Urgent`]. Without them, jobs stuck on a dead cluster node
+/// could hold every permit, and other jobs could not start or finish a run until those commands
+/// timed out.
 const RESERVED: usize = 8;
-/// Of the jobs with the same name, this many may watch a held key, and this many may queue for one.
-/// Each of them sends a few commands a second outside the `MAX_SENDING` limit. The remaining jobs
-/// poll within that limit.
+/// The maximum number of jobs per name that may watch a held key. The same limit applies separately
+/// to jobs in the store's wait queues. Both kinds send a few commands per second that bypass
+/// `MAX_SENDING`. All other jobs poll, subject to `MAX_SENDING`.
 const MAX_WAITING_IN_STORE: usize = 16;
 
 pub(crate) struct JobGroup {
@@ -47,7 +48,8 @@ impl JobGroup {
         group
     }
 
-    /// The number of jobs. Each has one `Arc` of its group, and must not clone it.
+    /// The number of jobs in the group. This relies on each job holding exactly one `Arc` to the
+    /// group.
     pub(crate) fn size(self: &Arc<Self>) -> usize {
         Arc::strong_count(self)
     }

@@ -23,16 +23,16 @@ const SWEEP_AFTER: Duration = Duration::from_millis(20);
 /// With [`Expiry::WhenStuck`], a permit stops counting against the limit after this time. A shorter
 /// time would admit more and more jobs to a store that is slow because it is overloaded.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// A permit can expire after only this long if a job that started later returned its permit
-/// `OVERTAKEN_BY` times faster. That shows that the store is not overloaded: the slow job is
-/// waiting for a dead cluster node, or for the delay after a failover.
+/// A shorter permit expiry, used when a job that started later has returned its permit
+/// `OVERTAKEN_BY` times faster. In that case the store is not overloaded: the slow job is stuck on
+/// a dead cluster node, or is waiting out the delay after a failover.
 const OVERTAKEN_AFTER: Duration = Duration::from_millis(100);
 const OVERTAKEN_BY: u32 = 10;
 
 /// The order in which waiters get a permit. Waiters of equal priority get it in order of arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
-    /// The job holds locks or a permit to run, so other jobs wait for it.
+    /// The job already holds locks or a run permit, so delaying it would also block other jobs.
     Urgent,
     /// The job is due to run. Jobs that were last tried longest ago come first, so that a limit
     /// which is too small does not starve the same tenants every night.

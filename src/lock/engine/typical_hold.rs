@@ -1,4 +1,4 @@
-//! How long the locks of one name are usually held. `Retry-After` is estimated from it.
+//! Tracks the average hold time per lock name, which is used to estimate `Retry-After`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,8 +14,8 @@ impl TypicalHold {
         let nanos = u64::try_from(held_for.as_nanos()).unwrap_or(u64::MAX);
         let average = match self.0.load(Ordering::Relaxed) {
             0 => nanos,
-            // Each hold has a weight of an eighth. So the average follows a change within a few
-            // holds, and one slow hold does not dominate it.
+            // Weight each new sample by 1/8, so that the average adapts within a few samples but is
+            // not dominated by a single outlier.
             average => average - average / 8 + nanos / 8,
         };
         self.0.store(average.max(1), Ordering::Relaxed);

@@ -10,8 +10,8 @@ use super::{Hold, LossSignal};
 use crate::error::LostReason;
 
 impl Hold {
-    /// Whether a shutdown has to wait for this lock: its work has not ended, and its token may be
-    /// stored, even if the lock counts as lost.
+    /// Whether a shutdown must wait for this lock, because the work is still running and the token
+    /// may still be stored. This can be true even for a lost lock.
     pub(crate) fn delays_drain(&self) -> bool {
         self.has_shares() && self.claim.delays_drain()
     }

@@ -25,7 +25,8 @@ pub(crate) struct HeldSnapshot {
 }
 
 impl Hold {
-    /// Describes this lock's holder for the error of a request that is refused because of it.
+    /// Returns the holder details to include in the error when another request finds this lock
+    /// held.
     pub(crate) fn holder(&self) -> Holder {
         Holder::new(self.token().clone(), Some(self.remaining()))
     }

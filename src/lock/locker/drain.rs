@@ -12,8 +12,8 @@ use crate::telemetry::{Details, Event};
 
 /// If a drain takes longer than this, it logs which locks it waits for. Most requests end earlier.
 const LOG_AFTER: Duration = Duration::from_secs(1);
-/// A drain logs at most this many of the releases that it waits for. During an outage, thousands
-/// can wait for the same reason.
+/// The maximum number of pending releases that a drain logs. During an outage, thousands can be
+/// pending for the same reason.
 const MAX_LOGGED: usize = 5;
 /// After its timeout, a drain stops all work that still holds a lock, and repeats that at this
 /// interval. Once is not enough: a lock can be granted later, and a response stream cannot be
@@ -117,9 +117,8 @@ impl Locker {
         for hold in &running {
             hold.context().metrics.log().of_key(Event::UsedAfterDrain, hold.key());
         }
-        // If all locks were released in time, the report says that none is unfinished.
-        // `shutdown.tasks` is not read then: it briefly counts new requests that are about to be
-        // refused, and the report would show them as unfinished.
+        // Report zero unfinished locks if all were released in time. `shutdown.tasks` could
+        // overcount here, because it briefly includes new requests that are about to be rejected.
         ShutdownReport {
             unfinished: if has_ended { 0 } else { tasks.len() },
             stopped: asked.len() - running.len(),
@@ -142,9 +141,8 @@ impl Locker {
         let engine = &self.context.engine;
         engine.shutdown.tasks.close();
         engine.shutdown.closed.cancel();
-        // If all locks were released in time, the report says that none is unfinished.
-        // `shutdown.tasks` is not read then: it briefly counts new requests that are about to be
-        // refused, and the report would show them as unfinished.
+        // Report zero unfinished locks if all were released in time. `shutdown.tasks` could
+        // overcount here, because it briefly includes new requests that are about to be rejected.
         let unfinished = if self.refuse_and_wait(limit).await { 0 } else { engine.shutdown.tasks.len() };
         ShutdownReport { unfinished, stopped: 0 }
     }
@@ -174,8 +172,9 @@ impl ShutdownReport {
     /// How many locks are still held or not confirmed as released. If the process ends, they expire
     /// after their TTL.
     ///
-    /// A handler that continues without its client ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)) also counts if it
-    /// runs without a lock or would continue without it ([`OnLost::Notify`](crate::OnLost::Notify)).
+    /// The count includes handlers still running after their client disconnected
+    /// ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)), if they hold no lock or are
+    /// configured to continue after losing it ([`OnLost::Notify`](crate::OnLost::Notify)).
     pub fn unfinished(&self) -> usize {
         self.unfinished
     }

@@ -16,8 +16,9 @@ impl Locker {
     /// Runs a server until `signal` resolves, and then ends it and [drains](Self::drain) this locker. The
     /// [guide](crate::guide::layers#graceful-shutdown) shows it with SIGTERM.
     ///
-    /// `server` gets a future that resolves when it has to stop accepting connections. It returns the
-    /// running server, which should end when its last response is sent.
+    /// The `server` closure receives a future that resolves when the server must stop accepting
+    /// connections. The closure returns the server's future, which should complete once the last
+    /// response is sent.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -44,17 +45,18 @@ impl Locker {
     ///    released.
     /// 3. For another tenth of `limit`, the server sends its last responses.
     ///
-    /// So this returns at most 22 s after the signal if `limit` is 20 s. With a short `limit`, it can take
-    /// 0.5 s and two `command_timeout`s longer than that limit. A server that has not ended is dropped,
-    /// with a warning. On a route with two lock layers, a handler that ends just before `limit` can
-    /// still get 500.
+    /// For example, with a `limit` of 20 s, this returns at most 22 s after the shutdown signal. A
+    /// short `limit` can be exceeded by 0.5 s plus two `command_timeout`s. If the server is still
+    /// running by then, it is dropped and a warning is logged. On a route with two lock layers, a
+    /// handler that finishes just before `limit` can still result in HTTP 500.
     ///
     /// For two servers, call this once, and join them in `server`: the
     /// [guide](crate::guide::layers#graceful-shutdown) shows how.
     ///
     /// # Errors
     ///
-    /// The error of the server. If the server ends before the signal, this drains too, and then returns.
+    /// Returns the server's error, if any. If the server exits before the shutdown signal, the
+    /// locker is still drained before this returns.
     ///
     /// # Cancel safety
     ///
@@ -106,7 +108,8 @@ impl Future for StopSignal {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        // A loop with `select!` may poll this again after it has resolved, which the receiver forbids.
+        // A `select!` loop may poll this future after completion, but a completed oneshot receiver
+        // must not be polled again.
         if self.0.as_mut().is_some_and(|stop| Pin::new(stop).poll(cx).is_pending()) {
             return Poll::Pending;
         }

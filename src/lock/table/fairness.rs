@@ -1,31 +1,28 @@
 //! Prevents starvation of clients that do not use the store's queue of waiters: older versions of
 //! this crate, hand-written locks, and all processes if the store has no queue.
 //!
-//! Within one process, a lock is handed over without becoming free, and even a released lock is
-//! taken again before another process learns that it was free. So after 0.5 s without a free
-//! moment, this process releases the lock and does not ask for it until another client has had time
-//! to take it. This process cannot see whether such a client is waiting, so it also pauses if it is
-//! the only client.
+//! A busy process can monopolize a lock: local handovers never free it, and even a released lock is
+//! reacquired before other processes notice. After 0.5 s of continuous use, this process therefore
+//! releases the lock and backs off long enough for another client to acquire it. Such clients
+//! cannot be detected, so the pause happens even if none is waiting.
 
 use std::time::Duration;
 
 use crate::clock::Moment;
 use crate::store::queue::PassOn;
 
-/// A measured round trip to the store counts as at most this long. This process leaves a lock to
-/// others for two round trips plus `REACTION`, so on a slow link, without this limit, the lock
-/// would be free for longer than it is used.
+/// The cap on the measured round-trip time. A fairness pause lasts two round trips plus `REACTION`,
+/// so without this cap, a slow link would leave the lock idle for longer than it is in use.
 const SLOWEST: Duration = Duration::from_millis(250);
-/// The time that another process needs to react to a release, for its timers and threads. When this
-/// process pauses to let others take a lock, it waits this long plus two round trips.
+/// An allowance for timer and scheduling latency when another process reacts to a release. A
+/// fairness pause lasts this long plus two round trips.
 const REACTION: Duration = Duration::from_millis(5);
-/// For this time after it has acquired the lock, a process serves its own waiting requests, even if
-/// other processes have waited for longer. Passing the lock to another process takes two round
-/// trips, which would dominate short work.
+/// How long after acquiring a lock a process prefers its own waiters, even if other processes have
+/// waited longer. Passing the lock to another process takes two round trips, which would dominate
+/// short critical sections.
 const BATCH: Duration = Duration::from_millis(10);
-/// Reported to the store as the waiting time of this process's next request, when that request is
-/// to get the lock ahead of all other processes. No entry in the queue can have waited this long,
-/// because `max_wait` is at most 7 days.
+/// A sentinel wait time, sent to the store to give the next local request priority over all other
+/// processes. No real waiter can have waited this long, because `max_wait` is at most 7 days.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
 /// The number of currently unlocked keys for which the table remembers how long this process has
 /// been using them. Without that history, a client that sends requests back to back would never
@@ -48,13 +45,13 @@ impl TurnLimit {
     }
 }
 
-/// The outcome of the release that a hold sends when its work ends. Later retries by a cleanup are
+/// The outcome of the initial release command, sent when a lock's work ends. Background retries are
 /// not reported with this type.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReleaseAnswer {
     pub(crate) round_trip: Duration,
-    /// The store gave the lock to another process, or itself keeps the lock free briefly. So this
-    /// process need not pause for others.
+    /// Whether the store passed the lock to another process or is enforcing a fairness pause
+    /// itself. In both cases, this process does not need to pause.
     pub(crate) was_passed_on: bool,
 }
 
@@ -69,12 +66,12 @@ pub(super) struct Fairness {
     /// meaning while `turns` is 0.
     since: Moment,
     turns: u32,
-    /// The shortest round trip to the store while this process has had the lock, in microseconds.
-    /// It estimates how quickly another process can react. Slower commands only show stalls.
+    /// The shortest round trip to the store while this process has held the lock, in microseconds.
+    /// Used to estimate how quickly another process can react. The minimum filters out temporary
+    /// stalls.
     round_trip: u32,
-    /// If this process does not take the lock again before this time, other processes have had a
-    /// fair chance to take it. The time for which it has kept the lock to itself then starts from
-    /// zero.
+    /// If this process leaves the lock alone until this time, other processes have had a fair
+    /// chance to acquire it, and the period of continuous use is reset.
     chance_until: Moment,
     pause_until: Moment,
 }
@@ -127,9 +124,9 @@ impl Fairness {
         }
     }
 
-    /// Returns the parameters of a release, from which the store decides whether another process
-    /// gets the lock next, and when to leave the lock free briefly. `next` is the arrival time of
-    /// the first request of this process that waits for the lock, if there is one.
+    /// Builds the release parameters that the store uses to decide whether another process gets the
+    /// lock next, and when to insert a fairness pause. `next` is the arrival time of the first
+    /// local waiter, if any.
     pub(super) fn pass_on(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> PassOn {
         let next_waited = match next {
             Some(_) if self.began.is_some_and(|began| now.since(began) < BATCH) => FOREVER,
@@ -155,8 +152,8 @@ impl Fairness {
     }
 }
 
-/// Remembers for keys that have just become unused how long this process has held them. It has a
-/// fixed number of slots, which the hash of a key selects.
+/// A fixed-size cache, indexed by key hash, that remembers how long this process had been holding
+/// each recently released key.
 pub(super) struct Recent(Box<[Slot; SLOTS]>);
 
 #[derive(Clone, Copy, Default)]

@@ -38,8 +38,8 @@ pub(crate) enum Handover {
 }
 
 impl<H> KeyQueue<H> {
-    /// Chooses the waiter that gets the lock of the claim at `index`: the first one whose
-    /// `max_wait` has not passed.
+    /// Chooses which waiter receives the lock from the holder at `index`: the first waiter whose
+    /// `max_wait` has not elapsed.
     pub(super) fn choose_receiver(
         &mut self,
         index: usize,
@@ -47,9 +47,8 @@ impl<H> KeyQueue<H> {
         now: Moment,
     ) -> Option<Box<Recipient>> {
         let wants = self.claims[index].wants;
-        // A place (permit) of an `at_most` semaphore is never handed over. Its holder does not
-        // block the next waiter, which sends attempts of its own, and may have acquired another
-        // place by now.
+        // Semaphore permits are never handed over. A permit holder does not block the next waiter,
+        // so that waiter sends its own attempts and may already have acquired another permit.
         if wants.has_limit() || self.claims.len() == 1 {
             return None;
         }
@@ -58,9 +57,9 @@ impl<H> KeyQueue<H> {
             wait.is_admitted && now < wait.options.give_up && claim.is_polled(now)
         };
         let next = self.claims.iter().position(is_ready)?;
-        // No handover if it would skip an earlier request whose future is overdue for a poll. The
-        // holder's own work may have kept that future from being polled, so the lock is released
-        // instead, which gives the earlier request a chance.
+        // Skip the handover if it would bypass an earlier request whose future has not been polled
+        // in time. The holder's own work may have starved that future, so release the lock normally
+        // to give the earlier request a chance.
         if self.is_behind_overdue(next, now) {
             return None;
         }
@@ -79,8 +78,8 @@ impl<H> KeyQueue<H> {
         Some(Box::new(Recipient { id, token: claim.token_state.token.clone(), options }))
     }
 
-    /// Tells a waiting request whether the previous holder in this process has passed its lock on
-    /// to it. If not, the request asks the store itself next.
+    /// Delivers the result of a handover to the receiving request. If the handover failed, the
+    /// request next sends its own acquire attempt.
     pub(super) fn receive(&mut self, index: usize, result: Handover, update: &mut Update<'_>) {
         let claim = &mut self.claims[index];
         debug_assert_eq!(claim.phase, Phase::Receiving, "a hand-over has one result");
@@ -95,8 +94,8 @@ impl<H> KeyQueue<H> {
         if result != Handover::Unanswered {
             update.deferred().token_states.extend(claim.token_state.hand_over_answered());
         }
-        // Record that the lock is held. Otherwise a new request with no `max_wait` would ask the
-        // store itself, and could get the lock before this waiting one.
+        // Record that the lock is held. Without this, a new request with a zero `max_wait` would
+        // send its own attempt and could overtake this waiter.
         wait.set_refusal(Some(held_in_this_process()), update);
     }
 }

@@ -10,9 +10,8 @@ use crate::key::LockKey;
 /// keys collide.
 static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// A key of the table, with its hash. Two values are equal if they belong to the same lock key,
-/// even if they have different `at_most` limits or name different places. So all claims on one lock
-/// key share one queue.
+/// A lock key with its precomputed hash. Equality ignores `at_most` limits and permit numbers, so
+/// all requests for the same lock key share one queue.
 #[derive(Clone, Debug, Eq)]
 pub(super) struct TableKey {
     pub(super) hash: u64,

@@ -17,9 +17,8 @@ use crate::store::OwnerToken;
 pub(crate) struct WaitingSnapshot {
     pub(crate) options: AcquireOptions,
     pub(crate) key: LockKey,
-    /// The request's position among the requests of this process that wait for the same lock,
-    /// from 1. It is 0 if the request itself asks the store, or if the lock is being handed over to
-    /// it.
+    /// The request's 1-based position among local waiters for the same lock. 0 means that the
+    /// request is currently trying to acquire the lock, or is receiving it through a handover.
     pub(crate) position: usize,
     /// How many attempts of this request the store has refused.
     pub(crate) refusals: u32,
@@ -30,9 +29,8 @@ impl<H> Table<H> {
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // An inspection returns a place (permit) of a semaphore only by the name under which it is
-        // stored. That name does not lead back to the lock key under which the table has the claim.
-        // For such a `place`, the claims of all keys are searched for the token.
+        // Inspection identifies a semaphore permit only by its stored key name, which cannot be
+        // mapped back to a table key. In that case, search every queue for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.token_state.token == *token)?.holder.clone()
@@ -58,7 +56,8 @@ impl<H> Table<H> {
             .collect()
     }
 
-    /// The lock's name and the key of each claim whose request has ended, and whose token is still being removed.
+    /// Returns the lock name and key of each finished request whose token is still being removed
+    /// from the store.
     pub(crate) fn detached(&self) -> Vec<(&'static str, LockKey)> {
         let mut detached = Vec::new();
         for (key, queue) in &self.state.lock().queues {

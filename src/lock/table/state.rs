@@ -18,7 +18,8 @@ use crate::store::Holder;
 pub(super) struct ClaimState<H> {
     /// Distinguishes this entry from the other entries for the same key.
     pub(super) number: Sequence,
-    /// When the request ended, and left the removal of the token to the background task.
+    /// The sequence number at which the request ended, leaving its token to be removed in the
+    /// background.
     pub(super) detached_at: Option<Sequence>,
     pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
@@ -47,8 +48,8 @@ pub(super) enum Phase {
     /// over to it.
     Asking,
     Holding,
-    /// The work has ended, and the release is due or in flight. With `pauses`, this process then
-    /// leaves the lock to others briefly.
+    /// The work has finished, and the release is pending or in flight. If `pauses` is set, this
+    /// process then backs off briefly so that other processes can acquire the lock.
     Releasing {
         pauses: bool,
     },
@@ -59,8 +60,8 @@ pub(super) enum Phase {
     Lingering,
 }
 
-/// Which places (permits) of a key would satisfy a claim. A key with an `at_most` limit is a
-/// semaphore with several places, and an ordinary key has one.
+/// Which of a key's semaphore permits (*places*) a request will accept. A key with an `at_most`
+/// limit has several permits, and an ordinary key has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
     /// The request wants this one numbered place (permit) of a semaphore. An ordinary lock without
@@ -73,19 +74,18 @@ pub(super) enum Places {
 /// The state of a request that is still acquiring its lock.
 pub(super) struct WaitState {
     pub(super) options: AcquireOptions,
-    /// When the request got its current token. It waits for the tokens of all requests that had
-    /// ended before then to be removed.
+    /// The sequence number at which the request got its current token. If other requests ended
+    /// before that point, this request waits until their tokens are removed.
     pub(super) token_since: Sequence,
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
-    /// If the request has not asked the table for its next step by this time, the claim is overdue:
-    /// its future counts as no longer polled, see [`GRACE`]. While the claim is `Receiving`, this
-    /// is instead the time at which the handover to it counts as unanswered.
+    /// The deadline for the request's next step. After this time, its future is assumed to be no
+    /// longer polled, see [`GRACE`]. In the `Receiving` phase, this is the deadline for the
+    /// handover's reply instead.
     pub(super) overdue_at: Moment,
-    /// Why the lock was last found to be unavailable: the error of this claim's last attempt, or
-    /// the error inherited from the claim that asked before it. The table also sets a "held in this
-    /// process" error here after a release or a handover, so that new requests do not go ahead of
-    /// this one.
+    /// The most recent reason why the lock was unavailable: the error from this request's last
+    /// attempt, or one inherited from the request ahead. After a release or handover, the table
+    /// also stores a "held in this process" error here, so that new requests cannot jump the queue.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
     /// This process may have released the lock since the last attempt was sent, so `refusal` may no
@@ -96,16 +96,15 @@ pub(super) struct WaitState {
     pub(super) handed_over_at: Option<Moment>,
     /// Wakes the task of the request. Set while that task waits.
     pub(super) waker: Option<Arc<Notify>>,
-    /// The request waits until the token of an earlier one is removed (rule 3), so each claim that
-    /// leaves has to wake it.
+    /// Whether this request is waiting for an earlier request's token to be removed (rule 3 in
+    /// `mod.rs`). If so, it must be woken whenever a claim leaves the queue.
     pub(super) awaits_predecessor: bool,
-    /// This request has already paused once, so that earlier requests whose futures are overdue
-    /// could run first. If they are still overdue after the pause, this request asks the store
-    /// before them (rule 4).
+    /// Whether this request has already yielded once to earlier requests whose futures are not
+    /// being polled. If they are still stalled afterwards, this request overtakes them (rule 4 in
+    /// `mod.rs`).
     pub(super) has_yielded: bool,
-    /// For a key with a limit: the subscriptions to changes of its places, inherited from the
-    /// previous claim when that one got a place. If the store refuses this claim, it uses them
-    /// instead of subscribing again.
+    /// For a semaphore, the key-change subscriptions inherited from the previous request when it
+    /// acquired a permit. If this request has to wait, it reuses them instead of subscribing again.
     pub(super) wakeups: Option<Wakeups>,
 }
 
@@ -228,9 +227,9 @@ impl<H> ClaimState<H> {
             }
     }
 
-    /// Whether this claim is asking the store for one of `places`, is still polled, and has a good
-    /// chance to get it. The chance is good if the claim has not been refused, or if it found the
-    /// lock held and this process may have released the lock since.
+    /// Whether this request is actively trying to acquire one of the permits in `places`, and is
+    /// likely to succeed. Success is likely if the store has not refused the request, or if this
+    /// process may have released the lock since the request found it held.
     pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {
         self.phase == Phase::Asking
             && self.competes_for(places)
@@ -238,15 +237,14 @@ impl<H> ClaimState<H> {
             && self.wait.as_ref().is_some_and(|wait| wait.current_refusal().is_none())
     }
 
-    /// Ends the claim's wait behind others, and wakes its task. That task then asks the store, or
-    /// takes the lock if it was handed over.
+    /// Gives this request its turn and wakes its task, which then sends an acquire attempt or
+    /// accepts a handed-over lock.
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // A claim that is overdue stops blocking others, so its deadline is never moved to a
-            // later time here. If each claim got a new `GRACE` when its turn came, many futures
-            // that are no longer polled would block the key for one second each, one after the
-            // other.
+            // Never extend the deadline here, because a stalled request blocks others until its
+            // deadline passes. If each request got a fresh `GRACE` on its turn, a series of
+            // unpolled futures would block the key for one second each.
             wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
             wait.wake(update);
         }
@@ -261,8 +259,8 @@ impl<H> ClaimState<H> {
 }
 
 impl WaitState {
-    /// Notes that the request is expected to ask the table for its next step by `moment`. If it has
-    /// not done so `GRACE` after that, the claim is overdue.
+    /// Records that the request should take its next step by `moment`. The request becomes overdue
+    /// if it is late by `GRACE`.
     pub(super) fn steps_by(&mut self, moment: Moment) {
         self.overdue_at = moment + GRACE;
     }

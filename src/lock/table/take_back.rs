@@ -24,8 +24,8 @@ use super::token_state::{Disposal, TokenState};
 use super::{ClaimId, State, Table, Update};
 use crate::clock::Moment;
 
-/// The shortest time between two searches for overdue claims. Each search reads all keys of the
-/// table, so claims that become overdue shortly after each other are left to a single search.
+/// The minimum interval between scans for requests that are no longer being polled. Each scan
+/// visits every key in the table, so requests that stall close together are handled in one scan.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// A token that the store may have, and that no request uses. The caller has to start its cleanup.
@@ -38,7 +38,8 @@ pub(crate) struct Abandoned {
     pub(crate) wants_any_place: bool,
 }
 
-/// What is left to do outside the mutex when a request has given its token up.
+/// Follow-up work for the caller to do outside the table's mutex after a request abandons its
+/// token.
 #[derive(Default)]
 #[must_use]
 pub(crate) struct Left {
@@ -80,8 +81,8 @@ impl<H> Table<H> {
         left.unwrap_or_default()
     }
 
-    /// Tells a request the result of the command that was to hand a lock over to it. If the request
-    /// was dropped meanwhile, this ends its claim.
+    /// Delivers the result of a handover command to the receiving request. If that request has been
+    /// dropped, ends its claim.
     pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> Left {
         let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             // The result of a handover can be so late that the receiving request has continued
@@ -130,10 +131,10 @@ impl<H> Table<H> {
             .unwrap_or_else(|| (Next::of(Step::TakenBack), Left::default()))
     }
 
-    /// Finds the claims whose futures are no longer polled, and wakes the waiters that these claims
-    /// have blocked. Returns the tokens that it has taken from such claims because they may hold a
-    /// lock: the caller has to start their cleanups. Also returns when to call this again, or
-    /// `None` if no request is acquiring a lock.
+    /// Finds requests whose futures are no longer being polled, and wakes the waiters blocked
+    /// behind them. Takes back and returns any of their tokens that may hold a lock; the caller
+    /// must start a cleanup for each. Also returns the time of the next scan, or `None` if no
+    /// acquisition is in progress.
     ///
     /// If the locker `is_draining`, the drain stops waiting for overdue claims that cannot have a
     /// lock.
@@ -151,12 +152,12 @@ impl<H> Table<H> {
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut taken_back = Vec::new();
-        // The next search is due after `GRACE` at the latest. A request that enters the table after
-        // this search schedules no search of its own, and can be overdue after that time.
+        // Scan again within `GRACE`. Requests added after this scan do not schedule their own, and
+        // can become overdue that soon.
         let mut next = now + GRACE;
         for (key, queue) in queues {
-            // The loop runs backwards, so that it is not disturbed when it removes a claim or
-            // appends an entry.
+            // Iterate backwards, so that removing or appending an entry does not shift the indexes
+            // still to be visited.
             for index in (0..queue.claims.len()).rev() {
                 let claim = &queue.claims[index];
                 let Some(wait) = &claim.wait else { continue };
@@ -217,8 +218,8 @@ impl<H> KeyQueue<H> {
             return Left::default();
         };
         if claim.phase == Phase::Receiving {
-            // A handover to this claim has no result in time, because the future that sends it is
-            // no longer polled. Treat it as unanswered.
+            // The handover to this request timed out because the previous holder's future is no
+            // longer being polled. Treat the command as unanswered.
             let id = claim.id(key);
             self.receive(index, Handover::Unanswered, update);
             let request_was_dropped = self.claims[index].detached_at.is_some();
@@ -259,9 +260,9 @@ impl<H> KeyQueue<H> {
         }
     }
 
-    /// Called when a request ends or continues with a new token while a cleanup of its old token is
-    /// already running. The request's last attempt may only now have stored that token again. This
-    /// makes the next request for the key wait until the cleanup has sent one more release.
+    /// Makes the next request for the key wait until a running cleanup has sent one more release.
+    /// Called when a request ends or restarts while its old token is already being cleaned up,
+    /// because the request's last attempt may have just stored that token again.
     fn await_cleanup_again(&mut self, index: usize) {
         let token_state = Arc::clone(&self.claims[index].token_state);
         for entry in &mut self.claims {
@@ -277,8 +278,8 @@ impl<H> ClaimState<H> {
         Abandoned { id, token_state: Arc::clone(&self.token_state), wants_any_place: self.wants.has_limit() }
     }
 
-    /// The id that finds this claim in the table. It names the key that the claim wants, so it does
-    /// not fit a claim that has been granted a place (permit) of a semaphore.
+    /// Builds this claim's table id from the key originally requested. Not suitable once a
+    /// semaphore permit has been granted, because the id must then contain that permit's key.
     fn id(&self, key: &TableKey) -> ClaimId {
         ClaimId { key: TableKey { hash: key.hash, key: self.wants.key(&key.key) }, number: self.number }
     }

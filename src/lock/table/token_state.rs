@@ -4,7 +4,8 @@
 //! to remove. All three share this state, so a reply that a request receives after its token was
 //! taken back still reaches the cleanup.
 //!
-//! The table locks this mutex inside its own. Nothing else is locked while this one is held.
+//! Lock order: the table's mutex first, then the token state's mutex. No other mutex is locked
+//! while the latter is held.
 
 use std::sync::Arc;
 
@@ -32,8 +33,8 @@ struct State {
     attempt_ended: Option<Arc<Notify>>,
 }
 
-/// The ways in which the store may have a token, or may still get it. A cleanup has to deal with
-/// each.
+/// Tracks every way in which a token may be in the store, or may still be written to it. A cleanup
+/// must handle all of them.
 #[derive(Clone, Default)]
 pub(crate) struct Traces {
     /// An attempt is in progress: its future exists, and may send its command at any later poll.
@@ -43,8 +44,8 @@ pub(crate) struct Traces {
     /// The token may have an entry in the store's queue of waiters, so a release may pass the lock
     /// on to it.
     pub(crate) is_queued: bool,
-    /// The latest time at which the token expires in the store, given all commands that have stored
-    /// or extended it. Empty if there was none, or if the token is known to be gone.
+    /// An upper bound on when the token expires in the store, based on every command that stored or
+    /// renewed it. Empty if the token was never stored or is known to be gone.
     pub(crate) stored_until: OptionalMoment,
     /// The previous holder, if its command to hand the lock over to this token has no reply yet.
     /// That command can still succeed as long as the key contains the previous holder's token.
@@ -92,8 +93,8 @@ pub(super) enum Disposal {
 }
 
 impl Traces {
-    /// Whether the store is assumed to have a lock with this token: an attempt was granted, or a
-    /// handover to the token has begun, and the lock is not known to be gone since.
+    /// Whether the token is assumed to be stored. True from a successful attempt or the start of a
+    /// handover until the token is known to be gone.
     pub(crate) fn is_stored(&self) -> bool {
         self.stored_until.get().is_some()
     }
@@ -129,8 +130,9 @@ impl TokenState {
         self.state.lock().traces.user != User::Request
     }
 
-    /// Notes an attempt before it is sent, and returns whether the token may hold the lock already.
-    /// `None` if the token was taken back: its cleanup would not know of this attempt.
+    /// Records an attempt before it is sent, and returns whether the token may already hold the
+    /// lock. Returns `None` if the token was taken back. The attempt must then not be sent, because
+    /// the token's cleanup would miss it.
     pub(crate) fn begin_attempt(&self) -> Option<bool> {
         let traces = &mut self.state.lock().traces;
         if traces.user != User::Request {
@@ -224,8 +226,9 @@ impl TokenState {
         }
     }
 
-    /// Tells a cleanup whether the token may hold the lock, be in the queue, or still arrive. If an
-    /// attempt is still in flight, this also returns a `Notify` that fires when it ends.
+    /// Returns a snapshot of what the cleanup must remove: a held lock, a wait queue entry, or the
+    /// effect of a delayed command. If an attempt is still in flight, also returns a `Notify` that
+    /// fires when the attempt ends.
     pub(crate) fn traces_to_remove(&self) -> (Traces, Option<Arc<Notify>>) {
         let mut state = self.state.lock();
         let attempt_ended =
@@ -236,9 +239,10 @@ impl TokenState {
     /// Marks the cleanup of this token as finished. `removed` is what was known about the token
     /// when the cleanup began its last pass.
     ///
-    /// Returns `false`, and the cleanup has to try again, if an attempt to acquire the lock was in
-    /// flight then and has ended since: that attempt may have stored the token after the release.
-    /// If the attempt is still in flight, the request starts a new cleanup later, if one is needed.
+    /// Returns `false` if an acquire attempt was in flight at the start of that pass and has since
+    /// ended. The cleanup must then run again, because the attempt may have stored the token after
+    /// the release. If the attempt is still in flight, the request starts a new cleanup later if
+    /// needed.
     pub(crate) fn end_cleanup(&self, removed: &Traces) -> bool {
         let mut state = self.state.lock();
         let is_asking = state.traces.is_asking;
@@ -254,14 +258,14 @@ impl TokenState {
         self.state.lock().task.is_some()
     }
 
-    /// Makes a drain wait for this token again, if it has stopped doing so. It may have stopped
-    /// when the lock was lost, or while the request's future was not polled.
+    /// Ensures that a drain waits for this token. The token may have been deregistered when the
+    /// lock was lost, or while the request's future was not being polled.
     pub(crate) fn ensure_task(&self, task: impl FnOnce() -> TaskTrackerToken) {
         self.state.lock().task.get_or_insert_with(task);
     }
 
-    /// A drain stops waiting for this token when the result is dropped. That wakes the drain, so it
-    /// must not happen inside the table's mutex.
+    /// Takes the tracker token that keeps a drain waiting. Dropping the returned value can wake the
+    /// drain, so drop it outside the table's mutex.
     pub(crate) fn take_task(&self) -> Option<TaskTrackerToken> {
         self.state.lock().task.take()
     }

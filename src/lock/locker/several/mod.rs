@@ -42,9 +42,9 @@ const MIN_ONE_BY_ONE: Duration = Duration::from_millis(100);
 /// After `max_wait`, a call tries its remaining keys in concurrent batches of this size. Smaller
 /// batches would need more round trips, and larger ones would flood the store with commands.
 const BATCH: usize = 128;
-/// If a call has waited this long for a key with a limit, it releases the keys that sort after that
-/// one, to end a possible deadlock. It does so earlier if half of its remaining time has passed.
-/// Most waits are shorter, and keep their keys.
+/// How long a call waits for a semaphore before breaking a possible deadlock by releasing the keys
+/// that sort after that semaphore. The timeout is capped at half of the call's remaining time. Most
+/// waits finish sooner, so no keys are released.
 const OUT_OF_ORDER: Duration = Duration::from_secs(1);
 
 /// The state of one pass in which a call acquires all its keys. The keys are addressed by their
@@ -60,7 +60,7 @@ struct Several<'a> {
 
 struct Key<'a> {
     prefixed: LockKey,
-    /// The key as the caller knows it, for errors.
+    /// The key as the caller passed it, for use in errors.
     given: &'a LockKey,
 }
 
@@ -94,9 +94,9 @@ pub(super) async fn acquire_all(
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,
             Ok(Err(Refused { index, error })) => {
-                // The call failed, so it releases the locks that it acquired, and waits for that,
-                // so that the next call finds them free. If the store itself failed, they are
-                // released in the background instead.
+                // On failure, release the locks acquired so far and await the releases, so that the
+                // next call finds the locks free. After a store error, release them in the
+                // background instead.
                 if !matches!(error, AcquireError::Store(_)) {
                     release(locks.take(0..=keys.len())).await;
                 }
@@ -199,7 +199,7 @@ impl Several<'_> {
         !self.time_left().is_zero()
     }
 
-    /// The indexes of the wanted keys whose locks the call does not have.
+    /// Returns the indexes of the keys that match `is_wanted` and have not been acquired yet.
     fn missing(&self, is_wanted: impl Fn(&LockKey) -> bool) -> Vec<usize> {
         let is_missing = |index: &usize| !self.locks.has(*index) && is_wanted(&self.keys[*index].prefixed);
         (0..self.keys.len()).filter(is_missing).collect()
@@ -226,9 +226,9 @@ impl Several<'_> {
         index - before..index + self.keys[index..].iter().take_while(is_in_group).count()
     }
 
-    /// Acquires one key, with the other keys of the same semaphore (rule 2). If that takes long,
-    /// this releases the keys that sort after it, so that two calls cannot block each other (rule
-    /// 4).
+    /// Acquires the key at `index`, together with any other keys of the same semaphore (rule 2 in
+    /// the module docs). If the wait is long, releases the keys that sort later to break a possible
+    /// deadlock (rule 4).
     async fn wait_for(&self, index: usize) -> Result<(), Refused> {
         let group = self.group_of(index);
         let later = group.end..self.keys.len();
@@ -280,7 +280,7 @@ impl Several<'_> {
     }
 }
 
-/// Whether waiting can help after a single attempt has failed.
+/// Whether `error` is temporary, so that waiting and retrying could succeed.
 fn may_pass(error: &AcquireError) -> bool {
     error.is_busy() || matches!(error, AcquireError::Store(error) if error.kind().is_transient())
 }

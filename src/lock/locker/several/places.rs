@@ -20,8 +20,8 @@ use crate::lock::engine::LockContext;
 use crate::lock::hold::HeldLock;
 use crate::lock::table::STEP_EVERY;
 
-/// The places (permits) of a semaphore are numbered from 1. This extra number names a lock that a
-/// call holds while it waits for several places. It protects no work.
+/// The permit number reserved for the gate lock; real semaphore permits are numbered from 1. A call
+/// holds the gate while waiting for several permits, only to prevent deadlocks.
 const GATE: u8 = 0;
 
 impl Several<'_> {
@@ -39,17 +39,17 @@ impl Several<'_> {
                 result = self.acquire_behind_gate(&group) => result.map(|()| true)?,
                 never = check_at_intervals(&gate) => match never {},
             };
-            // Check that the gate lock was still held when it is released. If Redis loses its data,
-            // the call can acquire the remaining places before it is notified that its other locks
-            // are gone.
+            // Release the gate lock, and use the result to verify that it was still held. If Redis
+            // loses its data, the call can acquire the remaining permits before learning that its
+            // earlier locks are gone.
             if has_all
                 && let Some(gate) = self.locks.take([gate_index]).pop()
                 && !matches!(gate.release().await, Err(LockError::Lost(_)))
             {
                 return Ok(());
             }
-            // The store has lost the gate, and probably the places. Another call may hold the gate
-            // now, so this one releases these locks and waits for the gate again.
+            // The store has lost the gate lock, and probably the semaphore permits too. Another
+            // call may hold the gate now, so release the permits and the gate, and start over.
             release(self.locks.take(group.iter().copied().chain([gate_index]))).await;
         }
         Ok(())
@@ -85,8 +85,9 @@ impl Several<'_> {
                 self.locks.put(gate_index, lock);
                 Ok(Some(held))
             }
-            // `max_wait` has passed, or too many calls wait for the gate. The last attempt succeeds
-            // if the places are free, and otherwise its error names a place instead of the gate.
+            // `max_wait` has elapsed, or too many calls are waiting for the gate lock. Try the
+            // permits one last time: they may be free, and if not, the error names a requested
+            // permit instead of the internal gate.
             Err(error) if error.is_busy() => try_once().await,
             Err(error) => Err(Refused { index: group[0], error }),
         }
@@ -107,10 +108,10 @@ impl Several<'_> {
         self.acquire_each(&limited, self.options).await
     }
 
-    /// Lets earlier requests go first, by queueing behind them for any place (permit) of the
-    /// semaphore. The call keeps that place if it is one of `named`. Specific places have separate
-    /// queues, so without this step the call would overtake those requests. The step is skipped if
-    /// no request waits, because a later request could take a place that becomes free meanwhile.
+    /// Lets earlier requests go first by joining the semaphore's general wait queue. The resulting
+    /// permit is kept if it is in `named`. Specific permits have separate queues, so without this
+    /// step the call would overtake earlier requests. The step is skipped if no request is waiting,
+    /// because a later request could take a freed permit in the meantime.
     async fn let_earlier_requests_pass(&self, named: &[usize]) -> Result<(), Refused> {
         let mut wholes = named.iter().map(|index| self.keys[*index].prefixed.whole());
         let Some(limited) = wholes.find(|whole| whole.has_limit()) else { return Ok(()) };
@@ -122,8 +123,8 @@ impl Several<'_> {
                 Some(index) => self.locks.put(*index, lock),
                 None => release(vec![lock]).await,
             },
-            // Ignore this error. The call tries the specific places next, and an error from there
-            // names a key that the caller listed.
+            // Ignore this error. The specific permits are tried next, and if that fails, the error
+            // will name a key that the caller passed in.
             Err(error) if error.is_busy() => {}
             Err(error) => return Err(Refused { index: named[0], error }),
         }
