@@ -12,8 +12,8 @@ use std::fmt;
 pub enum KeyError {
     /// The key, or a part of it, is missing or empty: 400.
     Missing,
-    /// The request lacks a part of the key, has it twice, or has an invalid value, such as letters instead of a number:
-    /// 400.
+    /// A part of the key is missing from the request, duplicated or invalid (such as letters
+    /// instead of a number): HTTP 400.
     Invalid(Cow<'static, str>),
     /// The request reached the lock without a matched route: 404.
     NoRoute,

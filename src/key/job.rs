@@ -1,5 +1,5 @@
-//! The keys of scheduled jobs. Those that begin with `job::` have an empty part, which no key from
-//! `lock_key!` can have.
+//! The keys of scheduled jobs. The `job::` prefix contains an empty part, which `lock_key!`
+//! rejects, so it cannot collide with keys built by that macro.
 //!
 //! | | a job with a name | a job with a key |
 //! |---|---|---|

@@ -21,7 +21,7 @@ pub(super) const MAX_LEN: usize = 256;
 /// The length of a SHA-256 digest in hexadecimal.
 const DIGEST_LEN: usize = 64;
 
-/// The first [`MAX_LEN`] bytes of `text`, `#` and its digest.
+/// Shortens `text` to its first [`MAX_LEN`] bytes, followed by `#` and a digest of the whole text.
 pub(super) fn shortened(text: &[u8]) -> Result<Box<[u8]>, KeyError> {
     spend(text.len())?;
     Ok([&text[..MAX_LEN], b"#", digest(text).as_bytes()].concat().into())
@@ -52,7 +52,8 @@ pub(super) fn warn_of_shortening(length: usize) {
     }
 }
 
-/// The escaped parts of a shortened key. Only [`LockKey::join`](super::LockKey::join) needs them.
+/// The full escaped text of a key before it was shortened. Only
+/// [`LockKey::join`](super::LockKey::join) needs this text.
 pub(super) struct WholeText(pub(super) Box<[u8]>);
 
 /// A shortened key always keeps its full text up to this length, because such a text needs only
@@ -62,12 +63,12 @@ const ALWAYS_KEPT: usize = 1024;
 /// whose text does not fit cannot be joined with other keys. The size equals the default of
 /// `max_buffered`, the other memory budget that clients can fill.
 const MAX_KEPT: usize = 64 * 1024 * 1024;
-/// The lower budget for keys built in a key function: they keep their full text only while all kept
-/// texts total at most this size, the default size limit of a request body. Such keys are rarely
-/// joined. Without this limit, clients could fill the whole budget with them and leave no room for
-/// keys that have to be joined.
+/// A lower memory budget for keys built in a key function, equal to the default request body limit.
+/// These keys are rarely joined, so they retain their full text only while the process-wide total
+/// is within this budget. This stops clients from using up the memory needed by keys that do have
+/// to be joined.
 const MAX_KEPT_BY_KEY_FUNCTIONS: usize = 2 * 1024 * 1024;
-/// The total size of the texts over [`ALWAYS_KEPT`] bytes that exist now.
+/// The current total size of all retained key texts longer than [`ALWAYS_KEPT`] bytes.
 static KEPT: AtomicUsize = AtomicUsize::new(0);
 
 tokio::task_local! {
@@ -121,8 +122,8 @@ tokio::task_local! {
 /// Runs `work`, and limits the long keys that it builds: up to `keys` of any length, or any number
 /// that together have at most [`MAX_HASHED`] bytes.
 ///
-/// Returns `None` if `work` exceeded the limit. Its output is dropped then: it may have ignored the
-/// errors, and the request would run with some of its locks missing.
+/// Returns `None` if `work` exceeded the limit. The output is discarded because `work` may have
+/// ignored the key errors, which would let the request run without some of its locks.
 pub(crate) fn with_allowance<F: Future>(keys: usize, work: F) -> impl Future<Output = Option<F::Output>> {
     let allowance = Allowance { keys: Some(keys), bytes: Some(MAX_HASHED) };
     let work = async {
@@ -132,7 +133,8 @@ pub(crate) fn with_allowance<F: Future>(keys: usize, work: F) -> impl Future<Out
     ALLOWANCE.scope(Cell::new(allowance), KEEP_UP_TO.scope(MAX_KEPT_BY_KEY_FUNCTIONS, work))
 }
 
-/// Fails if this task has used up its allowance. Call it before a long part is copied.
+/// Fails if this task has exhausted its allowance for long keys. Call this before copying a long
+/// key part.
 pub(super) fn check_allowance() -> Result<(), KeyError> {
     match ALLOWANCE.try_with(Cell::get) {
         Ok(Allowance { keys: None, bytes: None }) => {

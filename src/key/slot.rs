@@ -17,8 +17,8 @@ pub(crate) fn companion_key(head: &[u8], key: &[u8]) -> Vec<u8> {
         return name;
     }
     let wanted = slot(key);
-    // The name built above hashes to the wrong slot, so use as the hash tag a number that hashes to
-    // the right one. The precomputed number works unless `head` contains a brace, in which case
+    // The name built above hashes to the wrong slot. Fall back to a numeric hash tag that maps to
+    // the right slot. The precomputed number works unless `head` contains a brace, in which case
     // other numbers are tried. The final `}` keeps this name distinct from the names built above.
     let numbered = |number: u32| [head, format!("{{{number}}}").as_bytes(), key, b"}"].concat();
     let known = number_in(usize::from(wanted));
@@ -30,8 +30,8 @@ pub(super) fn number_in(slot: usize) -> u32 {
     NUMBERS[slot]
 }
 
-/// For each slot, the lowest number that Redis hashes to it. The table is built once: a search for
-/// each key would take milliseconds, and clients may choose keys that need one.
+/// For each slot, the lowest number that Redis hashes to it. The table is built once, because
+/// searching on demand takes milliseconds per key, and clients could trigger such searches at will.
 static NUMBERS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let mut numbers = vec![None; usize::from(SLOTS)];
     let mut missing = numbers.len();
@@ -112,8 +112,8 @@ mod tests {
         }
     }
 
-    /// Finding a name in the right slot can take thousands of attempts. They must not hash the key
-    /// itself, because a client chooses the key and can make it long.
+    /// Finding a name in the right slot can take thousands of attempts. These attempts must not
+    /// hash the key itself, because a client chooses the key and can make it long.
     #[test]
     fn search_for_a_name_hashes_only_a_number() {
         for key in ["x{y", "x}y", "{}"] {

@@ -6,7 +6,8 @@ use std::fmt;
 use std::io;
 use std::sync::Arc;
 
-/// A setting that breaks a rule. The message names both, as in `max_wait must be at most 7 days`.
+/// An invalid setting. The message names the setting and the rule it violates, as in
+/// `max_wait must be at most 7 days`.
 #[derive(Clone, Debug)]
 pub struct ConfigError {
     field: Cow<'static, str>,

@@ -18,8 +18,8 @@ pub struct Holder {
     remaining: Option<Duration>,
     in_this_process: bool,
     key: Option<LockKey>,
-    /// When this `Holder` is the result of a refused attempt: the refused waiter's position in the
-    /// store's queue, counted from 1. Zero if the waiter is not in the queue.
+    /// The caller's 1-based position in the store's wait queue, if this `Holder` was returned by a
+    /// refused attempt. Zero if the caller is not queued.
     pub(crate) position: u8,
 }
 
@@ -28,7 +28,8 @@ pub struct Holder {
 const SHOWN: usize = 20;
 
 impl Holder {
-    /// A holder with this token, whose lock expires after `remaining`; `None` if it has no expiry.
+    /// Creates a holder whose lock expires after `remaining`. Pass `None` for a lock without an
+    /// expiry.
     pub const fn new(token: OwnerToken, remaining: Option<Duration>) -> Self {
         Self { token: Some(token), remaining, in_this_process: false, key: None, position: 0 }
     }
@@ -48,7 +49,8 @@ impl Holder {
         Self { key: Some(key.clone()), ..self }
     }
 
-    /// In an error of [`Locker::acquire_all`](crate::Locker::acquire_all): which of the keys is held.
+    /// The key that was already locked, if this holder comes from a
+    /// [`Locker::acquire_all`](crate::Locker::acquire_all) error.
     pub fn key(&self) -> Option<&LockKey> {
         self.key.as_ref()
     }
@@ -72,17 +74,17 @@ impl Holder {
     /// Whether the holder's work has ended, and the lock is only kept by
     /// [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least).
     ///
-    /// If another program uses 32 random hexadecimal digits as its token, and not a UUID, this is
-    /// wrongly true for one in 64 of its locks. A request that such a lock refuses gets a longer
-    /// `Retry-After`.
+    /// False positives are possible if another program's tokens are 32 random hexadecimal digits
+    /// instead of UUIDs: one in 64 of its locks looks finished. A request rejected because of such
+    /// a lock gets a longer `Retry-After`.
     pub fn is_finished(&self) -> bool {
         self.token.as_ref().is_some_and(OwnerToken::is_finished)
     }
 
     /// Whether this process holds the lock. A `Locker` that was built separately counts as another process.
     ///
-    /// An [`AcquireError::LimitReached`](crate::AcquireError::LimitReached) may report `false` for a holder in this process. Ask
-    /// [`Locker::holder`](crate::Locker::holder) instead.
+    /// An [`AcquireError::LimitReached`](crate::AcquireError::LimitReached) may report `false` for
+    /// a holder in this process. Call [`Locker::holder`](crate::Locker::holder) instead.
     pub fn is_in_this_process(&self) -> bool {
         self.in_this_process
     }

@@ -15,13 +15,14 @@ use crate::clock::Moment;
 #[derive(Debug)]
 pub struct ServerMonitor {
     pub(super) server: Arc<dyn Monitored>,
-    /// A counter that the store increases whenever all held locks have to be renewed immediately. A
-    /// notification without an increase asks for the retry of just one failed renewal.
+    /// A counter that the store increases whenever all held locks have to be renewed immediately.
+    /// If the channel is notified but the counter is unchanged, the engine retries just one failed
+    /// renewal.
     pub(super) changes: watch::Receiver<u64>,
     pub(super) seen: u64,
 }
 
-/// Which held locks the engine has to renew immediately, to find out whether they are still there.
+/// Which held locks the engine must renew immediately to verify that they still exist in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recheck {
     /// Renew all held locks, because the server may have been restarted or replaced and have lost
@@ -44,16 +45,16 @@ impl ServerMonitor {
         self.server.start_delay()
     }
 
-    /// The start delay for a standby: a caller that found the lock held at `found_held_at` (on the
-    /// system clock) and has now acquired it. The lock may have become free only because of a
-    /// failover. `attempts` belongs to the successful acquisition, and identifies the connection
-    /// that granted the lock.
+    /// Returns how long a standby must wait before starting work, in case its lock only became free
+    /// through a failover. A standby is a caller that found the lock held at `found_held_at`
+    /// (system clock) and has now acquired it. `attempts` identifies the connection that granted
+    /// the lock.
     pub(crate) fn standby_start_delay(&self, found_held_at: Moment, attempts: &Unanswered) -> Duration {
         attempts.answered_by().map_or(Duration::ZERO, |by| self.server.standby_start_delay(found_held_at, by))
     }
 
     /// Returns a future that keeps reconnecting to the server, or to the new master after a
-    /// failover, so that holders notice a restart quickly. It runs until it is dropped.
+    /// failover, so that holders notice a restart quickly. The future runs until it is dropped.
     pub(crate) fn follow(&self) -> BoxFuture<'static, ()> {
         self.server.follow()
     }

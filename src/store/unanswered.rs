@@ -18,7 +18,8 @@ type Connection = Arc<dyn Any + Send + Sync>;
 pub struct Unanswered {
     #[expect(clippy::box_collection, reason = "each held lock has a list, which is nearly always empty")]
     connections: Mutex<Option<Box<Vec<Connection>>>>,
-    /// The value of [`answered_by`](Self::answered_by), or [`Moment::NEVER`] before an answer.
+    /// The value of [`answered_by`](Self::answered_by), or [`Moment::NEVER`] until the first reply
+    /// arrives.
     answered_by: AtomicU64,
 }
 
@@ -33,7 +34,7 @@ impl Unanswered {
         self.connections.lock().get_or_insert_default().push(connection);
     }
 
-    /// Whether each attempt has a definite answer.
+    /// Whether the list is empty, meaning that no attempt has an unknown outcome.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -57,15 +58,14 @@ impl Unanswered {
         Self { connections, answered_by: self.answered_by.load(Ordering::Relaxed).into() }
     }
 
-    /// Whether a `RedisStore` received the reply to an attempt. The acquisition may not have seen
-    /// that reply, if it was dropped inside a store that wraps the `RedisStore`.
+    /// Whether a `RedisStore` received the reply to an attempt. The caller may never have seen that
+    /// reply, if the future was dropped inside a store that wraps the `RedisStore`.
     pub(crate) fn has_reached_redis(&self) -> bool {
         self.answered_by().is_some()
     }
 
-    /// Identifies the connection that received the latest reply to an attempt of this acquisition.
-    /// The value is the time at which that connection first received a reply to any attempt, which
-    /// shows how new the connection is.
+    /// Indicates the age of the connection that last replied to this acquisition: returns the time
+    /// of that connection's first reply to any acquire attempt.
     pub(crate) fn answered_by(&self) -> Option<Moment> {
         Some(Moment(self.answered_by.load(Ordering::Relaxed))).filter(|moment| *moment != Moment::NEVER)
     }

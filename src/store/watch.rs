@@ -58,10 +58,10 @@ pub enum Ownership {
 /// The future returned by [`KeyWatch::look`].
 pub type Looking<'a> = Pin<Box<dyn Future<Output = Result<Ownership, StoreError>> + Send + 'a>>;
 
-/// An open watch: a subscription through which the store reports changes of keys.
+/// An open watch: a subscription through which the store reports key changes.
 pub trait KeyWatch: fmt::Debug + Send + Sync {
-    /// Returns who holds the lock, and reports the next change of the key. Later changes are
-    /// reported only after another call.
+    /// Returns who holds the lock, and subscribes to the key's next change. The subscription fires
+    /// once, so call this again to be notified of later changes.
     ///
     /// # Cancel safety
     ///

@@ -20,7 +20,7 @@ pub(super) const LONG: Duration = Duration::from_secs(60);
 pub(super) const SHORT: Duration = Duration::from_millis(300);
 /// Timeout for each operation, so that a test cannot hang.
 pub(super) const LIMIT: Duration = Duration::from_secs(5);
-/// By how much the clocks of store and test may differ over [`SHORT`].
+/// The clock drift allowed between the store and the test over a period of [`SHORT`].
 pub(super) const TOLERANCE: Duration = Duration::from_millis(20);
 
 /// One contender in a test: a token, the key that it tries to lock, and the store.
@@ -65,8 +65,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
         assert_eq!(acquired, Acquire::Acquired, "{:?} was not free", self.key);
     }
 
-    /// Makes an attempt that must be refused, and returns the remaining TTL that the store reports
-    /// for the holder.
+    /// Tries to acquire the lock, asserts that it is already held, and returns the holder's
+    /// remaining TTL.
     pub(super) async fn refused(&self) -> Duration {
         match self.acquire(LONG).await {
             Acquire::Held(holder) if holder.remaining().is_some() => holder.remaining().unwrap_or_default(),
@@ -74,8 +74,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
         }
     }
 
-    /// Makes an attempt with another token, which must be refused, and returns the holder's token
-    /// that the store reports.
+    /// Tries to acquire the lock with another token, asserts that it is already held, and returns
+    /// the holder's token as reported by the store.
     pub(super) async fn reported_holder(&self) -> Option<OwnerToken> {
         match self.rival().acquire(LONG).await {
             Acquire::Held(holder) => holder.token().cloned(),

@@ -1,4 +1,5 @@
-//! Tests of how a store reports the holder of a lock: in a refusal, by `holder` and by a watch.
+//! Tests the three ways in which a store reports a lock's holder: a refused acquire, the `holder`
+//! method and a watch.
 
 use std::time::Duration;
 

@@ -110,7 +110,7 @@ macro_rules! store_contract {
     };
 }
 
-/// What a test uses: a store, or a pair of a store and a value that is dropped after the test.
+/// A test fixture: either a store, or a store paired with a guard that is dropped after the test.
 pub trait Fixture {
     /// The store to be tested.
     type Store: LockStore;

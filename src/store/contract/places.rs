@@ -112,7 +112,7 @@ pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &
     assert!(matches!(exclusive.acquire(LONG).await, Acquire::Held(_)));
 }
 
-/// A handover can be sent again if its answer was lost.
+/// A handover is idempotent, so it can be retried after a lost reply.
 pub async fn a_hand_over_that_is_sent_again_succeeds_again<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "hand-over-again");
     let next = holder.rival();

@@ -1,4 +1,4 @@
-//! Removes a token from Redis after an attempt to acquire a lock got no answer.
+//! Removes a token from Redis after an attempt to acquire a lock got no reply.
 //!
 //! Such an attempt may still be in flight, so the release is sent behind it on the same connection.
 //! On another connection, the release could arrive first, and the late attempt would then leave the
@@ -19,8 +19,8 @@ use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 /// marked for replacement. The value is the default timeout of a command.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
-/// Passes on `result`, the parsed reply to an attempt. If the reply could not be parsed, the
-/// attempt is recorded as unanswered, so that its token is cleaned up later.
+/// Returns `result`, the parsed reply to an acquire attempt, unchanged. If the reply could not be
+/// parsed, the attempt is recorded as unanswered, so that its token is cleaned up later.
 pub(super) fn note_if_unanswered<T>(
     attempt: &Attempt<'_>,
     reply: &Reply,
@@ -31,10 +31,10 @@ pub(super) fn note_if_unanswered<T>(
     result.inspect_err(|_| attempt.unanswered.add(reply.link.sent()))
 }
 
-/// Sends `release` on each connection that has an unanswered attempt with this token, so that Redis
-/// executes the release after the attempt. `usual` is an ordinary release on the store's current
-/// connection. It is awaited only if one of those connections could not execute `release`, but can
-/// no longer deliver its attempt either.
+/// Sends `release` on each connection that has an unanswered acquire attempt, so that Redis
+/// executes the release after the attempt. Falls back to `usual`, an ordinary release on the
+/// current connection, if one of those connections fails to execute `release` and its attempt can
+/// no longer reach Redis.
 pub(super) async fn clean_up(
     release: &Request<'_>,
     limit: Duration,
@@ -86,18 +86,17 @@ async fn release_after_attempt(
         let reply = match timeout(SILENT_AFTER + link.round_trip() * 2, &mut reply).await {
             Ok(reply) => reply,
             Err(_) => {
-                // Mark the connection as unresponsive, so that the next command opens a new one. A
-                // request replaces its connection when its reply is overdue. If all requests are
-                // cancelled sooner, the store would otherwise keep using this connection.
+                // Mark the connection as unresponsive, so that the next command opens a new one.
+                // Normally an overdue reply triggers the reconnect, but that never happens if every
+                // request is cancelled before its reply is overdue.
                 link.suspect();
                 reply.await
             }
         };
         match reply.and_then(|reply| reply.released()) {
             Ok(release) => Ok(Some(release)),
-            // Redis answered the release with an error. It executes the commands of a connection in
-            // order, so it has already processed the earlier attempt, which therefore cannot arrive
-            // late.
+            // Redis rejected the release. Commands on one connection run in order, so the earlier
+            // acquire attempt has already been processed and cannot arrive late.
             Err(error) if error.kind().is_refusal() => Ok(None),
             Err(error) => Err(order_is_lost(&error.to_string())),
         }
@@ -113,7 +112,7 @@ async fn release_after_attempt(
 }
 
 /// The error for a cleanup that cannot make sure that its release runs after the attempt. The
-/// contract of `LockStore::clean_up` prescribes the kind `Connect` for this.
+/// contract of `LockStore::clean_up` requires the error kind `Connect` in this case.
 fn order_is_lost(cause: &str) -> StoreError {
     StoreError::new(StoreErrorKind::Connect, format!("an attempt may still arrive: {cause}"))
 }

@@ -129,8 +129,8 @@ pub(super) fn tls(connector: &Connector) -> Finding {
 }
 
 /// Warns if the URL lists only one sentinel. The store follows the majority of the listed
-/// sentinels. With one address it believes whichever sentinel answers there, so an outdated one can
-/// send some processes to another master.
+/// sentinels. With only one address there is no cross-check, so a stale sentinel can direct some
+/// processes to the wrong master.
 pub(super) fn sentinels(router: &Router) -> Option<Finding> {
     let Router::Master(sentinels) = router else { return None };
     let names: BTreeSet<_> = sentinels.names().map(|name| name.to_ascii_lowercase()).collect();

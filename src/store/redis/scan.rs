@@ -12,8 +12,8 @@ use super::store::RedisStore;
 use crate::key::LockKey;
 use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
 
-/// The timeout of one command of a scan. It is long, because an operator also needs the answer of a
-/// slow server.
+/// The timeout for each command of a scan. Generous, so that operators can also inspect a slow
+/// server.
 const LIMIT: Duration = Duration::from_secs(5);
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";

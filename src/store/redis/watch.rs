@@ -49,10 +49,9 @@ impl KeyWatch for RedisWatch {
             let mut was_connecting = true;
             let reply = loop {
                 match self.router.run(owned.key, owned.timeout, &commands::look(owned)).await {
-                    // Retry after the first timeout, and after each subsequent one that occurs
-                    // while the connection is still being opened, for up to `CONNECT`. A later
-                    // timeout on an open connection is returned. The first is always retried,
-                    // because a handshake may have used up most of that read's time.
+                    // Always retry the first timeout, because the handshake may have used up most
+                    // of that read's time. Retry later timeouts only while the connection is still
+                    // being opened, for up to `CONNECT`.
                     Err(error)
                         if error.kind() == StoreErrorKind::Timeout
                             && error.evidence() != Evidence::KeyOnly
@@ -66,11 +65,10 @@ impl KeyWatch for RedisWatch {
                     reply => break reply?,
                 }
             };
-            // If the watch cannot open a connection, for example at the server's connection limit,
-            // the read uses one that it borrows from another part of the store. Redis reports no
-            // changes there, so the read must fail with this error. Borrowing is still useful: the
-            // reads keep the server from closing that connection as idle, after which the renewals
-            // could not open another.
+            // A watch that cannot connect, for example at the server's connection limit, borrows
+            // another of the store's connections. That connection has no key tracking, so the read
+            // must fail with this error. The read still serves as a keepalive: if the server closed
+            // the borrowed connection as idle, renewals could not open a new one.
             let borrowed = || {
                 let error =
                     StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection");

@@ -15,7 +15,7 @@ use crate::store::redis::routing::router::Router;
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
 
 /// How many times new connections compete for the test lock. If a load balancer chooses between two
-/// servers at random, one check in 256 misses the second.
+/// servers at random, the chance of missing the second server is 1 in 256.
 const ROUNDS: usize = 2;
 /// The number of new connections that compete for the test lock in each round. It is small, because
 /// some hosted Redis plans permit only 20 connections.
@@ -39,8 +39,8 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
         let attempts = join_all(attempts).await;
         // Count successful releases instead of grants. Two grants can be legitimate, if the first
         // lock expired or was lost in a restart before the second was granted. A release succeeds
-        // only if its token is still stored, and all attempts have ended by now. So two successful
-        // releases prove that two tokens were stored at the same time.
+        // only if its token is still stored, and all attempts have ended by now. Two successful
+        // releases therefore prove that two tokens were stored at the same time.
         let releases = attempts.iter().flatten().flatten().map(|holder| holder.release(key, limit));
         let holders = join_all(releases).await.into_iter().filter(|&was_held| was_held).count();
         if holders > 1 {

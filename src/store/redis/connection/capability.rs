@@ -1,5 +1,5 @@
-//! Tracks commands that locks can do without, such as `HELLO`. The store stops sending such a
-//! command if the server or a proxy refuses it.
+//! Tracks optional commands, such as `HELLO`. The store stops sending such a command if the server
+//! or a proxy refuses it.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,8 +23,8 @@ impl Capability {
         }
     }
 
-    /// Whether the command has succeeded at least once. If so, the server supports it, and a
-    /// connection that closes after the command is not taken for a refusal.
+    /// Whether the command has succeeded at least once. If so, the server supports it, so a later
+    /// disconnect is not interpreted as a rejection of the command.
     pub(crate) fn has_worked(&self) -> bool {
         self.has_worked.load(Ordering::Relaxed)
     }

@@ -7,8 +7,8 @@ use redis::{ErrorKind, RedisError, ServerErrorKind, Value};
 use super::topology::{self, Address};
 use crate::store::{StoreError, StoreErrorKind};
 
-/// Converts an error of the `redis` crate. If the server does not know a command, its error repeats
-/// the arguments. They are cut off here, because they can contain keys, tokens or a password.
+/// Converts an error of the `redis` crate. An "unknown command" error echoes the command's
+/// arguments. The arguments are stripped here, because they can contain keys, tokens or a password.
 pub(crate) fn store_error(error: &RedisError) -> StoreError {
     let text = error.to_string();
     let result = match text.split_once(", with args") {
@@ -49,8 +49,8 @@ pub(crate) fn is_split(error: &StoreError) -> bool {
     error.is_some_and(|error| error.code() == Some("TRYAGAIN"))
 }
 
-/// Phrases in an error which show that the command is refused for all keys, not just for this one:
-/// the user may not run it, directly or in a script, or the server does not know it.
+/// Error message fragments that mean a command is rejected for all keys: either the user may not
+/// run the command (directly or from a script), or the server does not support it.
 const FORBIDDEN_COMMAND: &[&str] = &[
     "permissions to run the",
     "can't run this command",
@@ -115,8 +115,8 @@ fn kind_of_code(code: &str) -> Option<StoreErrorKind> {
     })
 }
 
-/// Finds the kind of an error in its message, for errors whose code is only `ERR`. Before Redis 7,
-/// an error inside a script arrives as `ERR Error running script …: -CODE …` or
+/// Infers the error kind from the message text, for errors whose code is only `ERR`. Before Redis
+/// 7, an error inside a script arrives as `ERR Error running script …: -CODE …` or
 /// `@user_script: 16: -CODE …`. Redis 7 too reports a missing permission inside a script only in
 /// words.
 fn kind_in_text(error: &RedisError) -> StoreErrorKind {

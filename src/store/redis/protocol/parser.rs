@@ -24,8 +24,8 @@ const LONGEST_LINE: usize = 64 * 1024;
 /// so a reply that arrives in many small pieces is not parsed from the start each time.
 #[derive(Default)]
 pub(crate) struct Parser {
-    /// The nested arrays that are still being read, the outermost first. Each has its constructor,
-    /// the number of values that it still lacks, and the values so far.
+    /// The stack of partially parsed arrays, outermost first. Each entry contains the array's
+    /// constructor, the number of elements still expected, and the elements parsed so far.
     arrays: Vec<(Shape, usize, Vec<Value>)>,
     /// How many values of the current reply were read so far, to enforce `MAX_VALUES`.
     values: usize,

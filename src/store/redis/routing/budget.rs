@@ -23,9 +23,10 @@ impl Budget {
         self.limit.saturating_sub(self.used())
     }
 
-    /// The timeout of the next command: the time that is left, but at least half of `limit`. A
-    /// pause of this process can use up all the time. The command would then time out before a
-    /// healthy server can answer, and the store would report an outage and suspect a failover.
+    /// The timeout of the next command: the time that is left, but at least half of `limit`.
+    /// Without that minimum, a process pause could use up the budget. The command would then time
+    /// out before a healthy server can answer, and the store would report an outage and suspect a
+    /// failover.
     pub(crate) fn for_command(self) -> Duration {
         self.left().max(self.limit / 2)
     }

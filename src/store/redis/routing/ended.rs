@@ -34,7 +34,7 @@ const MAX_CONCURRENT: usize = 64;
 /// The timeout of one repeated release. It is generous, because no request waits for it.
 const LIMIT: Duration = Duration::from_secs(1);
 /// A new master can refuse commands at first. A failed release is then retried after `PAUSE`, until
-/// `GIVE_UP` has passed. That is the default TTL, after which the lock has expired anyway.
+/// `GIVE_UP` has passed. `GIVE_UP` equals the default TTL, after which the lock has expired anyway.
 const PAUSE: Duration = Duration::from_millis(100);
 const GIVE_UP: Duration = Duration::from_secs(30);
 

@@ -1,5 +1,5 @@
-//! Chooses the server for each command: a single server, the master that sentinels name, or a node
-//! of a cluster.
+//! Chooses the server for each command: a single server, the master that sentinels report, or a
+//! node of a cluster.
 
 pub(super) mod router;
 pub(super) mod sentinels;

@@ -23,8 +23,9 @@ use crate::store::{Owned, OwnerToken, StoreError};
 /// While locks are held, the store tries to reopen a closed connection at this interval, so that
 /// holders notice a restart quickly. A refused connection costs little.
 const RECONNECT_EVERY: Duration = Duration::from_millis(100);
-/// How often a watch asks which servers are the masters. Without that, it would stay connected to a
-/// former master and miss changes. While locks are held, the store asks more often, see [`ASK`].
+/// How often a watch polls for the current masters. Without polling, the watch would stay connected
+/// to a former master and miss key changes. While locks are held, the store polls more often, see
+/// [`ASK`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 /// A watch on a single server or proxy checks that the server is still a master once every
 /// `ROLE_EVERY` intervals of `FOLLOW_EVERY`. A rare check is enough: it is needed only if a master
@@ -49,8 +50,8 @@ impl Router {
     }
 
     /// Creates a router for the same servers that opens its own connections. The closure
-    /// `connector` gets each connector of this router and returns the one for the new router. A
-    /// watch uses it to get connections on which Redis reports changes of keys.
+    /// `connector` maps each of this router's connectors to a connector for the new router. A watch
+    /// uses the closure to enable key tracking.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Self {
         match self {
             Self::One(server, _, answer) => Self::One(
@@ -85,8 +86,8 @@ impl Router {
         matches!(self, Self::One(..)) && self.cluster().is_none()
     }
 
-    /// Asks at intervals which servers are the masters, so that a watch does not stay on a former
-    /// master after a failover. Runs until it is dropped.
+    /// Polls for the current masters, so that a watch does not stay on a former master after a
+    /// failover. Runs until it is dropped.
     pub(crate) async fn follow_masters(self) {
         for round in 1_u64.. {
             sleep(FOLLOW_EVERY).await;
@@ -119,7 +120,7 @@ impl Router {
         }
     }
 
-    /// Closes unused connections to cluster nodes at intervals. Runs until it is dropped.
+    /// Closes unused connections to cluster nodes periodically. Runs until it is dropped.
     pub(crate) async fn close_idle(self) {
         loop {
             sleep(IDLE).await;
@@ -139,7 +140,7 @@ impl Router {
     }
 
     /// Remembers that a lock was released, or was handed to the token in `kept` for the given time.
-    /// With Sentinel, this is repeated on the new master after a failover, see
+    /// With Sentinel, the release or handover is replayed on the new master after a failover, see
     /// [`Ended`](super::ended::Ended).
     pub(crate) fn ended(&self, owned: Owned<'_>, kept: Option<(&OwnerToken, Duration)>) {
         if let Self::Master(sentinels) = self {
@@ -201,7 +202,7 @@ impl Monitored for Router {
             };
             // Reopening closed connections does not reveal every failover: a master that hangs, or
             // that was replaced in a forced failover, keeps its connections open. This second loop
-            // therefore fetches a cluster's slot map at intervals, or checks that a single server
+            // therefore fetches a cluster's slot map periodically, or checks that a single server
             // still answers.
             let ask = async {
                 loop {

@@ -1,8 +1,8 @@
 //! Asks the sentinels of a group of servers which server is the master.
 //!
 //! After a planned failover, the old master grants locks for up to 11 s more, until the sentinels
-//! have demoted it. No error reveals the switch in that time, so the store asks the sentinels four
-//! times a second while it is used.
+//! have demoted it. No error reveals the switch in that time, so the store polls the sentinels four
+//! times a second while it is in use.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -32,23 +32,22 @@ use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{self, Address};
 use crate::store::{Owned, OwnerToken, StoreError, StoreErrorKind};
 
-/// The interval at which the polling task asks the sentinels for the master. After a change of the
-/// master, the work of newly acquired locks waits for twice this time (`START_DELAY`). By then,
-/// other processes have found the new master too, and stopped any work whose lock is missing there.
+/// How often the background task polls the sentinels for the master's address. After a failover,
+/// work under newly acquired locks is delayed by two such intervals (`START_DELAY`). This gives
+/// other processes time to find the new master and stop any work whose lock was lost.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-/// If the sentinels were last asked longer ago than this, a command asks them again instead of
-/// trusting the known master. That happens if the polling task has ended, or its runtime is
-/// blocked.
+/// The maximum age of the cached master address, after which a command queries the sentinels
+/// itself. The address only gets this old if the polling task has ended or its runtime is blocked.
 const OLDEST: Duration = Duration::from_millis(500);
-/// How long after the last command the polling task keeps asking the sentinels. This is longer than
-/// their default `down-after`, so a process that has become idle still learns of a failover and
-/// repeats its releases on the new master.
+/// How long after the last command the polling task keeps running. This exceeds Sentinel's default
+/// `down-after` setting, so a process that has become idle still learns of a failover and repeats
+/// its releases on the new master.
 const FOLLOW_FOR: Duration = Duration::from_secs(60);
-/// The timeout for asking a nearby sentinel. It is half of the default command timeout, so a
-/// command that waits for a dead sentinel still has time to reach the master.
+/// The base timeout for a sentinel query. At half the default command timeout, it leaves a command
+/// that was stuck on a dead sentinel enough time to reach the master.
 const ASK: Duration = Duration::from_millis(250);
-/// A warning is logged if a sentinel names a master other than the one in use for longer than this.
-/// A short disagreement is normal, because sentinels learn of a failover at different times.
+/// How long a sentinel may disagree with the store about the master before a warning is logged.
+/// Brief disagreement is normal, because sentinels learn of a failover at different times.
 const DISAGREEMENT: Duration = Duration::from_secs(3);
 
 pub(crate) struct Sentinels {
@@ -96,13 +95,13 @@ struct Master {
     server: Arc<Node>,
 }
 
-/// The server that the store uses as the master, chosen from the answers of the sentinels.
+/// The server that the store uses as the master, chosen from the replies of the sentinels.
 struct Choice {
     address: Address,
-    /// When the sentinels were last asked for the master, whether or not they answered.
+    /// When the sentinels were last queried for the master, whether or not they answered.
     asked: Moment,
     /// Whether this master refused a command or did not answer one. If so, the store switches to
-    /// another master even if no majority of the sentinels names it.
+    /// another master even if only a minority of the sentinels reports that master.
     has_failed: bool,
 }
 
@@ -153,8 +152,9 @@ impl Sentinels {
     }
 
     /// Sends the request to the current master, with [`Node::run`]. If that server refuses writes
-    /// or the connection fails, it may have been replaced: the sentinels are asked immediately, and
-    /// the request is repeated if they name a new master. A timeout is returned without a retry.
+    /// or the connection fails, it may have been replaced: the sentinels are queried immediately,
+    /// and the request is repeated if they report a new master. A timeout is returned without a
+    /// retry.
     pub(super) async fn run(
         self: &Arc<Self>,
         limit: Duration,
@@ -165,10 +165,10 @@ impl Sentinels {
         let is_current = self.keep_asking();
         let (server, confirms) = match self.chosen() {
             Some(server) if is_current => (server, false),
-            // The known master may be outdated, but the servers are so distant that asking the
-            // sentinels first would use too much of `limit`. Send the command to the known master
-            // and ask the sentinels at the same time. If they name another master, the command is
-            // repeated there below.
+            // The cached master address may be stale, but latency is so high that querying the
+            // sentinels first would use too much of `limit`. Send the command and query the
+            // sentinels concurrently. If they report a different master, the code below resends the
+            // command to that master.
             Some(server) if self.distance() + server.round_trip() > limit / 4 => (server, true),
             Some(server) => (self.ask(limit / 2).await.unwrap_or(server), false),
             // No master is known yet. Give the sentinels more time than usual, because the
@@ -204,7 +204,8 @@ impl Sentinels {
     }
 
     /// Starts the task that polls the sentinels for the master, or extends its lifetime, so that
-    /// their answer stays fresh. Returns whether they were last asked within [`OLDEST`].
+    /// the cached address stays fresh. Returns whether the sentinels were queried within
+    /// [`OLDEST`].
     fn keep_asking(self: &Arc<Self>) -> bool {
         let now = self.clock.now();
         let mut following = self.following.lock();
@@ -226,16 +227,16 @@ impl Sentinels {
         }
     }
 
-    /// Asks the sentinels in the background if they were not asked within `ASK_EVERY`. Returns how
-    /// long the caller should sleep before it calls again.
+    /// Queries the sentinels in the background, unless they were queried within `ASK_EVERY`.
+    /// Returns how long the caller should sleep before calling again.
     fn ask_if_due(self: &Arc<Self>) -> Duration {
         let now = self.clock.now();
         let Some(choice) = &mut *self.choice.lock() else { return ASK_EVERY };
         if now.since(choice.asked) >= ASK_EVERY {
-            // Set `asked` before the answer arrives, so that the other routers that share `choice`
-            // do not ask the sentinels as well. Do not set it if it is older than `OLDEST`, as
-            // after a pause of the process: updating it now would make commands trust a master that
-            // may have been replaced meanwhile.
+            // Update `asked` before the reply arrives, so that other routers sharing `choice` do
+            // not send duplicate queries. Skip the update if the timestamp is older than `OLDEST`,
+            // as after a process pause: commands would otherwise trust a master that may have been
+            // replaced.
             if now.since(choice.asked) < OLDEST {
                 choice.asked = now;
             }
@@ -245,7 +246,7 @@ impl Sentinels {
         (choice.asked + ASK_EVERY).since(now)
     }
 
-    /// The longest round-trip time to any sentinel, as an estimate of how long asking them takes.
+    /// Estimates the duration of a sentinel query as the longest round-trip time to any sentinel.
     fn distance(&self) -> Duration {
         self.sentinels.iter().map(|sentinel| sentinel.server.round_trip()).max().unwrap_or_default()
     }
@@ -267,11 +268,11 @@ impl Sentinels {
         self.ask_within(ASK, at_most).await
     }
 
-    /// Asks all sentinels concurrently for the master, and stops waiting as soon as a majority
+    /// Queries all sentinels concurrently for the master, and stops waiting as soon as a majority
     /// agrees. Returns the master that the store uses from now on.
     async fn ask_within(&self, nearby: Duration, at_most: Duration) -> Result<Arc<Node>, StoreError> {
-        // Also ask the master in use for its own role. After a `FAILOVER` command on the master, it
-        // is a replica, but the sentinels still name it for about 20 s.
+        // Also query the current master's role directly. A `FAILOVER` command demotes the master to
+        // a replica, but the sentinels keep reporting it as the master for about 20 s.
         let in_use = self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address));
         if let Some(master) = in_use {
             detach(master.confirm_role());
@@ -397,8 +398,8 @@ async fn ask_while_used(sentinels: Weak<Sentinels>) {
     }
 }
 
-/// Asks a sentinel for the master names that it knows, to list them in an error message. `None` if
-/// the sentinel refuses the command or does not answer.
+/// Queries a sentinel for the master names that it knows, to list them in an error message. `None`
+/// if the sentinel refuses the command or does not answer.
 async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
     let question = Request::new(Command::Queries(&[&["SENTINEL", "MASTERS"]]));
     let reply = sentinel.run(limit, &question).await.ok()?;
@@ -407,8 +408,8 @@ async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
 }
 
 impl Sentinel {
-    /// Records whether this sentinel named the master in use. Logs one warning if it keeps naming
-    /// another master for longer than `DISAGREEMENT`.
+    /// Records whether this sentinel agrees with the store about the current master. Logs one
+    /// warning if they disagree for longer than `DISAGREEMENT`.
     fn has_named(&self, the_one_in_use: bool, now: Moment) {
         let mut opinion = self.opinion.lock();
         match *opinion {

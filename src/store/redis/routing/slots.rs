@@ -17,8 +17,8 @@ pub(crate) struct Slots {
     /// The master that owns each slot, indexed by the slot's number. `None` while the owner is
     /// unknown.
     pub(crate) owners: Vec<Option<Arc<Node>>>,
-    /// The known nodes: at first those in the URL, and later all that the cluster names. The list
-    /// is never empty, so there is always a node to ask.
+    /// The known nodes: initially the seed nodes from the URL, later all nodes that the cluster
+    /// reports. Never empty, so there is always a node to query.
     pub(crate) nodes: Vec<Arc<Node>>,
     /// The node id at each address, from the last reply to `CLUSTER SLOTS`. A different id later
     /// shows that another node has taken over the address.
@@ -43,8 +43,8 @@ impl Slots {
     /// `make` generates random keys as candidates.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<(Arc<Node>, LockKey)> {
         let mut found: Vec<(Arc<Node>, LockKey)> = Vec::new();
-        // Try random keys first, which quickly hit every master with a usual share of the slots.
-        // They can miss a master with few slots, so one key for each slot is tried after them.
+        // Try random keys first, which quickly cover all masters if the slots are evenly
+        // distributed. Then try one key per slot, to find masters that own only a few slots.
         let random = std::iter::repeat_with(&make).take(SLOTS / 16).flatten();
         for key in random.chain((0..SLOTS).filter_map(|slot| Some(make()?.in_slot(slot)))) {
             if let Some(owner) = &self.owners[usize::from(slot(key.as_bytes()))]
@@ -69,10 +69,10 @@ impl Slots {
         })
     }
 
-    /// Whether `node`, which sent the slot map `shards`, lists itself there with a node id other
-    /// than the one last seen at its address. A node of another cluster may then have taken over
-    /// the address, so the caller must not use this map. Always `false` for a connector from the
-    /// URL: if all nodes were replaced, the names in the URL are the only way to find the new ones.
+    /// Whether the node id at `node`'s address has changed, according to the slot map `shards` that
+    /// the node returned. A node of another cluster may then have taken over the address, so the
+    /// caller must not use this map. Always `false` for a connector from the URL: if all nodes were
+    /// replaced, the names in the URL are the only way to find the new ones.
     pub(crate) fn is_replaced(&self, node: &Connector, shards: &[Shard]) -> bool {
         let mut nodes = shards.iter().flat_map(|(_, nodes)| nodes);
         let own = nodes.find(|(address, _)| node.to(address).address() == node.address());
@@ -128,7 +128,7 @@ fn find(nodes: &[Arc<Node>], connector: &Connector) -> Option<Arc<Node>> {
     nodes.iter().find(|node| node.connector().address() == connector.address()).cloned()
 }
 
-/// Asks one node for the slot map, and for whether it considers the cluster healthy.
+/// Queries one node for the slot map, and for whether it considers the cluster healthy.
 pub(crate) async fn owners(node: &Arc<Node>, limit: Duration) -> Result<(Vec<Shard>, bool), StoreError> {
     let questions = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"], &["CLUSTER", "INFO"]]));
     let mut reply = node.run(limit, &questions).await?;

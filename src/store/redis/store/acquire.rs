@@ -20,10 +20,9 @@ impl RedisStore {
         }
     }
 
-    /// Finishes an attempt by sending the acquire script, after its `SET NX` and `GET` did not
-    /// confirm that it holds the lock. `first` is the reply to those two commands. The script takes
-    /// the lock if it is free, succeeds if the key already has the attempt's token, and otherwise
-    /// reports the holder.
+    /// Falls back to the acquire script when `first`, the reply to `SET NX` and `GET`, did not
+    /// confirm the lock. The script takes the lock if it is free, succeeds if the key already
+    /// contains the attempt's token, and otherwise reports the holder.
     pub(super) async fn acquire_after(
         &self,
         first: Reply,
@@ -97,7 +96,7 @@ impl RedisStore {
         budget: Budget,
     ) -> Result<AcquirePlace, StoreError> {
         if attempt.number > 1 {
-            // An earlier attempt whose answer was lost may already hold one of the semaphore's
+            // An earlier attempt whose reply was lost may already hold one of the semaphore's
             // places (permits). Try that place first, or the token could end up holding two.
             for index in 0..places.len() {
                 let holder = self.holder(&places[index], budget.for_command()).await?;

@@ -47,7 +47,7 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // If the request was sent twice, the first attempt may have succeeded and its answer
+            // If the request was sent twice, the first attempt may have succeeded and its reply
             // been lost. The second attempt then finds our token gone, which must not be reported
             // as a lost lock. A handover without the queue needs no such rule: it can only have
             // given the lock to the next token, and its script reports success if it finds that

@@ -1,4 +1,4 @@
-//! What the application says about its connections.
+//! Connection settings supplied by the application.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -24,8 +24,8 @@ type MapAddress = dyn Fn(&str, u16) -> Address + Send + Sync;
 #[derive(Clone, Default)]
 pub(crate) struct Options {
     pub(crate) server_name: Option<String>,
-    /// The host names in the URL. If a cluster or a sentinel names a server by its IP address, a
-    /// certificate for one of these names is accepted too.
+    /// The host names in the URL. If a cluster or a sentinel announces a server by its IP address,
+    /// a certificate for one of these names is accepted too.
     #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
     pub(crate) hosts_in_url: Vec<String>,
     #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
@@ -46,8 +46,8 @@ impl Options {
 }
 
 pub(crate) struct Settings {
-    /// The address, login and TCP settings from the URL. Servers that a cluster or a sentinel names
-    /// get the same settings, with only the address replaced.
+    /// The address, login and TCP settings from the URL. Servers discovered through a cluster or a
+    /// sentinel get the same settings, with only the address replaced.
     pub(crate) info: ConnectionInfo,
     pub(crate) options: Options,
 }
@@ -87,7 +87,8 @@ impl Settings {
     }
 
     /// The address to connect to. An address that a cluster or a sentinel has `announced` is passed
-    /// through the application's `map_address`. Without one, this is the address in the URL.
+    /// through the application's `map_address`. If `announced` is `None`, returns the address in
+    /// the URL.
     pub(crate) fn server(&self, announced: Option<&Address>) -> ConnectionAddr {
         let mut server = self.info.addr().clone();
         if let ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } = &mut server

@@ -1,4 +1,4 @@
-//! TLS streams, and which certificates they trust.
+//! TLS streams and server certificate verification.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -130,7 +130,7 @@ fn unusable(reason: impl Display) -> RedisError {
 }
 
 /// The root certificates of the operating system. They are cached, because loading them takes
-/// milliseconds. An empty result is loaded again at the next call.
+/// milliseconds. If none were found, the next call tries again.
 fn system_roots() -> Arc<RootCertStore> {
     static ROOTS: Mutex<Option<Arc<RootCertStore>>> = Mutex::new(None);
     let mut cached = ROOTS.lock();
@@ -142,8 +142,9 @@ fn system_roots() -> Arc<RootCertStore> {
     }))
 }
 
-/// Verifies the server's certificate as rustls does, with two additions: it accepts one of several
-/// host names, and a self-signed certificate that the application gave as an authority.
+/// Verifies the server's certificate as rustls does, with two additions: the certificate may match
+/// any of several host names, and may be a self-signed certificate that the application configured
+/// as a CA.
 #[derive(Debug)]
 struct Verifier {
     /// The trusted authorities. With `None` (`#insecure` in the URL), any certificate is accepted.

@@ -1,5 +1,4 @@
-//! Checks for an unnoticed restart or failover when a connection gets the reply to its first
-//! attempt to acquire a lock.
+//! Checks for an undetected restart or failover before a new connection grants its first lock.
 //!
 //! Signs of a failover come from old connections, and can come late: an unresponsive connection is
 //! noticed only once its replacement is open. Another connection can reach the new server first,
@@ -37,7 +36,8 @@ pub(crate) trait Older {
     /// Returns `None` unless the connection is open, awaits a reply, and has answered no command
     /// sent after `since`.
     fn silence_since(&self, since: Moment) -> Option<ReplySnapshot>;
-    /// Makes `silence_since` ignore the commands that were sent so far.
+    /// Makes `silence_since` ignore all commands sent so far, so that one stall is not reported
+    /// twice.
     fn forget_silence(&self);
     /// Whether the server or a proxy has just closed the connection, although it was not idle.
     fn was_closed_in_use(&self) -> bool;
@@ -58,8 +58,8 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
     pub(crate) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
         let silence =
             |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
-        // Wait for at most half of the timeout. At 60% of it, the attempt would be resent on
-        // another connection, which would have to wait for the same older connections.
+        // Wait for at most half of the timeout. At 60% of the timeout, the attempt would be resent
+        // on another connection, which would have to wait for the same older connections.
         let give_up = Clock::system().now() + MAX_REPLY_WAIT.min(timeout / 2);
         Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
     }
@@ -69,9 +69,9 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
     /// waits for the start delay.
     pub(crate) async fn end(self, server: &Server) {
         let Self { opened_at, older, mut waiting, give_up } = self;
-        // Check the connections before the server's state. Another thread records the sign of a
-        // failover before it drops a closed connection, so in this order one of the two checks sees
-        // it.
+        // Check the connections before the server's state. Other threads record a suspected
+        // failover before dropping a closed connection, so this order guarantees that at least one
+        // check detects the failover.
         let was_closed = older.iter().filter_map(Weak::upgrade).any(|older| older.was_closed_in_use());
         let mut is_in_doubt = server.extend_suspicion(opened_at);
         if was_closed && !is_in_doubt {

@@ -1,18 +1,18 @@
 //! Decides when the *start delay* applies: work under a newly acquired lock waits, because the
 //! server may have been restarted or replaced.
 //!
-//! After a restart or failover, the server may lack locks whose work still runs, and could grant
-//! them a second time. Each process therefore renews its held locks immediately, to find the lost
-//! ones. It also delays the work of newly granted locks, so that other processes have time to do
-//! the same.
+//! After a restart or failover, the server may have lost locks whose holders are still running, and
+//! could grant them a second time. Each process therefore renews its held locks immediately, to
+//! find the lost ones. It also delays work under newly granted locks, so that other processes have
+//! time to do the same.
 //!
 //! **Only a connection that may lead to a new server causes a start delay.** That is a connection
 //! which was opened after a [`FailoverSign`], or any connection to a replica that was promoted.
 //! Other connections still lead to the old server. The delay lasts **for 0.5 s, counted from the
 //! first lock command that the server has executed on such a connection.** It cannot start earlier:
 //! until then the server may still be loading its data, and holders cannot notice their loss. Once
-//! such a connection has executed an attempt to acquire during the delay, all new work of this
-//! store waits for the end of the delay.
+//! such a connection has executed an acquire attempt during the delay, all new work of this store
+//! waits for the end of the delay.
 //!
 //! A connection can reach the new server before any sign of a failover is noticed, so its first
 //! attempt to acquire a lock triggers an additional check, see
@@ -35,15 +35,15 @@ use tokio::sync::watch;
 use crate::clock::{Clock, Moment};
 use crate::log;
 
-/// Users filter their logs by this name, so it does not follow the module's path.
+/// Users filter logs by this target, so it stays fixed instead of following the module path.
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::replacement";
 
 /// How long new work waits after a server may have been replaced, so that holders of lost locks can
 /// stop first. A holder needs up to 250 ms to find the new master, and as long again to check its
 /// lock and stop its handler.
 const START_DELAY: Duration = Duration::from_millis(500);
-/// How many IP addresses are remembered for one host name. A load balancer has a few and returns
-/// them in turn, which must not look like a move to another server.
+/// How many IP addresses are remembered for one host name. A load balancer rotates through several
+/// addresses, and that must not be mistaken for a move to another server.
 const MAX_ADDRESSES: usize = 16;
 /// Pass this as `since` to `Server::suspect` if every connection, however old, may lead to a new
 /// server.
@@ -61,11 +61,11 @@ pub(crate) enum FailoverSign {
     /// The server refused a write, because it became a replica or is loading its data.
     RefusedWrite,
     RefusedConnection,
-    /// A connection was closed, and the next connection's id is not higher. A server numbers its
-    /// connections from its start, so this reveals a restart even to a process that was idle.
+    /// After a reconnect, the server assigned a connection id no higher than the previous one. Ids
+    /// start over when a server restarts, so even an idle process can detect a restart this way.
     LowerId,
     OtherAddress,
-    /// The sentinels or the cluster now name this server as a master, instead of another one.
+    /// The sentinels or the cluster report that this server has replaced another one as master.
     Promoted,
 }
 
@@ -97,9 +97,9 @@ pub(crate) struct Replacements {
 /// to delay new work and to renew held locks after a restart or failover.
 #[derive(Debug, Default)]
 struct Signals {
-    /// The [`Moment`] before which the work of a newly granted lock must not start. It is set only
-    /// when a server that may be new executes an attempt to acquire. The engine reads it for every
-    /// lock that it gets, so a lock that is handed over within the process waits until then too.
+    /// The end of the start delay: work under a newly granted lock must not start before this
+    /// [`Moment`]. Set only when a possibly replaced server executes an acquire attempt. The delay
+    /// applies to every lock, including those handed over within the process.
     work_starts_at: AtomicU64,
     /// Asks the engine to renew held locks. If the counter has increased, the engine renews all of
     /// them immediately. If the channel notifies it but the counter is unchanged, the engine
@@ -125,9 +125,9 @@ struct State {
     delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
     has_connected: bool,
-    /// Set when the server refuses a command because it is not ready, for example while it loads
-    /// its data, and `suspicion` is set. `retry_if_not_ready` clears the flag, and asks the engine
-    /// to retry one failed renewal, which shows whether the server is ready now.
+    /// Set if the server rejects a command as not ready (for example, while loading its data)
+    /// during a suspected failover. `retry_if_not_ready` clears the flag and makes the engine retry
+    /// one failed renewal to probe the server.
     was_not_ready: bool,
 }
 
@@ -139,27 +139,27 @@ struct Suspicion {
 }
 
 /// The start delay: the period, ending at `until`, in which holders of lost locks may still be
-/// running. If a connection that was opened at or after `since` executes an attempt to acquire in
-/// this period, all new work of the store waits until the period ends.
+/// running. If a connection that was opened at or after `since` executes an acquire attempt in this
+/// period, all new work of the store waits until the period ends.
 #[derive(Clone, Copy, Debug)]
 struct Delay {
     since: Moment,
     until: Moment,
 }
 
-/// The kind of lock command that a server executed. Only an attempt to acquire can lead to new
-/// work, which may have to be delayed.
+/// The kind of lock command that a server executed. Only an acquire attempt can lead to new work,
+/// which may have to be delayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Executed {
-    /// An attempt to acquire, which may have granted a lock.
+    /// An acquire attempt, which may have granted a lock.
     Attempt,
     Other,
 }
 
 /// The start delay for a standby: a caller that found the lock held at `found_held_at` and has now
 /// acquired it. `first_attempt_at` is when the connection that granted the lock answered its first
-/// attempt. If that is after `found_held_at`, the connection is new, and the lock may be free only
-/// because the server was replaced.
+/// attempt. If that time is later than `found_held_at`, the connection is new, and the lock may be
+/// free only because the server was replaced.
 pub(crate) fn standby_start_delay(found_held_at: Moment, first_attempt_at: Moment) -> Duration {
     if first_attempt_at > found_held_at {
         (first_attempt_at + START_DELAY).since(Clock::system().now())
@@ -182,11 +182,11 @@ impl Replacements {
         Arc::clone(self.servers.lock().entry(name).or_insert_with_key(new))
     }
 
-    /// How long the work of a lock that was just granted has to wait, so that earlier holders can
+    /// How long work under a lock that was just granted has to wait, so that earlier holders can
     /// notice a loss. Zero unless a server may just have been replaced.
     pub(crate) fn start_delay(&self) -> Duration {
         let until = Moment(self.signals.work_starts_at.load(Ordering::Acquire));
-        // Most processes never have a start delay, and thus avoid reading the clock for each lock.
+        // Fast path: skip reading the clock if no start delay was ever set, as in most processes.
         if until == Moment::ORIGIN { Duration::ZERO } else { until.since(Clock::system().now()) }
     }
 
@@ -202,7 +202,7 @@ impl Server {
         self.state.lock().suspicion.is_some()
     }
 
-    /// Whether any part of the store has had a connection to this server.
+    /// Whether the store has ever connected to this server, for any purpose.
     pub(crate) fn has_connected(&self) -> bool {
         self.state.lock().has_connected
     }
@@ -263,7 +263,7 @@ impl Server {
     /// The server may lack locks, so new work is delayed and all held locks are renewed
     /// immediately.
     pub(crate) fn promoted(&self) {
-        // A connection from the time when the server was a replica now leads to the new master.
+        // Connections opened while the server was still a replica now reach the new master too.
         self.suspect(EVERY_CONNECTION, FailoverSign::Promoted);
         self.request_recheck();
     }
@@ -335,11 +335,10 @@ impl Server {
         state.was_not_ready |= state.suspicion.is_some();
     }
 
-    /// Asks the engine to retry one failed renewal now, if a server that may be new has refused a
-    /// command as not ready since the last call. Once the server executes that renewal, the start
-    /// delay begins and the engine renews all other locks. If holders waited for their next
-    /// scheduled renewal instead, they could notice a loss only after other processes have started
-    /// new work.
+    /// Makes the engine retry one failed renewal now, if a possibly replaced server has reported
+    /// that it is not ready since the last call. Once the server executes that renewal, the start
+    /// delay begins and the engine renews all other locks. Waiting for the next scheduled renewal
+    /// could leave a lost lock undetected until other processes have already started new work.
     pub(crate) fn retry_if_not_ready(&self) {
         if std::mem::take(&mut self.state.lock().was_not_ready) {
             self.signals.rechecks.send_modify(|_| ());

@@ -39,8 +39,8 @@ pub(crate) const ON_REPLICA: &str =
 #[derive(Clone)]
 pub(crate) struct Connector {
     pub(crate) source: Source,
-    /// The server's address, if a cluster or a sentinel named it. With `None`, the connector uses
-    /// the address in the URL.
+    /// The server's address, if a cluster or a sentinel announced it. With `None`, the connector
+    /// uses the address in the URL.
     pub(crate) announced: Option<Address>,
     /// Set only for a watch. Redis reports changes to the keys that were read on this connector's
     /// connections (`CLIENT TRACKING`), and the reports are passed to this sink.
@@ -68,9 +68,8 @@ pub(crate) struct Shared {
     pub(crate) is_replica: Arc<AtomicBool>,
 }
 
-/// Tracks one unresponsive connection that is kept open alongside its replacement. The code that
-/// keeps the connection open holds the `Arc` that `is_used` points to. When that `Arc` is dropped,
-/// this entry no longer counts towards [`MAX_SPARE`].
+/// Counts one unresponsive connection, kept open alongside its replacement, towards [`MAX_SPARE`].
+/// The entry stops counting when the connection's owner drops the `Arc` behind `is_used`.
 struct Spare {
     server: String,
     runtime: Option<Id>,
@@ -92,8 +91,8 @@ impl Connector {
         if let Source::Settings(settings) = &self.source { Some(settings) } else { None }
     }
 
-    /// A connector to the same server for a watch: Redis reports to `changes` the next change to a
-    /// key that was read on one of the new connector's connections.
+    /// Returns a connector to the same server with key tracking enabled. After a key is read on one
+    /// of its connections, Redis reports the key's next change to `changes`.
     pub(crate) fn watching(&self, changes: &ChangeSink) -> Self {
         Self { changes: Some(changes.clone()), ..self.clone() }
     }
@@ -124,7 +123,7 @@ impl Connector {
         Self { announced: Some((host.to_owned(), *port)), ..self.clone() }
     }
 
-    /// The address that a cluster or the sentinels named, or `None` for the server in the URL.
+    /// The address that a cluster or the sentinels announced, or `None` for the server in the URL.
     pub(crate) fn address(&self) -> Option<&Address> {
         self.announced.as_ref()
     }

@@ -25,11 +25,11 @@ use crate::store::redis::connection::transport::tracking::Tracking;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
-/// Users filter their logs by this name, so it does not follow the module's path.
+/// Users filter logs by this target, so it stays fixed instead of following the module path.
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
 
-/// If a handshake has not ended after this pause, `open` starts a second one concurrently, and
-/// restarts the second one after each subsequent pause. A single handshake can hang although the
+/// How long `open` waits for a handshake before racing a second one against it. The second
+/// handshake is restarted after each subsequent pause. A single handshake can hang although the
 /// server works again, because TCP retries at growing intervals. After a restart of Redis, a holder
 /// would then reconnect too late to notice its lost lock before other processes start new work.
 ///
@@ -39,9 +39,9 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
 impl Connector {
-    /// Fails if the sentinels named this server as the master, but it says that it is a replica. A
-    /// replica that the URL names only causes a warning, because the store has no other server to
-    /// use.
+    /// Fails if the sentinels announced this server as the master, but the server reports that it
+    /// is a replica. If the URL itself points to a replica, this only warns, because the store has
+    /// no other server to use.
     fn accept_role(&self, is_replica: bool) -> Result<(), StoreError> {
         if self.announced.is_some() && is_replica {
             let message = "the server is a replica, although the sentinels name it as the master";
@@ -119,19 +119,19 @@ impl Connector {
     /// Adds the server's name and advice on the likely cause to an error that occurred while a
     /// connection was being opened.
     pub(crate) fn explain(&self, error: StoreError, stage: Stage) -> StoreError {
-        // A failure in the TLS handshake or in the first commands can get the advice to switch
-        // between `redis://` and `rediss://`. If an earlier connection worked, the scheme is right,
-        // so use `Stage::Greeting`, which has no such advice.
+        // Errors from the TLS handshake or the first commands can suggest switching between
+        // `redis://` and `rediss://`. If an earlier connection worked, the scheme is correct, so
+        // report `Stage::Greeting` to suppress that hint.
         let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
         let stage = if has_worked { Stage::Greeting } else { stage };
         let advice = stage.advice(&error, self.announced.is_some());
         error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
     }
 
-    /// Returns two greetings (the first commands on a connection): one for the first two handshakes
-    /// of `open`, and one for the handshakes that it starts if neither gets an answer. The second
-    /// greeting leaves out `HELLO`, because a proxy may never answer that command. A watch needs
-    /// `HELLO 3`, so it always uses the same greeting.
+    /// Returns the preferred greeting (the first commands on a connection) and a fallback. `open`
+    /// uses the fallback if its first two handshakes get no reply. The fallback omits `HELLO`,
+    /// which some proxies never answer. A watch requires `HELLO 3`, so its two greetings are
+    /// identical.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
             _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),
@@ -257,8 +257,8 @@ impl Connector {
                 ))
                 .await
                 {
-                    // The system's authorities do not know the server's certificate. Try to
-                    // connect through the `redis` crate, which the application may have set up
+                    // The server's certificate is not signed by any of the system's root CAs. Try
+                    // to connect through the `redis` crate, which the application may have set up
                     // with other roots.
                     Err(error)
                         if certificates.authorities.is_none()
@@ -279,8 +279,8 @@ impl Connector {
             }
             _ => {
                 // The `redis` crate opens this connection, logs in, and sends `HELLO 3` if RESP3 is
-                // needed. It does not report which of these steps it has reached, so record the
-                // last stage: an error then gets no advice about a step that may have worked.
+                // needed. That crate does not report its progress, so record the final stage to
+                // keep error messages from blaming a step that may have succeeded.
                 progress.reach(Stage::Greeting);
                 (Transport::Multiplexed(by_redis_rs(tracking).await?), Stage::Greeting)
             }

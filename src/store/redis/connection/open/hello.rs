@@ -21,7 +21,7 @@ pub(crate) enum Greeting {
     /// the connection.
     Hello,
     Resp3,
-    /// Sends `HELLO 3` and `CLIENT TRACKING ON`, so that Redis reports changes of keys to a watch.
+    /// Sends `HELLO 3` and `CLIENT TRACKING ON`, so that Redis reports key changes to a watch.
     Tracking,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct Greeted {
     pub(crate) round_trip: Duration,
     pub(crate) hello: Hello,
     /// The `HELLO` command with which the store later asks whether the server is still a master.
-    /// Set only if the server said that it is one. The command has the same arguments as in the
+    /// Set only if the server reported that it is one. The command has the same arguments as in the
     /// greeting, so that it does not change the connection's protocol version.
     pub(crate) role_query: Option<&'static [&'static str]>,
     /// The error with which the server refused `HELLO` or `CLIENT TRACKING`. Locks still work on
@@ -60,10 +60,10 @@ pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
         send(transport, &words).await.and_then(accepted).map_err(|error| {
-            // A server may quote the password in its error, so `without` cuts the message where it
-            // first matches a part of the password. The well-known messages below never quote the
-            // password, and are left whole. If one were cut at a chance match, a reader who knows
-            // its full text would learn a part of the password from the position of the cut.
+            // A server may echo the password in an error, so `without` truncates the message at the
+            // first substring shared with the password. The standard messages below never contain
+            // the password and are left intact. Their text is well known, so truncating one at a
+            // coincidental match would reveal part of the password.
             let usual = [
                 "or user is disabled",
                 "without any password configured",
@@ -144,13 +144,13 @@ impl Hello {
         from_redis_value(self.0.get(field)?.clone()).ok()
     }
 
-    /// The id that the server gave this connection. A server numbers its connections from its
-    /// start, so an id that is lower than an earlier one reveals a restart.
+    /// The id that the server gave this connection. Ids start over when the server restarts, so an
+    /// id that is lower than an earlier one reveals a restart.
     pub(crate) fn connection_id(&self) -> Option<i64> {
         from_redis_value(self.0.get("id")?.clone()).ok()
     }
 
-    /// Whether the server says that it is a replica. `None` if the reply has no role, or if the
+    /// Whether the server reports that it is a replica. `None` if the reply has no role, or if the
     /// server is a cluster node: there the role does not matter, because a replica redirects all
     /// writes.
     pub(crate) fn is_replica(&self) -> Option<bool> {

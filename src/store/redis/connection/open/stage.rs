@@ -1,4 +1,4 @@
-//! Tracks how far the opening of a connection has come, so that an error can name the likely cause.
+//! Tracks the progress of a connection attempt, so that an error can name the likely cause.
 
 use std::error::Error;
 use std::fmt;
@@ -25,8 +25,8 @@ pub(crate) enum Stage {
 }
 
 impl Stage {
-    /// If the command that failed with `error` was still waiting for its connection, returns the
-    /// step that the opening had reached.
+    /// Returns the stage that the connection attempt had reached, if `error` occurred while a
+    /// command was still waiting to connect.
     pub(crate) fn of(error: &StoreError) -> Option<Self> {
         error.source()?.downcast_ref().copied()
     }

@@ -9,16 +9,16 @@ use crate::store::redis::connection::failover::replacement::FailoverSign;
 use crate::store::redis::connection::link::Link;
 use crate::store::redis::connection::transport::reply_counter::ReplySnapshot;
 
-/// What is known about a connection that is being replaced. It is kept until the new connection is
-/// open, and then shows whether the server may have changed.
+/// The state of a connection that is being replaced. Once the new connection is open, the two are
+/// compared to detect a restart or failover.
 #[derive(Debug, Default)]
 pub(crate) struct Predecessor {
     /// When the store first decided to replace the connection. If the server has changed, any
     /// connection that was opened since then may lead to the new server.
     noted_at: Option<Moment>,
-    /// Shows whether the old connection has received any reply since the store began to replace it.
-    /// Set if the connection was awaiting a reply at that time. Always set for an open connection
-    /// of the `redis` crate, which does not reveal whether it awaits one.
+    /// A snapshot of the old connection's reply count, taken if a reply was pending when the
+    /// reconnect began. Always taken for an open connection of the `redis` crate, which does not
+    /// expose whether replies are pending.
     silence: Option<ReplySnapshot>,
     /// The id that the server had given the old connection, set only if the server closed it. If
     /// the new connection does not have a higher id, the server restarted.
@@ -53,7 +53,7 @@ impl Predecessor {
 
     /// Marks the server as possibly replaced if the old connection still has no reply, or if
     /// `successor` does not have a higher id. Call this before any command is sent on `successor`,
-    /// or the work of a lock that it grants would start without the start delay.
+    /// or a lock acquired on that connection would skip the post-failover start delay.
     pub(crate) fn compare(self, successor: &Link) {
         // Ignore an old id of 0. Envoy gives every connection that id, so each reconnect would look
         // like a restart.

@@ -32,7 +32,7 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
 pub(crate) fn close_when_answered(link: Arc<Link>, spare: Arc<()>) {
     link.retire();
     // Wait for the remaining replies only if a command still uses the connection, or if an attempt
-    // on it got no answer, so that a cleanup may have to send a release on it. Otherwise dropping
+    // on it got no reply, so that a cleanup may have to send a release on it. Otherwise dropping
     // `link` closes the connection immediately.
     if Arc::strong_count(&link) > 1 || link.order.receiver_count() > 0 {
         detach(async move {

@@ -46,8 +46,8 @@ const MAX_PENDING: usize = 1 << 18;
 /// then yields once before it writes, so that it can send several commands in one system call.
 const BUSY: usize = 4;
 
-/// The duration of the timer that `keep_ticking` keeps running. It has to expire before the timers
-/// of the commands. A command's first timer is set to half of its timeout, which is 250 ms with the
+/// The duration of the timer that `keep_ticking` keeps running. This timer must expire before any
+/// command's timer. A command's first timer is set to half of its timeout, which is 250 ms with the
 /// default timeout of 500 ms.
 const TICK: Duration = Duration::from_millis(200);
 
@@ -72,20 +72,19 @@ struct Shared {
 struct SendQueue {
     /// The encoded commands that the driver has not written to the socket yet.
     commands: Vec<u8>,
-    /// One entry for each request in `commands`, in the same order, through which its caller will
-    /// get the reply.
+    /// The reply channel of each request in `commands`, in the same order.
     waiting: VecDeque<PendingReply>,
     /// How many written requests were awaiting replies at the driver's last write. They count
     /// towards `MAX_PENDING`.
     unanswered: usize,
     /// Set when the connection has closed. Later requests fail immediately with this error.
     closed: Option<RedisError>,
-    /// How many requests this connection has accepted so far. If it has answered fewer, a request
-    /// is still waiting.
+    /// How many requests this connection has accepted so far. A request is pending whenever the
+    /// reply count is lower than this.
     sent: u64,
 }
 
-/// A request whose caller waits for the replies to its commands.
+/// A pending request, whose caller is waiting for the reply.
 struct PendingReply {
     missing: usize,
     /// Each command of the request is preceded by `ASKING`, so every other reply belongs to
@@ -135,9 +134,8 @@ impl Pipe {
         self.shared.queue.lock().closed.clone()
     }
 
-    /// Takes a snapshot of how many requests this connection has answered. The caller checks it
-    /// later to find out whether the connection has stopped answering. Returns `None` if no request
-    /// waits for a reply, because an idle connection gives no answers either.
+    /// Snapshots the reply count, so that the caller can later check whether the connection has
+    /// stalled. Returns `None` if no request is pending, since no reply is expected then.
     pub(crate) fn silence(&self) -> Option<ReplySnapshot> {
         let sent = self.shared.queue.lock().sent;
         let answered = self.shared.answered.get();
@@ -173,7 +171,8 @@ impl Future for Replies {
 
 impl SendQueue {
     /// Queues a request, or fails it immediately if the connection is closed or overloaded. Returns
-    /// `true` if the queue was empty before, so that the caller has to write it or wake the driver.
+    /// `true` if the queue was empty before, in which case the caller must write to the socket or
+    /// wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
         if let Some(reason) = &self.closed {
             let _ = answer.send(Err(reason.clone()));
@@ -198,8 +197,8 @@ struct Driver<S> {
     shared: Arc<Shared>,
     stream: S,
     writing: io::Cursor<Vec<u8>>,
-    /// Whether the driver has already yielded before the next write, to let other tasks add their
-    /// commands to it. The driver yields only once for each write.
+    /// Whether the driver has already yielded to let other tasks add commands to the next batch.
+    /// The driver yields at most once per write.
     has_yielded: bool,
     /// The requests that were taken for writing and await their replies, oldest first. Redis
     /// replies in the same order.
@@ -216,7 +215,7 @@ struct Driver<S> {
     waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
-    /// The error of a write that a caller has made in its own task, kept for the driver to report.
+    /// The error from a direct socket write by a caller, stored for the driver task to report.
     /// Nothing is written after a failed write, because TLS would send some bytes twice.
     write_error: Option<io::Error>,
 }

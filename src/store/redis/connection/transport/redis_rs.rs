@@ -22,8 +22,8 @@ use crate::store::StoreError;
 use crate::store::redis::connection::config::settings::Options;
 use crate::store::redis::protocol::classify::store_error;
 
-/// The capacity of the `redis` crate's command queue for one connection. It is so large that no
-/// caller ever has to wait for room in it.
+/// The capacity of the `redis` crate's command queue for one connection. Large enough that callers
+/// never block on a full queue.
 const QUEUE: usize = 1 << 20;
 
 pub(crate) type Pool = bb8::Pool<RedisConnectionManager>;
@@ -114,9 +114,8 @@ impl Multiplexed {
     }
 }
 
-/// A DNS resolver that always resolves the host name in its field, whichever name it is asked for.
-/// With it, the `redis` crate connects to the real host but verifies the certificate for
-/// `server_name`.
+/// A DNS resolver that ignores the requested name and always resolves a fixed host. This lets the
+/// `redis` crate connect to the real host while verifying the certificate against `server_name`.
 struct Fixed(String);
 
 impl AsyncDNSResolver for Fixed {

@@ -41,9 +41,9 @@ pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         Value::Int(answer) if *answer == i64::from(call.number) => *answer = 1,
         _ => return Err(unexpected("a reply")),
     }
-    // Reject the replies to two plain commands if the first one is an integer. Callers take an
-    // array that begins with an integer for a script's reply whose call number was checked above.
-    // Here nothing was checked, so the reply may belong to another request.
+    // Reject a leading integer in the replies to a pair of plain commands. Callers would mistake
+    // the array for a script reply whose call number had been verified, although it may belong to
+    // another request.
     if request.is_pair()
         && !request.is_script(call)
         && matches!(reply.as_sequence(), Some([Value::Int(_), ..]))

@@ -1,7 +1,7 @@
 //! Detects whether a connection has answered anything since a certain moment.
 //!
-//! This uses a counter of answers. The futures of the waiting commands cannot tell, because they
-//! may have timed out and been dropped long ago.
+//! Replies are counted separately from the commands' futures, because those futures may time out
+//! and be dropped long before a reply arrives.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

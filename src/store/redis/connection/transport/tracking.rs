@@ -12,8 +12,8 @@ use redis::{PushKind, Value};
 use crate::key::LockKey;
 use crate::store::{Change, ChangeSink};
 
-/// Forwards Redis's reports of changed keys from one connection to the watch. This value is dropped
-/// when the connection ends. If tracking was on, it then reports that every key may have changed,
+/// Forwards Redis's reports of changed keys from one connection to the watch. When the connection
+/// ends, this value is dropped and, if tracking was on, reports that every key may have changed,
 /// because Redis can no longer report changes of the keys that the connection has read.
 pub(crate) struct Tracking {
     changes: ChangeSink,

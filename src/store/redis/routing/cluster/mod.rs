@@ -33,14 +33,14 @@ use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 /// The pause before a failed command is retried. Also the pause between two slot map queries that
 /// are triggered by failures.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The timeout for asking a nearby node for the slot map. Distant nodes get more time.
+/// The base timeout for a slot map query. High-latency nodes get additional time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
 /// How long a query for the slot map that failed, or found the cluster down, counts as evidence of
 /// an outage. If a command starts within this time and fails, `classify_outage` reports an outage of the
 /// whole cluster, unless a node has reported a healthy cluster meanwhile.
 const OUTAGE_WINDOW: Duration = Duration::from_secs(2);
-/// How many redirects one command follows immediately. More mean that the nodes disagree about the
-/// slot's owner, so the command pauses before each subsequent retry.
+/// How many redirects one command follows immediately. Any more redirects indicate that the nodes
+/// disagree about the slot's owner, so the command pauses before each subsequent retry.
 const REDIRECTS: u32 = 2;
 
 /// The latest slot map, shared by all routers of a store: requests, renewals and the watch each
@@ -163,8 +163,8 @@ impl Cluster {
                 let owner = self.state.lock().slots.owners[slot].clone();
                 let is_owner = owner.is_some_and(|owner| Arc::ptr_eq(&owner, &server));
                 // The command may have gone to a node that does not own the slot. Redis checks
-                // permissions before the slot, so such a node can refuse it instead of redirecting.
-                // Fetch the slot map, and try once more.
+                // permissions before slot ownership, so such a node can reject the command instead
+                // of redirecting. Fetch the slot map, and try once more.
                 if !is_owner && redirects == 0 && matches!(timeout(left(), self.learn(ASK)).await, Ok(Ok(())))
                 {
                     redirects += 1;
@@ -199,15 +199,16 @@ impl Cluster {
             let is_tried_again =
                 is_time_left() && timeout(left(), self.pause(&server, pause)).await.is_ok() && is_time_left();
             if !is_tried_again {
-                // Refresh the slot map in the background. This command may have had no time for
-                // that, and the next one would go to the same failing node.
+                // Refresh the slot map in the background. This command may have run out of time
+                // before refreshing it, and a stale map would send the next command to the same
+                // failing node.
                 drop(self.ask_others(&server));
                 return Err(self.classify_outage(of_node(error, &server), budget.started));
             }
         }
     }
 
-    /// Marks whether `error`, which one node caused, shows an outage of the whole cluster. It
+    /// Classifies one node's `error` as either a local failure or a cluster-wide outage. The error
     /// counts as an outage only if a recent query for the slot map failed or found the cluster
     /// down. An application may let requests run without their lock during an outage, and the
     /// failure of a single node must not trigger that.
@@ -228,8 +229,8 @@ impl Cluster {
         if !are_known {
             let _known = self.learn(ASK).await;
         }
-        // The probe keys begin like `key`, so that the user's permissions cover them. They leave
-        // out its hash tag, which would put them all into the same slot.
+        // The probe keys share a prefix with `key`, so that the Redis user's ACL covers them. The
+        // hash tag is omitted, because it would put all probe keys into the same slot.
         let start = key.as_bytes().split(|byte| *byte == b'{').next().unwrap_or_default();
         let make = || LockKey::stored([start, b":probe:", OwnerToken::random().as_str().as_bytes()].concat());
         let mut others = self.state.lock().slots.key_of_each_master(make);
@@ -260,7 +261,7 @@ impl Cluster {
         masters.iter().filter(|node| node.connector().server().has_connected()).for_each(Node::keep_open);
     }
 
-    /// Closes the connections to nodes that no key has needed since the last call.
+    /// Closes the connections to nodes to which no command was routed since the last call.
     pub(crate) fn close_idle(&self) {
         self.state.lock().slots.nodes.iter().for_each(|node| node.close_if_idle());
     }

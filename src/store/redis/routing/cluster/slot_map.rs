@@ -16,15 +16,15 @@ use crate::store::redis::node::Node;
 use crate::store::redis::routing::slots::owners;
 use crate::store::{StoreError, StoreErrorKind};
 
-/// If a node has not returned the slot map after this time, the next node is asked too, so that a
+/// If a node has not returned the slot map after this time, the next node is queried too, so that a
 /// dead node does not use up the timeout.
 const NEXT_NODE: Duration = Duration::from_millis(50);
 /// The text in the error with which a standalone server answers `CLUSTER SLOTS`.
 const NO_CLUSTER: &str = "cluster support disabled";
 
 impl Cluster {
-    /// Fetches the slot map from the cluster. Nodes to which a connection is already open are asked
-    /// first.
+    /// Fetches the slot map from the cluster. Nodes to which a connection is already open are
+    /// queried first.
     pub(crate) async fn learn(&self, limit: Duration) -> Result<(), StoreError> {
         let mut nodes = self.state.lock().slots.nodes.clone();
         fastrand::shuffle(&mut nodes);
@@ -49,7 +49,7 @@ impl Cluster {
     pub(super) fn moved(self: &Arc<Self>, slot: usize, owner: Arc<Node>) {
         self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
         // If the last slot map did not list the new owner as a master, it may be a promoted replica
-        // that lacks some locks. `promoted` then delays the work of newly acquired locks, so that
+        // that lacks some locks. `promoted` then delays work under newly acquired locks, so that
         // earlier holders can notice their loss. The redirected command is sent immediately, before
         // a new map could confirm the failover. A master that was merely added to the cluster
         // therefore causes this delay too, once.
@@ -67,9 +67,8 @@ impl Cluster {
         }
     }
 
-    /// Completes when the slot has an owner other than `server`, and asks the other nodes at
-    /// intervals until then. A command that waits for a dead master can thus switch to its
-    /// successor.
+    /// Polls the other nodes until the slot has an owner other than `server`. This lets a command
+    /// that is stuck on a dead master switch to the new master.
     pub(super) async fn replaced(self: &Arc<Self>, slot: usize, server: &Arc<Node>, pause: Duration) {
         loop {
             self.pause(server, pause + server.round_trip()).await;
@@ -86,8 +85,8 @@ impl Cluster {
         }
     }
 
-    /// Asks the nodes other than `suspect` for the slot map, in the background. Returns `None` if
-    /// another task is asking already, or has just done so.
+    /// Fetches the slot map in the background from nodes other than `suspect`. Returns `None` if
+    /// another task is already fetching the map, or has just done so.
     pub(super) fn ask_others(self: &Arc<Self>, suspect: &Arc<Node>) -> Option<JoinHandle<()>> {
         self.try_start_query().then(|| {
             let cluster = Arc::clone(self);
@@ -98,8 +97,8 @@ impl Cluster {
         })
     }
 
-    /// Returns whether the caller may ask for the slot map now, and if so keeps other callers from
-    /// asking for a while. Otherwise each failing command would send its own query.
+    /// Rate-limits slot map queries, so that failing commands do not each send their own. Returns
+    /// `true` if the caller may query now, and then refuses other callers for a while.
     fn try_start_query(&self) -> bool {
         let now = self.clock.now();
         let mut state = self.state.lock();
@@ -110,7 +109,7 @@ impl Cluster {
         may_ask
     }
 
-    /// Asks one node after the other for the slot map until one answers, and stores that map.
+    /// Queries the nodes in turn until one returns a slot map, and stores that map.
     async fn ask(&self, nodes: Vec<Arc<Node>>, limit: Duration) -> Result<(), StoreError> {
         // Alternate between the known nodes and the names in the URL. If all nodes were replaced,
         // the known addresses may not answer, and only the names lead to the new nodes.
@@ -177,7 +176,7 @@ impl Cluster {
             let before = last.as_deref().map(|last| masters(last)).unwrap_or_default();
             let now = masters(&shards);
             // If a former master is missing from the new map, each new master may be a promoted
-            // replica that lacks some locks, so `promoted` delays the work of newly acquired locks.
+            // replica that lacks some locks, so `promoted` delays work under newly acquired locks.
             // If all former masters remain, the new ones were only added. They receive their keys
             // from the others, so no lock is lost and no delay is needed.
             if !before.is_subset(&now) {
