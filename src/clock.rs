@@ -55,7 +55,7 @@ impl Clock {
 
     /// The date and time, for schedules. With tokio's clock, it advances as that clock does.
     pub(crate) fn wall_time(&self) -> WallTime {
-        // Tokio's clock has no date, so add its progress to one reading of the wall clock. The
+        // Tokio's clock has no date, so add its elapsed time to one reading of the wall clock. The
         // whole process shares that reading, so that all lockers of a test agree on the time.
         static ORIGIN: LazyLock<(WallTime, Instant)> = LazyLock::new(|| (wall_time(), Instant::now()));
         let (wall, instant) = match self.0 {

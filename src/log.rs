@@ -1,8 +1,8 @@
-//! Calls the application's log subscriber safely, although it may block or panic.
+//! Isolates this crate from the application's log subscriber, which may block or panic.
 //!
 //! The thread that renews locks never calls the subscriber, because a blocked log would let its
 //! locks expire. That thread queues its lines for a writer thread, which exists only while there
-//! are lines.
+//! are lines to write.
 
 use std::cell::Cell;
 use std::collections::VecDeque;

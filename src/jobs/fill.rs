@@ -14,12 +14,11 @@ use crate::error::LostReason;
 use crate::lock::HeldLock;
 use crate::telemetry::Event;
 
-/// A fill is logged as slow when it takes longer than `max_wait`, but never before this time, which
-/// is the default `max_wait`.
+/// A cache fill is logged as slow once it exceeds both `max_wait` and this duration, which equals
+/// the default `max_wait`.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// Logs that the function which fills the cache panicked or was dropped, if this guard is dropped
-/// before that function returns.
+/// A drop guard that logs if the cache fill panics or is cancelled before it returns.
 struct Running<'a>(Option<&'a HeldLock>);
 
 impl Drop for Running<'_> {

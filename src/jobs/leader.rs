@@ -15,15 +15,14 @@ use crate::key::LockKey;
 use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker};
 use crate::telemetry::Event;
 
-/// How often an instance that waits to become the leader asks whether the lock is free, if the
-/// store does not report changes of keys. The instance may ask for days, so the interval is not
-/// shorter. It notices a free lock after at most this time.
+/// How often a leader candidate polls the lock if the store does not send change notifications. A
+/// shorter interval would detect a free lock sooner, but candidates may poll for days.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a store error. During an outage, acquisitions fail immediately, so a loop
 /// without a pause would spin.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// If a leader's work continues for this long after a shutdown, that is logged: the work probably
-/// never checks for the shutdown.
+/// If a leader's work continues for this long after shutdown begins, that is logged: the work
+/// probably never checks for the shutdown.
 const SLOW_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
@@ -65,9 +64,9 @@ impl Locker {
     /// | `work` has not returned when `drain` times out | it is dropped; the result is `None` |
     /// | `drain`, `shutdown` or the signal of [`serve_until`](Self::serve_until) on a standby | the result is `None` |
     ///
-    /// After a return or a panic, this instance does not stand by until you call this again. If
-    /// `work` returns after the lock was lost, its output is dropped, and the instance stands by as
-    /// after any loss.
+    /// Once `work` returns or panics, this instance leaves the election until you call this again.
+    /// If `work` returns after the lock was lost, its output is dropped, and the instance stands by
+    /// as after any loss.
     ///
     /// If the leader is killed, its lock expires after the TTL. The settings `max_wait`, `max_hold`
     /// and `on_lost` do not apply. Use one [name](Self::with_name) for each key: the gauge
@@ -86,12 +85,12 @@ impl Locker {
         let candidate = self.candidate();
         let signalled = &self.context.engine.shutdown.signalled;
         loop {
-            // This yields once, because callers repeat the call in a loop. If it returned without
-            // waiting, that loop would block its thread.
+            // Yield once, because callers invoke this method in a loop. Returning without ever
+            // yielding would make that loop block its thread.
             yield_now().await;
             let guard = signalled.run_until_cancelled(candidate.stand_by(key)).await?;
-            // The shutdown signal may have arrived just as the lock was acquired. Do not start to
-            // lead then.
+            // The shutdown signal may have arrived just as the lock was acquired. In that case, do
+            // not become the leader.
             if signalled.is_cancelled() {
                 return None;
             }
@@ -120,11 +119,12 @@ impl Locker {
         }
     }
 
-    /// Whether this instance leads: a call of [`run_as_leader`](Self::run_as_leader) on this locker or a clone runs
-    /// its work for `key`, and the lock is held. This sends no command.
+    /// Whether this instance is the leader: a call of [`run_as_leader`](Self::run_as_leader) on
+    /// this locker or a clone is running its work for `key`, and the lock is held. This sends no
+    /// command.
     ///
-    /// Use it to show the state, as in a health route. It can change at any moment, so only the work of
-    /// `run_as_leader` is protected.
+    /// Use this for status reporting, such as a health endpoint. Leadership can change at any
+    /// moment, so only work inside `run_as_leader` is protected by the lock.
     pub fn is_leader(&self, key: &LockKey) -> bool {
         self.lock_of_leader(key).is_some()
     }
@@ -136,8 +136,9 @@ impl Locker {
         leaders.iter().filter_map(Weak::upgrade).map(HeldLock::new).find(|held| self.holds(held, key))
     }
 
-    /// Waits until [`is_leader`](Self::is_leader) differs from `was_leader`, and returns the new state. So no
-    /// lasting change between two calls is missed.
+    /// Waits until [`is_leader`](Self::is_leader) differs from `was_leader`, and returns the new
+    /// state. A change between two calls is therefore detected, unless it has already been
+    /// reversed.
     ///
     /// ```
     /// # use tower_redis_lock::{LockKey, Locker};

@@ -12,8 +12,8 @@
 //! | [`leader`] | the instance waits until the lock is free, and tries again |
 //! | [`single_flight`] | the same, but it first looks the value up |
 //!
-//! All waiting instances therefore wake up together, and `max_waiters` does not apply. A leader has
-//! no metrics for waiting and holding, because it does both for days.
+//! All waiting instances therefore wake up together, and `max_waiters` does not apply. Leader
+//! election records no wait or hold times, because both can last for days.
 
 // Rustdoc lists the methods of `Locker` in the order in which these modules are declared.
 mod scheduled;

@@ -11,8 +11,8 @@ use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, Locker};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 impl Locker {
-    /// Runs `work` unless another instance runs it or has run it less than `at_least` ago. Call it on every instance.
-    /// For a periodic job, prefer [`run_on_schedule`](Self::run_on_schedule).
+    /// Runs `work` unless another instance is running it or ran it less than `at_least` ago. Call
+    /// it on every instance. For a periodic job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
     /// **Use a key that nothing else locks.** If a request holds the lock, the job is skipped too,
     /// and the result is `None`. A job that must not run concurrently with the requests for an
@@ -39,24 +39,27 @@ impl Locker {
     /// ```
     ///
     /// If `work` returns an error, panics or is dropped, the lock is released immediately. An error
-    /// is logged, without its text. If its process is killed, the lock expires after its TTL. Then
+    /// is logged, without its text. If the process is killed, the lock expires after its TTL. Then
     /// the next call on any instance runs the job. After a success, the lock stays held until
     /// `at_least` has passed since it was acquired, see [`HeldLock::hold_at_least`]. An error
-    /// inside `Ok`, as `timeout(limit, job())` returns it, counts as a success.
+    /// inside `Ok`, such as the `Ok(Err(_))` from `timeout(limit, job())`, counts as a success.
     ///
     /// # How long is `at_least`?
     ///
-    /// Longer than the job takes. Otherwise every instance can run it, one after the other, and an error is logged.
+    /// Choose a duration longer than the job takes. Otherwise every instance can run the job, one
+    /// after the other, and an error is logged.
     ///
     /// For a job that another scheduler starts on all instances at the same time, use half the period: 12 hours for
     /// a nightly job. Clocks may then differ by up to 12 hours. With the whole period, the lock could expire just
     /// after the next run was skipped.
     ///
-    /// If the instances start the job at different times, make the scheduled time a part of the key, such as
-    /// `["invoices", "2026-12"]`, and use more than the period. Runs with different keys can overlap.
+    /// If the instances start the job at different times, make the scheduled time a part of the
+    /// key, such as `["invoices", "2026-12"]`, and set `at_least` to more than the period. Runs
+    /// with different keys can overlap.
     ///
-    /// The job can run again if Redis loses its data, or if this instance cannot reach Redis after the work until the lock has
-    /// expired. If that costs money, also record in the database that it has run.
+    /// The job can run again if Redis loses its data, or if this instance cannot reach Redis
+    /// between the end of the work and the lock's expiry. If a duplicate run is costly, also record
+    /// in the database that the job has run.
     ///
     /// # Errors
     ///
@@ -103,7 +106,7 @@ impl Locker {
         // release.
         let _ = guard.release().await;
         if result.is_err() {
-            // A caller that retries in a loop must not block its thread.
+            // Yield, so that a caller retrying in a loop does not block its thread.
             yield_now().await;
         }
         Ok(Some(result))

@@ -58,7 +58,7 @@ pub struct Schedule {
 pub(super) enum NoTick {
     /// The schedule ended: the user's function returned `None` instead of a next time.
     Ended,
-    /// The function does not give a usable time now. The text says why.
+    /// The schedule function failed to return a usable time. Contains the reason.
     Broken(&'static str),
 }
 
@@ -81,8 +81,8 @@ impl Tick {
 }
 
 impl Schedule {
-    /// A tick at each multiple of `period`, counted from the Unix epoch. So a period of an hour is due at
-    /// each full hour, and one of a day at midnight UTC.
+    /// A tick at each multiple of `period`, counted from the Unix epoch. For example, an hourly job
+    /// is due on the hour, and a daily job at midnight UTC.
     ///
     /// # Errors
     ///
@@ -108,10 +108,10 @@ impl Schedule {
     /// `None` if there are no more ticks. Use it for cron expressions and time zones, as in the
     /// [guide](crate::guide::jobs#cron-and-time-zones).
     ///
-    /// The function is called often, including with times in the past. It has to give the same
-    /// ticks on all instances, whichever time it is asked for: `|time| Some(time + HOUR)` does not,
-    /// and is logged as an error. An error is also logged if the function reads the clock instead
-    /// of its argument, panics, or returns no later time.
+    /// The function is called often, including with times in the past. The function must return the
+    /// same ticks on all instances, regardless of the time passed in: `|time| Some(time + HOUR)`
+    /// does not, and is logged as an error. An error is also logged if the function reads the clock
+    /// instead of its argument, panics, or returns no later time.
     pub fn from_fn(next_after: impl Fn(WallTime) -> Option<WallTime> + Send + Sync + 'static) -> Self {
         Self {
             next_after: Arc::new(next_after),
@@ -148,7 +148,7 @@ impl Schedule {
         Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
     }
 
-    /// How many times the work of one tick may start, on all instances together. Default: 10.
+    /// The maximum number of tries per tick, across all instances. Default: 10.
     ///
     /// Every start counts, even if the run crashes or is stopped by a deployment. With 1, a run
     /// that has sent half of its emails is not repeated. Zero is logged as an error, and counts
@@ -172,11 +172,12 @@ impl Schedule {
     /// such as a connection pool. A waiting job holds no lock and uses none of its `max_tries`, so
     /// another instance can run it.
     ///
-    /// A tick that is still waiting at the end of [`start_within`](Self::start_within) is missed, and the
-    /// log names this limit. The jobs that were last tried longest ago start first.
+    /// A tick that is still waiting at the end of [`start_within`](Self::start_within) is missed,
+    /// and the log names this limit. The least recently tried jobs start first.
     ///
-    /// Give all jobs of a name the same limit: otherwise, those with a higher one start first. Lockers
-    /// share the count if they derive from one `Locker::new`. Zero is logged as an error, and counts as 1.
+    /// Give all jobs that share a name the same limit, or the jobs with a higher limit start first.
+    /// Lockers share the count if they derive from one `Locker::new`. Zero is logged as an error,
+    /// and counts as 1.
     #[must_use]
     pub fn max_concurrent(self, max_concurrent: u32) -> Self {
         Self { max_concurrent: Some(max_concurrent), ..self }
@@ -184,7 +185,7 @@ impl Schedule {
 
     /// Skips the ticks before `time`: they neither run nor count as missed. Default: none.
     ///
-    /// Without it, a new job runs immediately if its last tick was less than
+    /// Without this option, a new job runs immediately if its last tick was less than
     /// [`start_within`](Self::start_within) ago. Give all instances the same time, such as the time
     /// when a tenant was last activated. With `SystemTime::now()`, a restart would drop a tick that
     /// is due.
@@ -243,7 +244,8 @@ impl Schedule {
     /// tick, returns the first one in the future.
     pub(super) fn current(&self, handled: WallTime, now: WallTime) -> Result<Tick, NoTick> {
         let earliest = handled.max(self.earliest(now));
-        // The search goes back in growing steps, because the whole window can have millions of ticks.
+        // Search backwards in growing steps, because the start window can contain millions of
+        // ticks.
         let mut span = MILLISECOND;
         let mut due = loop {
             let from = now.checked_sub(span).unwrap_or(earliest).max(earliest);
@@ -284,7 +286,8 @@ impl Schedule {
         if let Err(NoTick::Broken(reason)) = self.after(tick) {
             return Some(reason);
         }
-        // A function such as "now plus an hour" returns another tick when it is asked a little later.
+        // A function such as "now plus an hour" returns a different tick when called with a
+        // slightly later time.
         let half = tick.duration_since(now).unwrap_or_default() / 2;
         let is_stable = half.is_zero() || self.after(now + half) == Ok(tick);
         (!is_stable).then_some("its ticks depend on the time that is given, so each instance runs its own")

@@ -14,9 +14,9 @@ use crate::key::LockKey;
 use crate::lock::{Filled, HeldLock, Locker, Woken, until_vacant};
 use crate::telemetry::{AcquisitionOutcome, Details, Event};
 
-/// How often a waiting caller asks whether the lock of a fill is free, if the store does not report
-/// changes. The pause is short because requests are waiting for the value. That costs few commands,
-/// because only one caller of this process asks for each key.
+/// How often a caller waiting for a cache fill polls the lock if the store does not send change
+/// notifications. The interval is short because requests are waiting for the value. Polling is
+/// still cheap, because only one caller per process polls each key.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 impl Locker {
@@ -53,17 +53,17 @@ impl Locker {
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
     /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over
-    /// immediately. If its process is killed, that happens when the lock expires. Callers wait for
-    /// up to `max_wait`, 1 s by default. **So choose a `max_wait` above the TTL plus the time of a
-    /// fill.**
+    /// immediately. If the process running `fill` is killed, the takeover happens when the lock
+    /// expires. Callers wait for up to `max_wait`, 1 s by default. **Choose a `max_wait` above the
+    /// TTL plus the duration of a fill.**
     ///
     /// # Errors
     ///
     /// The inner error comes from this caller's own `look_up` or `fill`. The outer one is:
     ///
     /// - [`AcquireError::Contended`] if there is no value after `max_wait`,
-    /// - [`AcquireError::QueueFull`] if 10,000 callers of this process wait for the key, or 50,000
-    ///   for all keys; `max_waiters` does not apply,
+    /// - [`AcquireError::QueueFull`] if 10,000 callers in this process are already waiting for the
+    ///   key, or 50,000 are waiting across all keys; `max_waiters` does not apply,
     /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
     ///
     /// A caller that has waited looks the value up once more before it returns an outer error.
@@ -87,8 +87,9 @@ impl Locker {
 
     /// [`single_flight`](Self::single_flight) with a fill that continues when its caller is dropped, for up to `limit`.
     ///
-    /// Use it in handlers, where a client that gives up would stop the fill for all others. The fill runs as a task,
-    /// so it owns its data. [`drain`](Self::drain) waits for it.
+    /// Use this in handlers, where one client's disconnect would otherwise cancel the fill for all
+    /// waiting callers. The fill runs as a task, so it must own its data. [`drain`](Self::drain)
+    /// waits for it.
     ///
     /// A lost lock still stops the fill. To refresh a token that is valid only once, also set
     /// [`OnLost::Notify`](crate::OnLost::Notify), as in the [guide](crate::guide::jobs#a-token-that-can-be-refreshed-only-once).
@@ -120,8 +121,8 @@ impl Locker {
     /// # Errors
     ///
     /// Same as [`single_flight`](Self::single_flight). After `limit`, or `max_hold` if that is
-    /// shorter, the fill is dropped, and its caller gets [`LostReason::MaxHold`]. A panic of the
-    /// fill continues in its caller.
+    /// shorter, the fill is dropped, and its caller gets [`LostReason::MaxHold`]. A panic in the
+    /// fill propagates to its caller.
     ///
     /// # Cancel safety
     ///
@@ -189,9 +190,9 @@ impl Locker {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull, started);
             return Err(AcquireError::QueueFull.into());
         };
-        // Whether the metrics have counted this call. Each acquisition counts itself, so a caller
-        // that has tried the lock is covered. One that finds the value without having tried the
-        // lock is counted below, as skipped.
+        // Whether this call has been recorded in the acquisition metrics. Trying to acquire the
+        // lock records it automatically. A call that finds the value without trying is recorded
+        // below, as skipped.
         let mut is_counted = false;
         let mut has_waited = false;
         let (guard, _permit) = loop {

@@ -3,8 +3,8 @@
 //! A standby sends commands so rarely that its connection counts as idle, and the store does not
 //! treat a closed idle connection as a sign of a failover. After a failover, the standby could thus
 //! acquire the lost lock while the old holder is still working. To prevent that, **a standby that
-//! acquires the lock on a newer connection always waits for the start delay.** Other calls are not
-//! delayed.
+//! acquires the lock on a connection first used after it began waiting always waits for the start
+//! delay.** Other calls are not delayed.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::lock::{AcquireOptions, LockGuard, Locker, ProvisionalLocks, until_vac
 pub(super) struct Standby {
     locker: Locker,
     key: LockKey,
-    /// When this call first waited for the lock. The store compares that with the age of its
-    /// connections, so it is read from the system clock, not the locker's.
+    /// When this call first waited for the lock. The store compares this timestamp with the age of
+    /// its connections, so it is read from the system clock, not the locker's.
     found_held_at: OnceLock<Moment>,
 }
 

@@ -1,4 +1,5 @@
-//! Derives the [`LockKey`] of a request from its head. An extractor never waits and reads no body.
+//! Derives the [`LockKey`] of a request from its head. An extractor is synchronous and does not
+//! read the body.
 
 mod header;
 mod joined;
@@ -18,8 +19,9 @@ use crate::key::{KeyError, LockKey};
 
 /// Derives the lock key of a request.
 ///
-/// Use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, a constant `LockKey`, or a closure. Write the type of its argument, as in
-/// `|head: &Parts| …`. The closure returns a [`LockKey`], an `Option` or a `Result`:
+/// Use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, a constant `LockKey`, or a closure.
+/// Annotate the closure's argument type, as in `|head: &Parts| …`. The closure returns a
+/// [`LockKey`], an `Option` or a `Result`:
 ///
 /// | returned | effect |
 /// |---|---|
@@ -27,9 +29,10 @@ use crate::key::{KeyError, LockKey};
 /// | `None` | the handler runs **without a lock**, counted as `tower_lock_bypassed_total{reason="no_key"}` |
 /// | `Err` | the handler does not run: 400 or 500, see [`KeyError`] |
 ///
-/// If the client left the header or parameter out, return [`KeyError::Missing`]. With `None`, it could skip the lock.
+/// If the client left the header or parameter out, return [`KeyError::Missing`]. Returning `None`
+/// would let the client bypass the lock.
 ///
-/// An extractor gets the head of the request, and cannot wait. For a key from the signed-in user,
+/// An extractor is synchronous and sees only the request head. For a key from the signed-in user,
 /// the body or a database, use [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
 /// ```

@@ -51,19 +51,22 @@ use crate::store::ConfigError;
 /// | `/orders/x` | `order:x` | 400 |
 /// | `/orders/%ff` | 400: not UTF-8 | 400 |
 ///
-/// If the application treats `ABC` and `abc` as the same order, give it a type whose `Display` writes one of them.
+/// If the application treats `ABC` and `abc` as the same order, use a type whose `Display`
+/// normalizes the case.
 ///
 /// # Where to put the layer
 ///
-/// Use `route_layer`, on the handler as above or on the router: parameters exist only after axum has matched a route.
-/// If the route lacks a parameter of the key, the client gets 500, and the log names the route and the parameter. So
-/// a layer on a whole router also breaks `/health`; lock single routes. With `Router::layer`, requests that match no
-/// route get 404 before the router's fallback runs.
+/// Use `route_layer`, on the handler as above or on the router: parameters exist only after axum
+/// has matched a route. If the route lacks a parameter of the key, the client gets 500, and the log
+/// names the route and the parameter. A layer on the whole router would therefore break routes such
+/// as `/health`, so add it to individual routes. With `Router::layer`, requests that match no route
+/// get 404 before the router's fallback runs.
 #[derive(Clone, Debug)]
 pub struct RouteKey(KeyTemplate);
 
 impl RouteKey {
-    /// Reads the template of the key: parts with `:` between them, and `{name}` for the value of a path parameter.
+    /// Parses a key template: parts separated by `:`, with `{name}` for the value of a path
+    /// parameter.
     ///
     /// # Errors
     ///

@@ -11,8 +11,9 @@ use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::{IntoErrorResponse, Refusal};
 use crate::key::{KeyError, LockKey};
 
-/// The most keys that a key function may return, counting repeats. Collecting stops at this number,
-/// so that a client cannot make an iterator build any number of keys.
+/// The maximum number of keys that a key function may return, including duplicates. Collecting
+/// stops at this number, so that a client cannot make an iterator build an unbounded number of
+/// keys.
 pub(crate) const MAX_LISTED: usize = 10_000;
 
 /// What the key function of [`LockLayer::from_fn`](crate::LockLayer::from_fn) may return.
@@ -45,7 +46,7 @@ pub struct Keys {
     values: Extensions,
 }
 
-/// The keys of a request, without repeats.
+/// The deduplicated keys of a request.
 pub(crate) struct DistinctKeys {
     pub(crate) keys: SmallVec<[LockKey; 1]>,
     /// Set if the keys come from a key function, and `None` for the one key of an extractor.
@@ -55,7 +56,7 @@ pub(crate) struct DistinctKeys {
 /// What the layer remembers about the list that a key function returned.
 pub(crate) struct Listed {
     /// For each entry of the list, the index of its key in [`DistinctKeys::keys`]. The handler gets
-    /// its `HeldLocks` in this order, with the repeats.
+    /// its `HeldLocks` in this order, including duplicates.
     pub(crate) order: Vec<usize>,
     /// How long the key function and the upload took. The layer subtracts this from the client's
     /// timeout, because the client has been waiting meanwhile.
@@ -121,7 +122,7 @@ impl Keys {
     }
 }
 
-/// All keys and values, or the first error.
+/// Merges the keys and extension values of all items, or keeps the first error.
 impl<T: IntoKeys> FromIterator<T> for Keys {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         let (mut keys, mut may_be_empty, mut values) = (Vec::new(), false, Extensions::new());

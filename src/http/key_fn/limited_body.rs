@@ -23,7 +23,7 @@ use crate::telemetry::{Event, LockMetrics};
 #[derive(Clone, Copy)]
 pub(crate) struct SizeLimit {
     pub(crate) bytes: usize,
-    /// For the log line of a refusal: which setting the limit comes from, and how to raise it.
+    /// Names the setting behind this limit and how to raise it. Logged when a body is rejected.
     pub(crate) setting: &'static str,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct LimitedBody {
     /// that the handler gets the whole body.
     pub(super) put_back: Option<Bytes>,
     pub(super) failure: Failure,
-    /// `None` after the end of the body or an error, when it must not be polled again.
+    /// `None` once the body has ended or failed, because the body must not be polled again.
     discarder: Option<Discarder>,
     metrics: LockMetrics,
 }

@@ -1,7 +1,8 @@
 //! Counts the memory that a layer uses for request bodies, and chooses which uploads to cancel when
 //! `max_buffered` is reached.
 //!
-//! No request waits for memory: uploads that each hold a part of it would wait for each other.
+//! Requests never wait for memory, because partially buffered uploads could deadlock, each waiting
+//! for memory that the others hold.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,8 +10,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// A body up to this size is not refused if the memory is full. The HTTP server buffers about as
-/// much for each connection anyway.
+/// A body up to this size is accepted even when the memory limit is reached. The HTTP server
+/// buffers about as much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
 /// Cancelling an upload below this size frees little memory, so larger stalled uploads are
 /// cancelled first. Growth by more than this size always counts as progress.
@@ -29,7 +30,7 @@ struct Accounts {
     open: HashMap<u64, Account>,
 }
 
-/// The memory of one request, and how fast its upload is.
+/// The memory usage and upload progress of one request.
 struct Account {
     bytes: usize,
     /// The logical time and the body's size when the upload last made progress. `None` once the
@@ -51,7 +52,8 @@ pub(crate) struct Reservation {
 }
 
 impl Memory {
-    /// Returns an empty reservation. It can grow until all reservations together have `max` bytes.
+    /// Returns an empty reservation. The reservation can grow until all reservations total `max`
+    /// bytes.
     pub(super) fn reserve(&self, max: usize) -> Reservation {
         let (mut accounts, cancellation) = (self.0.lock(), CancellationToken::new());
         accounts.logical_time += 1;
@@ -107,7 +109,7 @@ impl Accounts {
 }
 
 impl Reservation {
-    /// Whether `bytes` more would fit now.
+    /// Whether another `bytes` bytes would fit within the memory limit.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
         bytes <= self.max.saturating_sub(self.memory.0.lock().used) as u64
     }
@@ -129,8 +131,8 @@ impl Reservation {
             (own.previous_step, own.progress) = (last_step, Some((accounts.logical_time, size)));
         }
         let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
-        // An upload that has just begun cannot tell yet which others are slower. Let it exceed the
-        // limit by an eighth before it cancels any of them.
+        // A new upload has no progress history to compare with other uploads. Let it exceed the
+        // memory limit by an eighth before cancelling any of them.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
         let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
         let mut evicted = Vec::new();

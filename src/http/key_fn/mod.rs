@@ -1,8 +1,8 @@
 //! Runs the key function of a layer, and reads the body, before the request is locked.
 //!
-//! Nothing here contacts the store. So a request that is not authenticated, has too many keys or
+//! Nothing here contacts the store, so a request that is not authenticated, has too many keys or
 //! uploads slowly holds no lock. Only a body that does not fit into memory, and that the key
-//! function does not take, is streamed to the handler.
+//! function does not need, is streamed to the handler.
 //!
 //! ```text
 //! keys           what a key function returns
@@ -36,7 +36,8 @@ use crate::http::rejection::custom::Refusal;
 use crate::key::{MAX_HASHED, with_allowance};
 use crate::telemetry::{BypassReason, Event, LockMetrics};
 
-/// Default of `max_buffered`: 32 bodies of the default limit, which a small container has room for.
+/// The default for `max_buffered`: 32 bodies at the default size limit, which fits in a small
+/// container.
 const MAX_BUFFERED: usize = 64 * 1024 * 1024;
 
 pub(crate) type KeysFuture<'a> = BoxFuture<'a, Result<Keys, Refusal>>;
@@ -133,8 +134,9 @@ impl<B> FromFn<B> {
         let keys = keys.ok_or(Rejection::TooManyKeys)??;
         let Some(keys) = keys.apply(&mut head.extensions, max_keys)? else { return Ok(None) };
         upload.read_ahead().await?;
-        // The request keeps one index for each entry of the list while it waits. With many repeats,
-        // that can need more memory than the body, so it counts towards `max_buffered`.
+        // The request keeps one index for each entry of its key list while waiting for the locks.
+        // With many duplicate keys, the index list can need more memory than the body, so it counts
+        // towards `max_buffered`.
         if let Some(listed) = keys.listed.as_ref().filter(|listed| listed.order.len() > max_keys) {
             upload.reserve(size_of_val(&*listed.order))?;
         }
@@ -144,7 +146,7 @@ impl<B> FromFn<B> {
     fn log(&self, refusal: &Refusal, metrics: &LockMetrics) {
         let (log, max_keys) = (metrics.log(), self.limits.max_keys);
         match refusal {
-            // The code that reads the body has logged these already, with their cause.
+            // These rejections were already logged, with their cause, when the body was read.
             Refusal::Layer(
                 Rejection::BodyTooLarge
                 | Rejection::BodyTimeout
@@ -160,7 +162,7 @@ impl<B> FromFn<B> {
                 log.refused(Event::TooManyKeys, &reason);
             }
             Refusal::Layer(rejection) => log.refused(Event::KeyFunction, rejection),
-            // Log only the status: the body and the headers can contain data of the client.
+            // Log only the HTTP or gRPC status: the body and the headers can contain client data.
             Refusal::Application(response) => match response.headers().get("grpc-status") {
                 Some(status) => log.refused(Event::KeyFunction, &format_args!("grpc-status {status:?}")),
                 None => log.refused(Event::KeyFunction, &response.status()),

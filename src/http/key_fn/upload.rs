@@ -49,7 +49,7 @@ impl Upload {
         Self { body, is_pending: is_wanted, limits, reservation, streamed: None, discarder, metrics }
     }
 
-    /// The bytes of the body, for a key function. The first call reads them.
+    /// Returns the body's bytes for a key function, reading the body on the first call.
     pub(crate) async fn read(&mut self) -> Result<Bytes, Rejection> {
         let UploadLimits { mut size, max_buffered, .. } = self.limits;
         if size.bytes > max_buffered {
@@ -95,7 +95,7 @@ impl Upload {
         (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
     }
 
-    /// Discards what is still unread of a refused request.
+    /// Discards the unread remainder of a rejected request's body.
     pub(super) fn discard(&mut self, head: &Parts) {
         if let (Some(body), Some(discarder)) = (self.body.unread.take(), &self.discarder)
             && !awaits_continue(head)
@@ -118,11 +118,11 @@ impl Upload {
         Ok(Some(body))
     }
 
-    /// Reads `body` into memory as far as it fits, and returns whether all of it did. With
-    /// `is_needed`, slower uploads are cancelled to make room.
+    /// Reads `body` into memory up to the memory limit, and returns whether the whole body was
+    /// buffered. With `is_needed`, slower uploads are cancelled to make room.
     async fn buffer(&mut self, body: &mut LimitedBody, is_needed: bool) -> Result<bool, Rejection> {
         // Copy the frames instead of keeping them. A short frame can point into a large buffer of
-        // the server, which would stay allocated without being counted.
+        // the server, which would stay allocated without counting towards the memory limit.
         let mut data = Vec::new();
         let is_whole = loop {
             let Some(frame) = self.reservation.cancellation.run_until_cancelled(body.frame()).await else {

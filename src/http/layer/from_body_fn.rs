@@ -21,7 +21,7 @@ impl LockLayer<FromFn<RequestBody>> {
     /// is [`from_fn`](LockLayer::from_fn) for hyper and tonic.
     ///
     /// `keys` returns any [`IntoKeys`]. The inner service gets the same bytes and trailers as a
-    /// [`RequestBody`]. Let both parse them with the same function.
+    /// [`RequestBody`]. Use the same parser in the key function and in the service.
     ///
     /// ```
     /// use http::{Request, Response};

@@ -46,15 +46,16 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// 1. The extractors run from left to right. If one fails, the client gets its rejection
     ///    unchanged, and nothing is sent to the store.
-    /// 2. The body is read after the extractors of the head, even if the key is not in it. So a
-    ///    slow upload holds no lock. See [`body_limit`](Self::body_limit),
+    /// 2. The body is read after the head extractors have run, even if the key does not depend on
+    ///    it, so that a slow upload holds no lock. See [`body_limit`](Self::body_limit),
     ///    [`max_buffered`](Self::max_buffered) and [`read_body_if`](Self::read_body_if).
     /// 3. The keys are locked as by [`Locker::acquire_all`], within one `max_wait`.
     /// 4. The handler gets the same body, its [`HeldLocks`](crate::HeldLocks), and the values of
     ///    [`Keys::with`](crate::Keys::with). If one lock is lost, the handler is stopped.
     ///
-    /// The function does not run for [`methods`](Self::methods) that are not locked, so it does not
-    /// authenticate them. The [guide](crate::guide::keys) has more examples.
+    /// The function does not run for [`methods`](Self::methods) that are not locked, so any
+    /// authentication that it performs is skipped for those requests. The
+    /// [guide](crate::guide::keys) has more examples.
     pub fn from_fn<F, T>(locker: Locker, keys: F) -> Self
     where
         F: KeyFn<T, ()>,
@@ -79,10 +80,10 @@ impl LockLayer<FromFn<Body>> {
 }
 
 /// Returns the body limit that axum's extractors apply to this request. If the layer has a
-/// `body_limit` (`of_layer`), first makes that the limit of the extractors too.
+/// `body_limit` (`of_layer`), first applies that limit to the extractors too.
 fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<SizeLimit> {
-    // axum has no getter for its limit. So let it limit an empty body of unknown length, and read
-    // the limit from the size hint of the result.
+    // axum has no getter for its body limit, so apply the limit to an empty body of unknown length,
+    // and read the limit from the size hint of the result.
     let mut request = Request::new(Body::from_stream(stream::empty::<Result<Bytes, Infallible>>()));
     *request.extensions_mut() = take(&mut head.extensions);
     if let Some(limit) = of_layer {

@@ -11,10 +11,11 @@ use crate::http::key_fn::keys::MAX_LISTED;
 
 /// Options of a layer with a key function.
 impl<B> LockLayer<FromFn<B>> {
-    /// How many different keys a request may have. With more, it gets 400. Default 100.
+    /// The maximum number of distinct keys per request. A request with more keys gets 400. Default
+    /// 100.
     ///
-    /// A list with repeated keys also gets 400 if it has over 10,000 entries, or more than this
-    /// number of long keys (over 256 bytes) with over 16 MiB in total.
+    /// A key list with duplicates is also rejected with 400 if it has over 10,000 entries, or if
+    /// its long keys (over 256 bytes) both outnumber this limit and total over 16 MiB.
     ///
     /// # Panics
     ///
@@ -38,22 +39,23 @@ impl<B> LockLayer<FromFn<B>> {
 
     /// How long the client may take to upload the whole body. After that, it gets 408. Default 30 s.
     ///
-    /// If the body is streamed, the time that the lock and the handler take does not count.
+    /// If the body is streamed, time spent waiting for the lock or in the handler does not count.
     #[must_use]
     pub fn body_timeout(self, timeout: Duration) -> Self {
         self.change_keys(|source| source.limits.body_timeout = timeout)
     }
 
-    /// The memory for the bodies of all requests that upload or wait, in this layer and its clones.
-    /// Default 64 MiB, or twice the [`body_limit`](Self::body_limit) if that is more.
+    /// The memory limit for the bodies of all requests that are uploading or waiting for a lock,
+    /// across this layer and its clones. Default 64 MiB, or twice the
+    /// [`body_limit`](Self::body_limit) if that is more.
     ///
     /// If the memory is full and the key function needs the body, the slowest upload gets 503. A
     /// body of up to 64 KiB is still accepted, and one that can never fit gets 413. If the key
-    /// function does not need the body, it is streamed to the handler, under the lock.
+    /// function does not need the body, the body is streamed to the handler, under the lock.
     ///
-    /// The limit is approximate, and the server's own buffers come on top of it, so limit
-    /// connections too. With 1,000 waiting requests, the peak of `examples/orders` grows by 30 MiB
-    /// for bodies of 1 KiB, and by 130 MiB for 60 kB (HTTP/1, debug build, Linux).
+    /// The limit is approximate, and excludes the server's own buffers, so limit connections too.
+    /// With 1,000 waiting requests, the peak memory usage of `examples/orders` grows by 30 MiB for
+    /// bodies of 1 KiB, and by 130 MiB for 60 kB (HTTP/1, debug build, Linux).
     #[must_use]
     pub fn max_buffered(self, bytes: usize) -> Self {
         self.change_keys(|source| {

@@ -71,8 +71,9 @@ use crate::lock::Locker;
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// It also works as `route_layer` of a `Router`, in a [`ServiceBuilder`](tower::ServiceBuilder), and around any service of
-/// `http` requests. Then it locks all methods except `OPTIONS`, unless you list them with [`methods`](Self::methods).
+/// The layer also works as `route_layer` of a `Router`, in a
+/// [`ServiceBuilder`](tower::ServiceBuilder), and around any service of `http` requests. Then it
+/// locks all methods except `OPTIONS`, unless you list them with [`methods`](Self::methods).
 ///
 /// If two layers around a handler have the same key, only the outer one acquires the lock. Its
 /// settings apply, including `on_lost`.
@@ -80,26 +81,28 @@ use crate::lock::Locker;
 /// # Request bodies
 ///
 /// An unread body blocks other uploads on its HTTP/2 connection, and makes a proxy such as nginx
-/// answer 502 instead of the layer's 409 or 503. So the layer reads it, within these limits:
+/// answer 502 instead of the layer's 409 or 503. The layer therefore reads such bodies itself,
+/// within these limits:
 ///
 /// | if the request … | its body is | for one request | for a layer and its clones |
 /// |---|---|---|---|
 /// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
 /// | is refused | discarded in the background | 64 MiB and 2 s | 1,024 bodies at a time |
 ///
-/// At a limit, the rest stays unread: no request is refused for it, and no response is delayed. The
-/// handler gets the same frames, trailers and errors as without the layer. The server's own memory
-/// for each connection comes on top, so limit connections too.
+/// When a limit is reached, the rest of the body stays unread. This never rejects a request or
+/// delays a response. The handler gets the same frames, trailers and errors as without the layer.
+/// The server's own memory for each connection is not included, so limit connections too.
 ///
-/// - A body that announces up to 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not buffered. While
-///   such a large one waits, it still blocks its HTTP/2 connection.
-/// - The layer does not ask an HTTP/1.1 client that sends `Expect: 100-continue` for its body, and
-///   does not discard a body that such a client sends anyway.
+/// - A body whose declared length is at most 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not
+///   buffered. A body over 8 MiB therefore blocks its HTTP/2 connection while the request is
+///   waiting.
+/// - If an HTTP/1.1 client sends `Expect: 100-continue`, the layer does not trigger `100 Continue`,
+///   and does not discard a body that the client sends anyway.
 /// - The stream of a refused gRPC call is reset instead of discarded.
 /// - When the locker shuts down, discarding ends after 0.25 s. A drain does not wait for it.
-/// - The timer of a `RequestBodyTimeoutLayer` outside this layer starts with the buffering.
-/// - A layer with a key function reads the body before it waits, within
-///   [`max_buffered`](Self::max_buffered). Only the limits for discarding apply to it.
+/// - The timer of a `RequestBodyTimeoutLayer` outside this layer starts when buffering begins.
+/// - A layer with a key function reads the body before waiting for the lock, within
+///   [`max_buffered`](Self::max_buffered). Only the limits for discarding apply to such a layer.
 ///
 /// [`new`](Self::new) accepts any type of body, but reads only `axum::body::Body` and
 /// [`RequestBody`](crate::RequestBody). With hyper or tonic, or after a layer in the same

@@ -26,8 +26,8 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.locker = layer_state.locker.with_name(name))
     }
 
-    /// How long a request waits for its locks, instead of the `max_wait` of the settings. Zero: one
-    /// attempt.
+    /// How long a request waits for its locks. Overrides `max_wait` in the settings. With zero, the
+    /// request makes a single attempt.
     ///
     /// # Panics
     ///
@@ -42,7 +42,7 @@ impl<K: Clone> LockLayer<K> {
         }
     }
 
-    /// Settings of this layer, instead of the locker's. To keep the locker's other values, start
+    /// Overrides the locker's settings for this layer. To keep the locker's other values, start
     /// from `locker.settings().to_builder()`.
     #[must_use]
     pub fn settings(self, settings: LockSettings) -> Self {
@@ -52,8 +52,8 @@ impl<K: Clone> LockLayer<K> {
     /// What happens to a running handler when its client disconnects. Default [`OnDisconnect::Stop`].
     /// Choose [`OnDisconnect::RunToEnd`] if the handler writes.
     ///
-    /// Without this call, the layer warns once for each lock name when it drops the handler of a
-    /// method other than `GET` and `HEAD`.
+    /// If this option is not set, the layer warns once for each lock name when it drops the handler
+    /// of a method other than `GET` and `HEAD`.
     #[must_use]
     pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
         self.change(|layer_state| layer_state.on_disconnect = Some(policy))
@@ -104,14 +104,15 @@ impl<K: Clone> LockLayer<K> {
     /// # }
     /// ```
     ///
-    /// `reject_with` also covers a [`Rejection`] of the [`HeldLock`](crate::HeldLock) extractor, of the
-    /// handler, and of an inner layer that has no format of its own. `Retry-After` and
-    /// `Cache-Control` are kept unless the response sets them, and the rejection is in its
-    /// extensions. A status of 200 is logged as a warning, except for gRPC, whose clients get this
-    /// response too.
+    /// `reject_with` also covers a [`Rejection`] of the [`HeldLock`](crate::HeldLock) extractor, of
+    /// the handler, and of an inner layer that has no format of its own. `Retry-After` and
+    /// `Cache-Control` are kept unless the response sets them, and the rejection is stored in the
+    /// response extensions. A status of 200 is logged as a warning, except for gRPC, whose clients
+    /// get this response too.
     ///
     /// A key function's own errors and the rejections of its extractors are sent unchanged.
-    /// [`on_rejection`](Self::on_rejection) does less, but does not copy the head of each request.
+    /// [`on_rejection`](Self::on_rejection) is less flexible, but does not copy the head of each
+    /// request.
     #[must_use]
     pub fn reject_with<R: IntoErrorResponse>(
         self,
@@ -151,8 +152,9 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.on_store_error = policy)
     }
 
-    /// A label for the request, such as its id. It is stored with the lock, so that other processes can log which request
-    /// holds it. It follows the label of the instance ([`LockerBuilder::owner`](crate::LockerBuilder::owner)), as in
+    /// A label for the request, such as its id. The label is stored with the lock, so that other
+    /// processes can log which request is the holder. The request label is appended to the label of
+    /// the instance ([`LockerBuilder::owner`](crate::LockerBuilder::owner)), as in
     /// `orders-7f9c/req-81`. Default: none.
     ///
     /// ```
@@ -169,11 +171,11 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.request_label = Some(Arc::new(label)))
     }
 
-    /// Reads from the request how long its client waits for the response. The request waits no longer than that for
-    /// its lock. Default: the `grpc-timeout` header.
+    /// Sets a function that reads the client's timeout from the request. The request waits no
+    /// longer than that for its lock. Default: the `grpc-timeout` header.
     ///
-    /// With [`OnStoreError::Proceed`], a request that waits for less than `max_wait` runs without a lock only if the store has
-    /// not answered for a second.
+    /// With [`OnStoreError::Proceed`], a request whose client timeout is shorter than `max_wait`
+    /// runs without a lock only if the store has not answered for a second.
     #[must_use]
     pub fn client_timeout(
         self,
@@ -182,9 +184,9 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.client_timeout = ClientTimeout::new(timeout))
     }
 
-    /// Makes the response to a rejection, without the head of the request. Prefer
+    /// Builds the response to a rejection, without access to the request head. Prefer
     /// [`reject_with`](Self::reject_with), unless its copy of each request's head costs too much.
-    /// Of the two, the one that is set last applies.
+    /// If both are set, the later call wins.
     ///
     /// The response is sent as it is, even to gRPC clients, so set its status and `Retry-After`. A
     /// status of 200 is logged as a warning. The rejection is put into its extensions. Default:

@@ -20,15 +20,15 @@ use crate::telemetry::RejectionStatus;
 
 /// Why a request did not run, or did not finish, because of its lock.
 ///
-/// The layer turns it into a problem document (RFC 9457), or into a gRPC status for a `POST` with `content-type:
-/// application/grpc…`. It is also in the extensions of the response, for outer layers.
-/// [`LockLayer::reject_with`](crate::LockLayer::reject_with) makes other responses.
+/// The layer turns it into a problem document (RFC 9457), or into a gRPC status for a `POST` with
+/// `content-type: application/grpc…`. The rejection is also stored in the response extensions, for
+/// outer layers. [`LockLayer::reject_with`](crate::LockLayer::reject_with) customizes the response.
 ///
-/// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start. So a
-/// handler that acquires another lock should do so before it changes anything.
+/// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start. A
+/// handler that acquires another lock should therefore do so before it changes anything.
 ///
 /// An axum handler can return it, and an error type of your own can store it and answer with its
-/// `into_response`. All errors of a lock convert into it:
+/// `into_response`. Every lock error converts into a `Rejection`:
 ///
 /// ```
 /// use tower_redis_lock::{HeldLock, Rejection};
@@ -40,15 +40,15 @@ use crate::telemetry::RejectionStatus;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Rejection {
-    /// Another request, job or program holds the lock: 409. A hand-written lock can cause a longer
-    /// `Retry-After` than necessary.
+    /// Another request, job or program holds the lock: 409. A lock set by code that does not use
+    /// this crate can cause a longer `Retry-After` than necessary.
     Contended {
-        /// When to try again, in whole seconds: when this lock expires, or earlier if locks of this name are usually held for less.
-        /// Until this process has held such a lock, it assumes one second.
-        /// A lock that `hold_at_least` keeps is free only when it expires.
+        /// When to try again, in whole seconds: when this lock expires, or earlier if locks of this
+        /// name are usually released sooner. Until this process has held such a lock, it assumes a
+        /// hold time of one second. A lock that `hold_at_least` keeps is free only when it expires.
         retry_after: Duration,
     },
-    /// The lock is held, and too many requests wait for it already: 409.
+    /// The lock is held, and too many requests are already waiting for it: 409.
     QueueFull {
         /// When to try again.
         retry_after: Duration,
@@ -94,8 +94,9 @@ pub enum Rejection {
     BodyUnreadable,
 }
 
-/// The hold time that `Retry-After` assumes if the usual one is not known, as in a new process.
-/// The time until the lock expires would be too long: most requests release it far earlier.
+/// The hold time that `Retry-After` assumes if the typical hold time is not yet known, as in a new
+/// process. The time until the lock expires would be too long: most requests release it far
+/// earlier.
 const TYPICAL_HOLD: Duration = Duration::from_secs(1);
 
 /// What a client sees of a rejection.
@@ -207,8 +208,9 @@ impl Rejection {
         matches!(self, Self::LockLost(_) | Self::Interrupted { .. })
     }
 
-    /// The text for `Display` and `grpc-message`. These have no `work_may_be_done` member, so the
-    /// text of `Interrupted` must itself say that the work had started.
+    /// The text for `Display` and `grpc-message`. Unlike the JSON response, neither has a
+    /// `work_may_be_done` field, so the text of `Interrupted` must itself say that the work had
+    /// started.
     fn message(&self) -> &'static str {
         match self {
             Self::Interrupted { .. } => "The lock service failed after the work had started",
@@ -221,14 +223,15 @@ impl Rejection {
         self.answer().status
     }
 
-    /// The label under which the metrics count this rejection. `None` for the two that are not
-    /// counted: 404 is the router's answer and not the lock's, and 499 reaches no client.
+    /// The label under which the metrics count this rejection. `None` for the two HTTP statuses
+    /// that are not counted: 404 is a routing failure, and 499 reaches no client.
     pub(crate) fn status_label(&self) -> Option<RejectionStatus> {
         let status = self.status();
         RejectionStatus::ALL.iter().copied().find(|label| label.as_str() == status.as_str())
     }
 
-    /// When the client may try again, if that makes sense. `None` if the work may have started.
+    /// How long the client should wait before retrying. `None` if a retry is pointless or the work
+    /// may have started.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::Contended { retry_after }
@@ -317,7 +320,8 @@ impl From<LostReason> for Rejection {
     }
 }
 
-/// [`Rejection::Interrupted`], because the handler may have done a part of its work before the call.
+/// Converts to [`Rejection::Interrupted`], because the handler may have done a part of its work
+/// before the store call failed.
 impl From<StoreError> for Rejection {
     fn from(error: StoreError) -> Self {
         Self::Interrupted { kind: error.kind() }

@@ -17,8 +17,8 @@ thread_local! {
     static IS_SETTLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Keeps outer layers from counting the handler as cancelled. An inner layer calls this while it is
-/// dropped, if it already counted the handler or lets it continue.
+/// Keeps outer layers from counting the handler as cancelled. An inner layer calls this from its
+/// destructor, if it already counted the handler or lets it continue.
 pub(super) fn settle_for_outer_layers() {
     IS_SETTLED.set(true);
 }
@@ -29,7 +29,7 @@ pub(super) enum Report {
     CountAndWarn,
 }
 
-/// Runs a handler, and reports if it is dropped before its end.
+/// Runs a handler, and reports a cancellation if the handler is dropped before it completes.
 pub(super) struct Cancellable<'a, F> {
     handler: Option<Pin<Box<F>>>,
     locks: &'a RequestLocks,

@@ -1,7 +1,8 @@
 //! Decides when the body of a request is [read ahead or discarded](crate::http::unread).
 //!
-//! `LockService` accepts a body of any type, without a bound, and has to pass the same type on. So
-//! this works only for the types that can wrap another body, which are recognized through `Any`.
+//! `LockService` accepts a body of any type, without a bound, and has to pass the same type on.
+//! Reading ahead and discarding therefore work only for body types that can wrap another body.
+//! These types are detected through `Any`.
 
 use std::any::Any;
 use std::future::Future;
@@ -29,8 +30,8 @@ use crate::http::unread::discard::Discarder;
 use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
 use crate::lock::is_being_stopped;
 
-/// An acquisition that takes longer than this counts as waiting. A free lock needs one round trip
-/// to the store, and its request should not pay for a copy of the body.
+/// Buffering of the body starts once the acquisition has taken this long. Acquiring a free lock
+/// takes one round trip to the store, and such a request should not pay for a copy of the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
 /// A body up to this length is not read ahead or wrapped. Even on all 200 streams that hyper allows
 /// per HTTP/2 connection, such bodies fill only a fifth of the flow control window.
@@ -43,9 +44,10 @@ const SMALL_HTTP1_BODY: u64 = 32 * 1024;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyAccess {
     ReadAheadOrDiscard,
-    /// A layer with a key function has left the body to the handler on purpose.
+    /// The body may only be discarded: a layer with a key function deliberately left it for the
+    /// handler to read.
     Discard,
-    /// A layer with a key function has the whole body in memory.
+    /// The body needs no handling: a layer with a key function has already buffered all of it.
     None,
 }
 
@@ -160,16 +162,18 @@ impl<'a> OpenBody<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiscardWhen {
-    /// The handler is stopped because a lock was lost. If the handler itself drops the body, the
-    /// upload ends as it does without the layer.
+    /// Discard the body if the handler is stopped because a lock was lost. If the handler itself
+    /// drops the body, the upload ends as it does without the layer.
     LockLost,
-    /// The request runs without its lock during an outage, so the `HeldLock` extractor refuses it.
+    /// Discard the body whenever it is dropped. Used for a request running without its lock during
+    /// an outage, which the `HeldLock` extractor would reject.
     Dropped,
 }
 
 struct DiscardOnDrop {
     body: BoxBody,
-    /// `false` while the client waits for `100 Continue`, and after the end or an error.
+    /// Whether the client is still sending the body. `false` while the client is waiting for
+    /// `100 Continue`, and once the body has ended or failed.
     is_arriving: bool,
     when: DiscardWhen,
     discarder: Discarder,

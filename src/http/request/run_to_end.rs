@@ -90,8 +90,9 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
             shares.extend(held.hold().share());
         }
         self.client.disconnected();
-        // A shutdown waits for held locks, which covers handlers that stop when a lock is lost. Any
-        // other handler can outlive its locks, so register it as a task that a shutdown waits for.
+        // Graceful shutdown waits for held locks, and thus for handlers that stop when a lock is
+        // lost. Any other handler can outlive its locks, so register it as a task that a shutdown
+        // waits for.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
         let share = RequestLocks { locks: shares, is_own: false, is_nested: false };
@@ -118,8 +119,9 @@ async fn finish<F: Future>(handler: Pin<Box<F>>, share: RequestLocks, task: Opti
 }
 
 /// Logs the panic of a handler whose client has disconnected, because no client or outer layer sees
-/// it. The line names the usual cause, a task-local that the new task lacks: the panic's own text
-/// does not show that, and a test without a disconnect does not panic.
+/// it. The message names the usual cause: a task-local that is missing in the background task. That
+/// cause is hard to find, because the panic message omits it and the panic occurs only after a
+/// disconnect.
 fn log_panic(held: Option<&HeldLock>, panic: &(dyn Any + Send)) {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
     let lock = held.map(|held| (&held.hold().context().metrics, held.key()));

@@ -17,7 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::BoxBody;
 
-/// The most bodies that one layer discards concurrently. Each keeps a connection or a stream open.
+/// The maximum number of bodies that one layer discards concurrently. Each keeps a connection or a
+/// stream open.
 const MAX_BODIES: usize = 1024;
 /// The maximum number of bytes to read from one body.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
@@ -69,8 +70,8 @@ impl Discarder {
                 shutdown.cancelled().await;
                 sleep(MAX_TIME_IN_SHUTDOWN).await;
             };
-            // The timers come first: a fast body uses up tokio's budget for this poll, and a timer
-            // that is polled after that never fires.
+            // Poll the timers first. A fast body exhausts tokio's cooperative scheduling budget, so
+            // a timer polled after the body would never fire.
             tokio::select! {
                 biased;
                 () = sleep(MAX_TIME) => {}
@@ -89,7 +90,8 @@ async fn read_to_end(mut body: BoxBody) {
             Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len).max(MIN_FRAME),
             Some(Err(_)) | None => return,
         }
-        // A body that is always ready would otherwise keep the server from sending the response.
+        // Yield periodically, or a body that is always ready would keep the server from sending the
+        // response.
         consume_budget().await;
     }
 }

@@ -1,4 +1,5 @@
-//! Reads request bodies that no handler reads, because the request waits or was refused.
+//! Reads request bodies that no handler reads, because the request is waiting for its lock or was
+//! rejected.
 //!
 //! An unread body harms other requests:
 //!
@@ -7,7 +8,8 @@
 //! - Over HTTP/1, the server resets the connection after the response. A proxy that is still
 //!   sending then answers 502, and takes the instance out of service.
 //!
-//! Both remedies are best effort: at a limit, the body stays unread, and no request is refused.
+//! Buffering and discarding are both best effort: when a limit is reached, the body stays unread,
+//! but the request is not rejected.
 
 pub(super) mod discard;
 pub(super) mod read_ahead;
@@ -16,8 +18,8 @@ use http::Version;
 use http::header::EXPECT;
 use http::request::Parts;
 
-/// Whether the client sends its body only on request. The first poll of such a body makes hyper
-/// send `100 Continue`, which it does only over HTTP/1.1.
+/// Whether the client waits for `100 Continue` before sending its body. The first poll of such a
+/// body makes hyper send `100 Continue`, which it does only over HTTP/1.1.
 pub(super) fn awaits_continue(head: &Parts) -> bool {
     head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT)
 }

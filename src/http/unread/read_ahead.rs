@@ -21,7 +21,7 @@ use crate::http::BoxBody;
 const MAX_MEMORY: usize = 64 * 1024 * 1024;
 /// The most memory that one body may use, so that an endless stream leaves room for other requests.
 pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
-/// What a frame needs in addition to its bytes: its entry in the queue, and the allocator's header.
+/// The memory overhead of each buffered frame: its entry in the queue, and the allocator's header.
 const FRAME_OVERHEAD: usize = 96;
 
 /// Estimates the memory that the server needs for a body that is read in frames of this length.
@@ -34,8 +34,8 @@ fn server_buffers(frame: usize) -> usize {
 /// The memory for buffered bodies, shared by a layer and its clones. Each semaphore permit is one
 /// byte.
 ///
-/// HTTP/1 has a budget of its own. Its uploads could otherwise use up the memory, and only over
-/// HTTP/2 does an unread body block other requests.
+/// HTTP/1 has a separate budget, so that its uploads cannot starve HTTP/2, where an unread body
+/// blocks other requests.
 #[derive(Clone)]
 pub(crate) struct Budget {
     http1: Arc<Semaphore>,
@@ -59,7 +59,7 @@ type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 /// A body that returns the same frames, errors and size hints as the one that it wraps.
 pub(crate) struct ReadAhead {
     /// Copies of the data frames. A short frame can point into a large buffer of the server, which
-    /// would stay allocated without being counted.
+    /// would stay allocated without counting towards the memory budget.
     copies: VecDeque<Bytes>,
     /// The frame that ended the buffering: trailers, an error, or data for which there was no
     /// memory.
@@ -70,8 +70,8 @@ pub(crate) struct ReadAhead {
     /// The task that [`finish_read`](Self::finish_read) spawned. It returns the next frame and the
     /// rest of the body.
     last_read: Option<AbortOnDropHandle<(NextFrame, BoxBody)>>,
-    /// The size hint of the original body, minus what the handler has read. An exact size for a
-    /// body that had none would make a handler that forwards it over HTTP/1 lose the trailers.
+    /// The size hint of the original body, minus what the handler has read. An inexact hint must
+    /// stay inexact, or a handler that forwards the body over HTTP/1 would lose the trailers.
     size: SizeHint,
     memory: Option<OwnedSemaphorePermit>,
 }
@@ -89,8 +89,9 @@ impl ReadAhead {
         }
     }
 
-    /// Reads until the body ends or reaches its limit, and pauses while the budget is spent. The
-    /// caller drops this future when its acquisition ends, which loses no frame.
+    /// Reads until the body ends or reaches its limit, and pauses while the memory budget is
+    /// exhausted. The caller drops this future when the lock acquisition ends. No frame is lost by
+    /// doing so.
     ///
     /// This never pauses after a poll of the body that returned `Pending`. Such a poll starts the
     /// timer of an outer `RequestBodyTimeoutLayer`, which would then blame the client for the
@@ -123,9 +124,9 @@ impl ReadAhead {
         }
     }
 
-    /// Lets a task complete the read that `read` has begun. The timer of an outer
-    /// `RequestBodyTimeoutLayer` would otherwise keep running after the frame has arrived, and a handler
-    /// that reads its body late would get a timeout.
+    /// Spawns a task to receive the frame that `read` was waiting for. The timer of an outer
+    /// `RequestBodyTimeoutLayer` would otherwise keep running after the frame has arrived, and a
+    /// handler that reads its body late would get a timeout.
     pub(crate) fn finish_read(&mut self) {
         if self.is_reading
             && let Ok(runtime) = Handle::try_current()
@@ -140,8 +141,9 @@ impl ReadAhead {
         }
     }
 
-    /// Waits until this body has `total` bytes of the budget. The semaphore also yields the thread
-    /// from time to time, so a body that is always ready does not block the acquisition.
+    /// Waits until this body has reserved `total` bytes of the memory budget. The semaphore also
+    /// yields to the runtime from time to time, so a body that is always ready does not block the
+    /// acquisition.
     async fn reserve(&mut self, total: usize, budget: &Arc<Semaphore>) {
         let reserved = self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let missing = u32::try_from(total - reserved).unwrap_or(u32::MAX);

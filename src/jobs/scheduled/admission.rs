@@ -1,8 +1,9 @@
 //! Acquires what a job needs before it can run: a `max_concurrent` permit, a permit to send
 //! commands, and the lock on its key.
 //!
-//! The job takes them in this order, so it holds no lock while it waits for `max_concurrent`. The
-//! exception is a key that requests hold: the job queues for that first, so that other jobs can run.
+//! The job takes them in this order, so it holds no lock while it waits for `max_concurrent`.
+//! However, if a request is holding the key, the job queues for the key first, so that other jobs
+//! can run.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -21,9 +22,9 @@ use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
 /// The status when it is too late to start the run. The job then reads its stored record once more,
 /// and counts the tick as missed unless another instance ran it.
 const TOO_LATE: Status = Status::Paused(Duration::ZERO);
-/// A job that waits for `max_concurrent` reads its record this often, to learn of runs on other
-/// instances: if Redis lost its data, the job would repeat a run that it has not seen. With many jobs
-/// the interval grows, so that all of them together send at most 200 reads a second.
+/// A job waiting for a `max_concurrent` permit reads its record this often, to learn of runs on
+/// other instances: if Redis lost its data, the job would repeat a run that it has not seen. With
+/// many jobs the interval grows, so that all of them together send at most 200 reads a second.
 const READ_AT_LIMIT_EVERY: Duration = Duration::from_secs(10);
 const READ_INTERVAL_PER_JOB: Duration = Duration::from_millis(5);
 
@@ -47,7 +48,8 @@ impl Job {
 
     pub(super) fn priority_for(&self, tick: &Tick) -> Priority {
         let tiebreak = order_of(&self.key, tick);
-        // A job that could not read its record comes last, because its cluster node may be down.
+        // A job that could not read its record gets the lowest priority, because its Redis Cluster
+        // node may be down.
         Priority::Due { last_tried: self.record.last_tried().unwrap_or(u64::MAX), tiebreak }
     }
 
@@ -101,7 +103,7 @@ impl Job {
         }
         // Release the key, so that requests can use it while the job waits for a `max_concurrent`
         // permit. The job then holds that permit for a short time while it queues for the key
-        // again, or it would never have both.
+        // again, or it would never hold the permit and the key together.
         drop(key);
         let run_permit = self.run_permit(followed).await?;
         let key = self.queue_for_key(followed, READ_EVERY).await?;
@@ -116,7 +118,8 @@ impl Job {
         max_wait: Duration,
     ) -> ControlFlow<Status, LockGuard> {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
-        // The job is one waiter, and must not be refused because requests have used up `max_waiters`.
+        // The job adds only one waiter, so exempt it from `max_waiters`, which requests may have
+        // exhausted.
         let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
         // Only a few jobs may queue for their keys at a time, so this job leaves its queue after a
         // while if that limit is reached. A few keys that are held for hours would otherwise keep

@@ -1,8 +1,8 @@
 //! Tracks one tick (a time at which the job is due) until it succeeds on some instance, or it is
 //! too late to start.
 //!
-//! Thousands of jobs can wait here. So the futures that send commands, which are large, are boxed, and
-//! are created only when the job has its permit.
+//! Thousands of jobs can wait here. To save memory, the large futures that send store commands are
+//! boxed, and are created only once the job has a permit to send commands.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::panic::AssertUnwindSafe;
@@ -49,8 +49,9 @@ impl Job {
         let priority = self.priority_for(&tick);
         let mut followed =
             Followed { tick, standby, locker, retries, priority, retry_after, was_at_limit: false };
-        // A job that competes for `max_concurrent` reads its record first. If its cluster node is down,
-        // it would otherwise keep other jobs from running while its commands time out.
+        // A job competing for a `max_concurrent` permit reads its record first. If its Redis
+        // Cluster node is down, the job would otherwise hold a permit and block other jobs while
+        // its commands time out.
         let mut status = if self.competes_to_run() { Status::Unread } else { Status::Open };
         if self.has_failed {
             let time_left = self.time_left(&tick).unwrap_or_default();

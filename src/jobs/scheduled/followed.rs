@@ -18,7 +18,7 @@ pub(super) struct Followed {
     pub(super) priority: Priority,
     /// The pause after a store error, or between two polls of a held key.
     pub(super) retry_after: Duration,
-    /// The last time that the job wanted to start, `max_concurrent` prevented it.
+    /// Whether the job's last attempt to start was blocked by `max_concurrent`.
     pub(super) was_at_limit: bool,
 }
 
@@ -37,7 +37,7 @@ pub(super) enum Status {
     ThisTickRunning,
     /// The job is running for a different tick.
     OtherTickRunning,
-    /// The job reads its status again after this time.
+    /// The job reads its status again after this delay.
     Paused(Duration),
     Succeeded,
 }
@@ -51,7 +51,8 @@ impl Followed {
         ProvisionalLocks::new(&self.locker.context, 2, &self.standing_by())
     }
 
-    /// The status after an error, which is not logged here because the store logs its errors.
+    /// Returns the status that pauses the job after a store error. The store has already logged the
+    /// error.
     pub(super) fn later(&self) -> Status {
         Status::Paused(self.retry_after)
     }

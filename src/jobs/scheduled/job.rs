@@ -26,16 +26,16 @@ const ABORT_GRACE: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
     pub(super) locker: Locker,
-    /// The key that each run holds, without the prefix and without a limit.
+    /// The key that each run holds, without the prefix and without an `at_most` limit.
     pub(super) key: LockKey,
     pub(super) metrics: JobMetrics,
     pub(super) ticker: Ticker,
     pub(super) record: Reconciler,
     /// Cancelled at shutdown, after which no new run may start.
     pub(super) signalled: CancellationToken,
-    /// The last run on this instance failed, so it starts the next tick slightly late to let
-    /// another instance go first. With `max_tries(1)`, a broken instance could otherwise take and
-    /// fail every tick.
+    /// Whether the last run on this instance failed. If so, the instance starts the next tick
+    /// slightly late to let another instance go first. With `max_tries(1)`, a broken instance could
+    /// otherwise take and fail every tick.
     pub(super) has_failed: bool,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
@@ -85,7 +85,7 @@ impl Job {
                 self.metrics.write(Event::Scheduled, Details::of_tick(tick.due));
             }
             self.record.warn_of_future_success();
-            // The futures are boxed, so that a job which sleeps needs little memory.
+            // The futures are boxed, so that a sleeping job needs little memory.
             match next {
                 NextTick::Due(_) => Box::pin(self.follow(tick, &mut work)).await,
                 NextTick::Ahead(_) => tokio::select! {
@@ -124,7 +124,8 @@ impl Job {
 /// Polls the job's record until it shows the result of every earlier tick. This is needed when the
 /// job starts, after an outage, and while a run continues after its window. Without this, the
 /// gauges would be outdated until the next tick, and a run that is killed meanwhile would go
-/// unnoticed. If no tick is `awaited`, the job is about to end, and gives up at an error.
+/// unnoticed. If no tick is `awaited`, the job is about to end, and stops polling at the first
+/// error.
 async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) {
     let mut pause = POLL_INTERVAL;
     while record.settled().is_none() {

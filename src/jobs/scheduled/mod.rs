@@ -13,8 +13,8 @@
 //! schedule repeats nothing.
 //!
 //! Every instance tracks a tick until it knows the result. All instances therefore export the same
-//! gauges, and any of them can retry a run that was killed. Version 0.1.3 uses only the key and the
-//! marks.
+//! gauges, and any of them can retry a run that was killed. Version 0.1.3 uses only the job's key
+//! and the per-tick locks (marks).
 //!
 //! # The states of a tick on one instance
 //!
@@ -72,9 +72,9 @@ use crate::clock::WallTime;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, Locker};
 
-/// The maximum clock skew between instances. The mark of a successful tick is kept this long after
-/// the tick's window, so that an instance whose clock is behind does not run it again. A record
-/// that is more than this far in the future was written with a wrong clock.
+/// The maximum clock skew between instances. The per-tick lock (the mark) of a successful tick is
+/// kept this long after the tick's window, so that an instance whose clock is behind does not run
+/// it again. A record that is more than this far in the future was written with a wrong clock.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
 impl Locker {
@@ -99,9 +99,10 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// `name` identifies the job on all instances, and is its label `lock` in metrics and logs.
-    /// Each tick runs once, and runs do not overlap. A run holds the key [`LockKey::of_job`]. For
-    /// one job per tenant, use [`run_on_schedule_for`](Self::run_on_schedule_for).
+    /// `name` identifies the job on all instances, and is the value of the `lock` label in metrics
+    /// and logs. Each tick runs once, and runs do not overlap. A run holds the key
+    /// [`LockKey::of_job`]. For one job per tenant, use
+    /// [`run_on_schedule_for`](Self::run_on_schedule_for).
     ///
     /// | event | effect |
     /// |---|---|
@@ -122,28 +123,30 @@ impl Locker {
     /// the window is no longer than that, a killed run is not repeated, and its locks expire after
     /// half of the period instead.
     ///
-    /// A run holds two locks: the job's key, and a lock for its tick. A drain or a loss therefore
-    /// logs two lines for one run.
+    /// A run holds two locks: the job's key, and a lock for its tick. A drain or a lock loss
+    /// therefore logs two lines for one run.
     ///
-    /// A run that hangs prevents all later ones. To limit it, set
-    /// [`max_hold`](crate::LockSettingsBuilder::max_hold), which counts as a failure.
+    /// A run that hangs prevents all later ones. To limit the duration of a run, set
+    /// [`max_hold`](crate::LockSettingsBuilder::max_hold). Exceeding that limit counts as a
+    /// failure.
     ///
     /// # When a tick can run twice
     ///
     /// - A run is interrupted, by a crash, a loss of its lock or a drain that times out. It starts
     ///   again, unless `max_tries` is 1.
     /// - Redis loses its data during a run or at its end, or cannot be reached then.
-    /// - Redis loses its data after a run, and an instance reaches the tick only then, within
-    ///   `start_within`: it has just started, was paused, had other jobs to run first, or its clock
-    ///   is behind.
+    /// - Redis loses its data after a run, and another instance then reaches the same tick within
+    ///   `start_within`. That instance may be late because it has just started, was paused, had
+    ///   other jobs to run first, or has a clock that is behind.
     /// - The clocks of two instances differ by more than 5 minutes.
     ///
-    /// If a second run costs money, also record [`Run::due`] in the transaction of the work.
+    /// If a duplicate run is costly, also record [`Run::due`] in the job's database transaction.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time: `work` is dropped and its locks are released. The job then has no
-    /// deadline in the metrics of this process. Other instances treat a dropped run as a crash.
+    /// Can be dropped at any time: `work` is dropped and its locks are released. This process then
+    /// stops reporting the job's deadline in its metrics. Other instances treat a dropped run as a
+    /// crash.
     #[must_use = "the job runs only while this future is polled: pass it to `tokio::spawn`"]
     #[doc(alias = "cron")]
     pub fn run_on_schedule<W, F, E>(
@@ -180,21 +183,22 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// Each run holds `key`, so a manual run or a request that takes it never overlaps with a run.
-    /// Such callers delay a tick, and the job waits its turn among them. A
-    /// [limit](LockKey::at_most) of the key is ignored: a run holds only the first place (permit),
-    /// so it does not exclude requests that use the limit.
+    /// Each run holds `key`, so a manual run or a request that locks the same key never overlaps
+    /// with a scheduled run. Such callers delay a tick, and the job waits its turn among them. A
+    /// [limit](LockKey::at_most) of the key is ignored: a run holds only the first semaphore
+    /// permit, so it does not exclude requests that hold the other permits.
     ///
-    /// The label `lock` in metrics and logs is the [name](Self::with_name) of this locker. Choose one that
-    /// no route has. All keys of a name share its series: the gauges show the key with the earliest
-    /// deadline, and log lines have the [digest](Self::shown_key) of the key.
+    /// The label `lock` in metrics and logs is the [name](Self::with_name) of this locker. Choose a
+    /// name that no route uses. Jobs with the same name share their time series: the gauges show
+    /// the key with the earliest deadline, and log lines have the [digest](Self::shown_key) of the
+    /// key.
     ///
-    /// Only a few dozen jobs with the same name send commands concurrently, so thousands with the
-    /// same tick start a little late, and requests are not refused. [`Schedule::max_concurrent`]
-    /// limits their work too.
+    /// Only a few dozen jobs with the same name send commands to the store concurrently. If
+    /// thousands are due together, they start slightly late instead of causing requests to be
+    /// rejected. [`Schedule::max_concurrent`] also limits how many of them run concurrently.
     ///
     /// Two jobs with the same key count as one job, so a run of one can make the other skip its
-    /// tick. On one locker, that is logged as an error.
+    /// tick. If both use the same locker, an error is logged.
     ///
     /// # Cancel safety
     ///
@@ -212,7 +216,8 @@ impl Locker {
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        // The error becomes text immediately, so that neither it nor its type has to be `Send`.
+        // Convert the error to a string immediately, so that the error type does not have to be
+        // `Send`.
         let work = move |run| work(run).map(|result| result.map_err(|error| describe(&error.into())));
         Job::new(self.clone(), key, schedule).run(work)
     }

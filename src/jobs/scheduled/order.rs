@@ -7,16 +7,16 @@ use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
 use crate::key::LockKey;
 
-/// A pseudorandom number that orders the jobs of a tick. All instances compute the same one, so each
-/// soon sees the runs of the others. An instance that has not seen a success would repeat the run
-/// if Redis lost its data.
+/// A pseudorandom number that orders jobs that are due at the same time. All instances compute the
+/// same order, so each soon sees the runs of the others. An instance that has not seen a success
+/// would repeat the run if Redis lost its data.
 pub(super) fn order_of(key: &LockKey, tick: &Tick) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((key.as_bytes(), unix_millis(tick.due)))
 }
 
-/// How long after its tick one of `jobs` jobs wakes up. If 30,000 tasks woke together, requests would
-/// wait behind them in tokio's run queue for most of a second. Jobs wake faster than the store can
-/// run them, so the last one does not start later.
+/// Returns this job's wakeup delay after its tick, given `jobs` jobs in total. If 30,000 tasks woke
+/// together, requests would wait behind them in tokio's run queue for most of a second. Jobs wake
+/// faster than the store can run them, so staggering does not delay the last run.
 pub(super) fn stagger(key: &LockKey, tick: &Tick, jobs: usize) -> Duration {
     const WAKE_TOGETHER: usize = 1000;
     const PER_JOB: Duration = Duration::from_micros(100);

@@ -15,8 +15,9 @@ pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
 /// is shorter, that is the minimum instead.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 /// The instance whose try failed waits 10 % longer than the others, so that one of them gets the
-/// next try: the cause may be local, such as a full disk. The lower limit of that time covers a few
-/// round trips, and the upper one keeps the last try of a single instance within the window.
+/// next try: the cause may be local, such as a full disk. The minimum extra delay covers a few
+/// round trips, and the maximum lets an instance that runs alone start its last try within the
+/// start window.
 const MIN_EXTRA_DELAY: Duration = Duration::from_millis(25);
 const MAX_EXTRA_DELAY: Duration = Duration::from_secs(2);
 
@@ -25,7 +26,8 @@ pub(super) struct RetryPolicy {
     max_tries: u32,
     /// How long all instances wait after a failure.
     pub(super) pause: Duration,
-    /// This instance's last try. It enforces `max_tries` even if the store loses the job's record.
+    /// This instance's last try, kept locally to enforce `max_tries` even if the store loses the
+    /// job's record.
     own: Option<OwnTry>,
 }
 
@@ -47,8 +49,9 @@ impl RetryPolicy {
         self.pause.clamp(MIN_EXTRA_DELAY, POLL_INTERVAL)
     }
 
-    /// [`poll_interval`](Self::poll_interval) for one of `jobs` jobs that share a name. It grows by 1 ms for each
-    /// job, because their retries would otherwise keep the CPU busy for as long as an outage lasts.
+    /// [`poll_interval`](Self::poll_interval) for one of `jobs` jobs that share a name. The
+    /// interval grows by 1 ms for each job, because their retries would otherwise keep the CPU busy
+    /// for as long as an outage lasts.
     pub(super) fn poll_interval_among(&self, jobs: usize) -> Duration {
         Duration::from_millis(jobs as u64).min(self.pause).clamp(self.poll_interval(), READ_EVERY)
     }
@@ -81,10 +84,10 @@ impl RetryPolicy {
     /// and no try is running. `Duration::MAX` if the tick must not be tried again.
     pub(super) fn wait(&self, record: Option<Record>, age: Duration, clock: &Clock) -> Duration {
         let count = self.count(record);
-        // Only the newest tick runs, because two ticks would keep resetting each other's tries. But
-        // a later tick that is not yet due by the local clock comes from a clock that is ahead. If
-        // the work always fails on that instance, the job would never run, so this instance may try
-        // if it has not tried yet.
+        // Only the newest tick runs, because two ticks would keep resetting each other's try count.
+        // But a later tick that is not yet due by the local clock was recorded by an instance whose
+        // clock is ahead. If the work always fails on that instance, the job would never run, so
+        // this instance may try if it has not tried yet.
         let is_superseded = record.is_some_and(|record| {
             record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(clock.wall_time()))
         });
@@ -93,7 +96,7 @@ impl RetryPolicy {
         }
         let pause = match record.filter(|record| record.tick == self.tick) {
             Some(Record { state: TryState::Failed, .. }) => self.pause,
-            // One crash is usually a machine that died. After a second one, the work itself
+            // One crash usually means that a machine failed. After a second crash, the work itself
             // probably kills its process, and would kill one instance after the other.
             Some(Record { state: TryState::Crashed, crashes: 2.., .. }) => self.pause,
             _ => Duration::ZERO,

@@ -2,7 +2,8 @@
 //! record, runs the work, and stores the result.
 //!
 //! Before and after the work, the locks are [`ProvisionalLocks`]. If the job's runtime is blocked
-//! then, the background task releases them, so that the other instances can continue.
+//! in either phase, the background task releases the locks, so that the other instances can
+//! continue.
 
 use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -188,8 +189,8 @@ impl Job {
         let result = key.run_as_set(mark.run_as_set(work)).await.and_then(|result| result);
         let (outcome, reason) = match result {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
-            // Work returns an error to stop early during a shutdown. If that counted as a failure, a
-            // rolling restart would raise an alert.
+            // Returning an error is how a job stops early during a shutdown. If that counted as a
+            // failure, a rolling restart would raise an alert.
             Ok(WorkEnd::Error(error)) if engine.shutdown.begun.is_cancelled() => {
                 (RunOutcome::Stopped, Some(error))
             }
@@ -238,9 +239,9 @@ impl Job {
         followed.later()
     }
 
-    /// Thousands of runs can end together, so their last commands need a permit too. The wait is
-    /// cancelled when a drain ends or times out, or a store that hangs would keep the process alive
-    /// for minutes.
+    /// Waits for a permit to send a run's final store commands, because thousands of runs can end
+    /// together. The wait is cancelled when a drain ends or times out, so that an unresponsive
+    /// store cannot keep the process alive for minutes.
     async fn permit_to_finish(&self) -> Option<Permit> {
         let closed = &self.locker.context.engine.shutdown.closed;
         closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await

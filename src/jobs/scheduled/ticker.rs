@@ -1,4 +1,5 @@
-//! Sleeps until the next tick of a [`Schedule`], by the wall clock, which can be set at any time.
+//! Sleeps until the next tick of a [`Schedule`], by the wall clock, which can be adjusted at any
+//! time.
 
 use std::time::Duration;
 
@@ -8,7 +9,8 @@ use crate::clock::{Clock, Moment, WallTime};
 use crate::jobs::schedule::{NoTick, Schedule, Tick, just_before};
 use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 
-/// A timer ignores changes of the wall clock and a suspended machine, so the clock is read this often.
+/// How often to re-read the wall clock while sleeping. Timers do not account for clock adjustments
+/// or for time that the machine spends suspended.
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// The wall clock is assumed to have been adjusted if it moved this much more or less than the
 /// monotonic clock.
@@ -22,7 +24,7 @@ const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
 pub(super) enum NextTick {
     /// The tick is due. The ticker does not return it again.
     Due(Tick),
-    /// The tick is in the future. Sleep until then, and ask again.
+    /// The tick is in the future. Sleep until then, and call `next` again.
     Ahead(Tick),
 }
 
@@ -36,15 +38,15 @@ pub(super) struct Ticker {
     schedule: Schedule,
     clock: Clock,
     metrics: JobMetrics,
-    /// This process is done with all ticks up to this time. It does not ask Redis about them again,
-    /// so a Redis that has lost its data repeats none of them.
+    /// This process has handled all ticks up to this timestamp and never queries Redis for them
+    /// again, so it repeats none of them if Redis loses its data.
     handled: WallTime,
-    /// Ticks up to this time are not counted as missed. At first it is when this ticker was
-    /// created, because other processes may have run the earlier ticks. It advances whenever missed
-    /// ticks are counted, so that none is counted twice.
+    /// Ticks up to this timestamp are not counted as missed. The initial value is the ticker's
+    /// creation time, because other processes may have run the earlier ticks. The timestamp
+    /// advances whenever missed ticks are counted, so that none is counted twice.
     started: WallTime,
     /// The last reading of the wall clock and of the monotonic clock. If the two have advanced by
-    /// different amounts since, the wall clock was set.
+    /// different amounts since, the wall clock was adjusted.
     read: (WallTime, Moment),
 }
 
@@ -131,12 +133,13 @@ impl Ticker {
         }
     }
 
-    /// Returns `stagger()` after `due`. Returns earlier if the clock was set back, which can make an
-    /// earlier tick the next.
+    /// Sleeps until `due + stagger()`. Returns early if the clock was set back, because an earlier
+    /// tick may then be due first.
     pub(super) async fn sleep_until(&mut self, due: WallTime, stagger: impl Fn() -> Duration) {
         loop {
-            // The first comparison is with the reading by which `next` chose the tick. A job that
-            // missed a correction since then would sleep until a tick of the wrong year.
+            // On the first iteration, compare with the clock reading that `next` used to choose the
+            // tick. If a clock correction since then went unnoticed, the job could sleep until a
+            // tick in the wrong year.
             let previous = self.read.0;
             let now = self.now();
             let wake_at = due.checked_add(stagger()).unwrap_or(due);
@@ -147,7 +150,8 @@ impl Ticker {
             // Set the job's gauges again before each sleep. A metrics recorder that was installed
             // after they were last set would otherwise lack them until the next tick.
             self.metrics.publish();
-            // Read the clock whole seconds before `wake_at`, so that these wakeups are staggered too.
+            // Read the clock a whole number of seconds before `wake_at`, so that these wakeups are
+            // staggered too.
             let slice = match rest.subsec_nanos() {
                 _ if !self.clock.can_be_set() => rest,
                 0 => READ_EVERY,

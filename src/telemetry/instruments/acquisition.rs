@@ -26,7 +26,7 @@ pub(crate) struct AcquisitionMetrics<'a> {
     is_counted: bool,
     started: Moment,
     ended: Option<Moment>,
-    /// `lock.acquire`, a child of the caller's span. `None` if no subscriber wants it.
+    /// `lock.acquire`, a child of the caller's span. `None` if no subscriber has enabled the span.
     span: Option<Span>,
     _waiting: RaisedGauge,
 }
@@ -61,7 +61,8 @@ impl<'a> AcquisitionMetrics<'a> {
         self.attempts += 1;
     }
 
-    /// Records that the acquisition waits behind `ahead` requests of this process for the same key.
+    /// Records that the acquisition is queued behind `ahead` requests of this process for the same
+    /// key.
     pub(crate) fn queued(&self, ahead: usize) {
         let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
         histogram(QUEUE_DEPTH, &[("lock", self.metrics.name())]).record(ahead);
@@ -81,7 +82,7 @@ impl<'a> AcquisitionMetrics<'a> {
     }
 
     /// Sets the outcome for `error`, and logs who holds the lock or that the queue is full.
-    /// `is_own` means that the caller itself runs under the lock that it has asked for.
+    /// `is_own` means that the caller already holds the lock that it tried to acquire.
     #[cold]
     pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
         self.outcome = match error {
@@ -93,7 +94,7 @@ impl<'a> AcquisitionMetrics<'a> {
         if let AcquireError::Contended(holder) = error {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
-            // Asking again for a lock that the caller holds is a mistake, unless the key is a
+            // Acquiring a lock that the caller already holds is a mistake, unless the key is a
             // semaphore: one handler may take several permits.
             if is_own && !key.has_limit() {
                 return self.metrics.log().of_key(Event::AcquiredTwice, key);
@@ -118,7 +119,7 @@ impl<'a> AcquisitionMetrics<'a> {
     }
 
     /// Counts the acquisition as skipped instead of contended: the lock is held because another
-    /// instance runs the job or has run it, which is expected.
+    /// instance is running the job or has already run it, which is expected.
     pub(crate) fn skipped(&mut self) {
         self.outcome = AcquisitionOutcome::Skipped;
     }

@@ -22,9 +22,9 @@ const LOG_TARGET: &str = "tower_redis_lock::telemetry::hold_metrics";
 /// The metrics and the span of one held lock. The gauge of held locks counts it until this is
 /// dropped.
 pub(crate) struct HoldMetrics {
-    /// The span `lock.hold`, a child of the caller's span. If that is filtered out, this is the
-    /// caller's span, so that a loss that the background thread finds is still logged in the
-    /// context of the request. Boxed, so that a lock without any span needs no space for it.
+    /// The span `lock.hold`, a child of the caller's span. If `lock.hold` is disabled, this is the
+    /// caller's span instead, so that a lock loss detected by the background thread is still logged
+    /// in the context of the request. Boxed, so that a lock without any span needs no space for it.
     span: Option<Box<HoldSpan>>,
     role: Role,
     _held: RaisedGauge,
@@ -91,8 +91,8 @@ impl HoldMetrics {
         });
     }
 
-    /// Closes the span of the hold. `reason` is set if the lock was lost. `report` updates the
-    /// metrics, and may return a line, which is logged inside the span.
+    /// Closes the held lock's span. `reason` is set if the lock was lost. `report` updates the
+    /// metrics, and may return a log line, which is written inside the span.
     pub(crate) fn ended(
         &mut self,
         outcome: ReleaseOutcome,
@@ -104,8 +104,8 @@ impl HoldMetrics {
         let (span, is_own_span) =
             self.span.take().map_or((Span::none(), false), |hold| (hold.span, hold.is_own));
         if line.is_some() || !span.is_none() {
-            // Drop the span in `log::write` even if there is no line. A subscriber can log that a
-            // span closes, and that must not block the thread that renews locks.
+            // Drop the span in `log::write` even if there is nothing to log. A subscriber can log
+            // that a span closes, and that must not block the thread that renews locks.
             log::write(move || {
                 if is_own_span {
                     span.record("outcome", outcome.as_str()).record("reason", reason.map(LostReason::as_str));

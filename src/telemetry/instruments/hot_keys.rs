@@ -14,9 +14,10 @@ use parking_lot::Mutex;
 use crate::clock::Moment;
 use crate::key::LockKey;
 
-/// Size of a sketch. It counts three quarters of this number of keys; the error is at most 3.5/SIZE of all events.
+/// The size of a sketch. A sketch tracks up to 0.75 * SIZE keys, and each count is off by at most
+/// 3.5 / SIZE of the total number of events.
 const SIZE: usize = 128;
-/// Keys that are returned for each lock name: as many as fit on a screen.
+/// The maximum number of keys returned per lock name, chosen to fit on one screen.
 const MOST: usize = 32;
 /// The length of one counting window. It equals the window of the alerts, so that an operator still
 /// finds the key that has raised an alert.
@@ -24,7 +25,7 @@ const WINDOW: Duration = Duration::from_secs(5 * 60);
 
 type Sketch = FrequentItemsSketch<LockKey>;
 
-/// Counts by lock name.
+/// Contention counts per key, grouped by lock name.
 #[derive(Default)]
 pub(crate) struct HotKeys(Mutex<HashMap<&'static str, Windows>>);
 
@@ -161,7 +162,7 @@ mod tests {
     fn counts_are_within_their_error_and_every_hot_key_is_found() {
         for seed in 0..30 {
             let mut random = fastrand::Rng::with_seed(seed);
-            // A few hot keys among many cold ones; sorted is the worst order.
+            // A few hot keys among many cold ones; sorted input is the worst case for the sketch.
             let skewed: Vec<_> = (0..20_000).map(|_| (1.0 / random.f64().max(1e-4)) as u64).collect();
             check_bounds(&format!("skewed, seed {seed}"), &skewed);
             let mut sorted = skewed;

@@ -45,8 +45,8 @@ impl Drop for CountedRun {
     }
 }
 
-/// The metrics and the log of one job with a schedule. Cheap to clone. When the last clone is dropped,
-/// the job no longer counts in the gauges of its name.
+/// The metrics and the log of one job with a schedule. Cheap to clone. When the last clone is
+/// dropped, the job no longer contributes to the gauges for its lock name.
 #[derive(Clone)]
 pub(crate) struct JobMetrics {
     metrics: LockMetrics,
@@ -127,8 +127,8 @@ impl JobMetrics {
         self.metrics.log().write(event, Details { key: Some(&self.key), ..details });
     }
 
-    /// Logs an event that makes the job miss a scheduled run. The rate is limited for each job
-    /// instead of each name, because only the log shows which tenants need a manual run.
+    /// Logs an event that makes the job miss a scheduled run. These lines are rate-limited per job
+    /// instead of per lock name, because only the log shows which tenants need a manual run.
     pub(crate) fn write_lost_tick(&self, event: Event, details: Details<'_>) {
         let (log, mut throttles) = (self.metrics.log(), self.throttles.lock());
         let index = throttles.iter().position(|(known, _)| *known == event).unwrap_or(throttles.len());

@@ -67,7 +67,8 @@ impl JobGauges {
         self.owes(run);
     }
 
-    /// Takes the deadline from `run`, unless it already succeeded or an earlier run is outstanding.
+    /// Takes the deadline from `run`, unless that run already succeeded or an earlier run is
+    /// outstanding.
     pub(crate) fn owes(&mut self, run: ExpectedRun) {
         if !self.has_succeeded(run.due) && self.owed.is_none_or(|owed| run.due < owed.due) {
             self.owed = Some(run);

@@ -20,7 +20,7 @@ use crate::telemetry::recorder::cached_handle::{CachedHandle, Entry};
 use crate::telemetry::recorder::once::OncePerRecorder;
 use crate::telemetry::recorder::series_key::{SeriesKey, counter, histogram};
 
-/// A deferred log line. It is written inside the span of a hold, when the hold ends.
+/// A deferred log line, written inside the lock's span when the lock is released or lost.
 pub(crate) type LogLine = Box<dyn FnOnce() + Send>;
 
 /// Counts and logs the events of one lock name. Cheap to clone.
@@ -230,7 +230,7 @@ impl LockMetrics {
         })
     }
 
-    /// Reports a lock that was refused because another program set its key without a TTL.
+    /// Reports an acquisition that failed because another program set the lock's key without a TTL.
     pub(crate) fn no_expiry(&self, key: &LockKey, holder: &Holder) {
         counter(KEYS_WITHOUT_EXPIRY, &[("lock", self.name())]).increment(1);
         self.log().write(Event::NoExpiry, Details { holder: Some(holder), ..Details::of(key) });
@@ -338,8 +338,8 @@ impl Drop for ForcedRelease<'_> {
     }
 }
 
-/// Raises a gauge by one, and lowers it again when dropped. It keeps the handle, so that it lowers
-/// the same series even if another recorder was installed in between.
+/// A guard that increments a gauge, and decrements it on drop. The guard keeps the gauge's handle,
+/// so it decrements the same series even if another recorder was installed in between.
 pub(crate) struct RaisedGauge(Gauge);
 
 impl RaisedGauge {

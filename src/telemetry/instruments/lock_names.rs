@@ -60,16 +60,16 @@ impl LockNames {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         process_wide::add_locker(Arc::<Self>::downgrade(&names));
-        // This must follow `add_locker`. If `prometheus::install` runs at the same time, either it
-        // finds this locker, or this call sees its flag. One of them then sets the recorder for
-        // `metrics` 0.25.
+        // This must follow `add_locker`. If `prometheus::install` runs at the same time, either
+        // `install` finds this locker, or this call sees the flag that `install` sets. One of them
+        // then sets the recorder for `metrics` 0.25.
         #[cfg(feature = "prometheus")]
         later::collect_now();
         names
     }
 
     /// Records the settings of a new locker, unless a locker of this name was used already. The new
-    /// one may be only an intermediate value in a chain of calls, whose settings never apply.
+    /// locker may be only a temporary in a chain of builder calls, whose settings never apply.
     pub(crate) fn built(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
         self.change(lock, |name| if name.is_used { name } else { Name { ttl, max_wait, ..name } });
     }
@@ -93,8 +93,8 @@ impl LockNames {
         self.change(lock, |name| Name { runs_jobs: true, has_schedule: true, ..name });
     }
 
-    /// Warns once for each lock name. A throttle of `log` could not ensure that, because each layer
-    /// that sets the name has a log of its own.
+    /// Warns about a cancelled handler, once per lock name. Throttling in `log` is not enough,
+    /// because layers with the same name have separate `LockLog`s.
     pub(crate) fn warn_of_cancelled_handler(&self, log: &LockLog, key: &LockKey) {
         let (before, _) =
             self.replace(log.lock, |name| Name { has_warned_of_cancelled_handler: true, ..name });

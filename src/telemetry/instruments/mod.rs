@@ -1,4 +1,4 @@
-//! What the engine calls to update metrics and spans.
+//! The instrumentation that the lock engine calls to update metrics and spans.
 //!
 //! | module | purpose |
 //! |---|---|

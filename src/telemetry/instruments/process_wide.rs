@@ -2,8 +2,8 @@
 //! the same series.
 //!
 //! Some gauges depend on several lockers or locks. Each of them reports a value through a
-//! [`Report`] or an [`Age`], and the gauge uses the lowest value. So the longest-held lock sets the
-//! age, and the store counts as down if one locker finds it down.
+//! [`Report`] or an [`Age`], and the gauge uses the lowest value. As a result, the longest-held
+//! lock sets the age, and the store counts as down if one locker finds it down.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -134,7 +134,7 @@ impl Drop for Report {
 /// Includes one lock in the age gauge of the longest-held lock, from the first `publish` until this
 /// is dropped.
 ///
-/// Every held lock has one, so keep it small: a [`Report`] would add 150 bytes to each lock.
+/// Every held lock has an `Age`, so keep it small: a [`Report`] would add 150 bytes to each lock.
 pub(crate) struct Age {
     started: Moment,
     /// Set while the lock is counted: the id of the recorder, and the metrics whose name and clock

@@ -40,8 +40,8 @@ struct Shared {
 
 /// Each kind of error is logged at most once in this period, because an outage can last for hours.
 const PERIOD: Duration = Duration::from_secs(60);
-/// The most "lock store restored" lines in one [`BURST_PERIOD`]. A store can fail and recover again
-/// and again, and five lines are enough to show that.
+/// The maximum number of "lock store restored" lines in one [`BURST_PERIOD`]. A store can fail and
+/// recover again and again, and five lines are enough to show that.
 const BURST: u32 = 5;
 /// The period of [`BURST`]. It is short, so that the recovery from a later outage is logged again.
 const BURST_PERIOD: Duration = Duration::from_secs(10);
@@ -89,8 +89,8 @@ impl StoreMetrics {
         }
     }
 
-    /// Reports whether the store pushes changes of keys. `None` means that nothing is watched any
-    /// more.
+    /// Reports whether the store is delivering key change notifications. `None` means that no key
+    /// is being watched any more.
     pub(crate) fn set_watch_up(&self, up: Option<bool>) {
         self.register();
         self.0.watch_up.set(up.map(u64::from));

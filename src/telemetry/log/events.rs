@@ -10,12 +10,13 @@ use tracing::Level;
 pub(crate) enum Rate {
     /// For faults: enough lines to show whether one key is affected, or many.
     FiveIn10s,
-    /// For a fault that every waiter finds again at every attempt, so that more lines add nothing.
+    /// For a fault that every waiter hits on every attempt, where additional lines would only be
+    /// duplicates.
     OneIn10s,
     /// For events that can continue for hours.
     FiveInAMinute,
-    /// For events that can be normal, but help to find a holder or a mistake. Additional lines are
-    /// logged at debug.
+    /// For events that can be normal, but help to identify a lock's holder or an application bug.
+    /// Additional lines are logged at the debug level.
     OneInAMinute,
     /// For rare events that clients cannot cause.
     Unlimited,
@@ -47,7 +48,7 @@ pub(crate) struct Row {
 
 macro_rules! events {
     ($($name:ident: $level:ident, $rate:ident, $text:literal;)+) => {
-        /// Each event has its own throttle, so that a frequent one hides no other.
+        /// Each event has its own throttle, so that a frequent event cannot suppress the others.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Event { $($name),+ }
 

@@ -1,7 +1,7 @@
 //! Writes the log lines about a lock. Each begins with its [`Event`]; the details are fields.
 //!
 //! Text that a client or another program can choose is logged as a string, which the formatter
-//! quotes. So a client cannot add a field or a line.
+//! quotes. This prevents a client from injecting log fields or lines.
 
 use std::fmt::{Arguments, Display};
 use std::time::Duration;
@@ -88,8 +88,8 @@ impl LockLog {
     }
 
     /// Logs a rare step in the life of a lock, such as a handover, at the level `debug`. The line
-    /// shows the fingerprint of the key, never the key. Do not call this while the table's mutex is
-    /// held, because it can run the application's subscriber.
+    /// shows the fingerprint of the key, never the key. Do not call this while the lock table's
+    /// mutex is held, because logging can run the application's subscriber.
     #[inline]
     pub(crate) fn debug(&self, key: &LockKey, text: Arguments<'_>) {
         if LevelFilter::current() >= LevelFilter::DEBUG {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::clock::{Clock, Moment};
 
-/// Logs the first `burst` events of each period and counts the others.
+/// Logs the first `burst` events of each period and counts the rest as suppressed.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     burst: u32,

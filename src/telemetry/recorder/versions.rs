@@ -4,9 +4,9 @@
 //! recorder if one is installed, and otherwise to the 0.25 recorder.
 //!
 //! `prometheus::install` also collects what the application records with 0.25. A global recorder
-//! cannot be replaced, and the application may be about to install its own. So the 0.25 recorder is
-//! set as late as possible: with the first locker, the first scrape, or the first event of the
-//! thread that called `install`.
+//! cannot be replaced, and the application may be about to install its own. The 0.25 recorder is
+//! therefore installed as late as possible: when a locker is built, a scrape arrives, or the thread
+//! that called `install` records a metric.
 
 use std::sync::Arc;
 

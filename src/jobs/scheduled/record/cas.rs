@@ -63,8 +63,8 @@ pub(crate) async fn replace(
     if let Some(old) = &old.token {
         return Ok(store.hand_over(Owned::new(key, old, timeout), token, ttl).await? == Release::Released);
     }
-    // An attempt that arrives late needs no cleanup: it can only create the record while there is
-    // none.
+    // A write that reaches the store late needs no cleanup, because it can only create the record
+    // if none exists.
     let unanswered = Unanswered::new();
     // `next` makes the attempt a retry, so it also succeeds if an earlier call already stored this
     // token.

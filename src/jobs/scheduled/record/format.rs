@@ -10,8 +10,8 @@
 //! ```
 //!
 //! Times are milliseconds since 1970, or `-`. [`Record`] explains the fields. `DAYS` is the TTL
-//! with which the record was written. With the remaining time, it gives the age of the record by
-//! the clock of the store, so a pause does not depend on the clocks of the instances.
+//! with which the record was written. Subtracting the remaining TTL gives the record's age by the
+//! store's clock, so the retry delay does not depend on the clocks of the instances.
 
 use crate::store::labelled;
 
@@ -47,8 +47,8 @@ pub(crate) struct Record {
     /// The newest tick that has succeeded.
     pub(crate) success: Option<u64>,
     /// The oldest tick that has been due since the last success, or will be due next. A new process
-    /// computes the job's deadline from it, so a restart does not hide that the job is overdue. It
-    /// cannot be derived from `success`, because the schedule may have changed.
+    /// computes the job's deadline from it, so a restart does not hide that the job is overdue.
+    /// This tick cannot be derived from `success`, because the schedule may have changed.
     pub(crate) owed: Option<u64>,
 }
 

@@ -1,10 +1,10 @@
 //! Keeps a job's record in the store consistent with what this instance knows about the job's runs.
 //!
 //! Every instance corrects the record when it reads it, because the instance that ran the work may
-//! be gone. The per-tick lock (the *mark*) is the source of truth: a try runs as long as it holds
-//! the mark, and has succeeded if the mark is finished. Only the holder of the job's key counts a
-//! try. Corrections need no lock, because each write fails if another instance has changed the
-//! record since it was read.
+//! be gone. The per-tick lock (the *mark*) is the source of truth: a try counts as running as long
+//! as it holds the mark, and has succeeded if the mark's token is flagged as finished. Only the
+//! holder of the job's key increments the try count. Corrections need no lock, because each write
+//! fails if another instance has changed the record since it was read.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const SPARE_DAYS: u32 = 7;
 /// The longest time for which a store has to keep a key, as for `HeldLock::hold_at_least`.
 const MAX_DAYS: u32 = 400;
 /// How many times one call reads the record again after another instance has changed it. Each
-/// change is progress of the job, so this limit matters only if the store answers wrongly.
+/// change means that the job made progress, so this limit matters only if the store misbehaves.
 const MAX_READS: usize = 8;
 
 /// The state of a tick's *mark*: the lock that is held while the tick runs, and kept after it
@@ -142,8 +142,8 @@ impl Reconciler {
     }
 
     /// Reads the record and corrects it. In the result, a try is `Running` only if it still holds
-    /// its per-tick lock (the mark). `awaited` is the tick that this instance follows or waits for;
-    /// earlier ones can no longer start.
+    /// its per-tick lock (the mark). `awaited` is the tick that this instance is tracking or
+    /// waiting for; earlier ticks can no longer start.
     pub(crate) async fn reconcile(&mut self, awaited: Option<WallTime>) -> Result<Version, StoreError> {
         for _ in 0..MAX_READS {
             self.known = None;
@@ -156,8 +156,8 @@ impl Reconciler {
         Err(StoreError::new(StoreErrorKind::Protocol, "the record of a job keeps changing"))
     }
 
-    /// Writes how the last try of this instance ended. After an error, the next `reconcile` does
-    /// so.
+    /// Writes the outcome of this instance's last try to the record. If the write fails, the next
+    /// `reconcile` retries it.
     pub(crate) async fn flush(&mut self) {
         for _ in 0..MAX_READS {
             if self.pending.is_none() || self.write_pending().await.is_err() {
@@ -289,9 +289,9 @@ impl Reconciler {
     }
 
     /// Counts the try `number` of `tick` in the store, unless the record has changed since
-    /// `version`. A write whose answer was lost is retried as long as `may_wait` returns true.
-    /// Unless [`ended`](Self::ended) or [`succeeded`](Self::succeeded) follows, the count is
-    /// undone.
+    /// `version`. A write whose reply was lost is retried as long as `may_wait` returns true.
+    /// Unless [`ended`](Self::ended) or [`succeeded`](Self::succeeded) is called afterwards, the
+    /// count is undone.
     pub(crate) async fn count_try(
         &mut self,
         version: &Version,
@@ -302,9 +302,9 @@ impl Reconciler {
         const PAUSE: Duration = Duration::from_millis(50);
         let counted = Record::of_try(version.record, tick, number, TryState::Running);
         let new = self.new_version(counted);
-        // If the job's runtime is blocked from here on, the background task releases the locks. It
-        // must then also undo the count, or other instances would report a crash for work that
-        // never started.
+        // If the job's runtime is blocked from here on, the background task releases the locks.
+        // That task must then also undo the try count, or other instances would report a crash for
+        // work that never started.
         let (key, timeout) = (self.record_key(), self.context().settings.command_timeout());
         let (old, uncounted) = (new.clone(), self.new_version(counted.uncounted()));
         locks.undo_with(Box::new(move |store| {
@@ -381,7 +381,8 @@ impl Reconciler {
 pub(crate) const LATE_END: &str = "its last run has not succeeded, and start_within has passed";
 
 impl PendingWrite {
-    /// The record that `version` has to become, or `None` if it needs no change.
+    /// Applies this pending write to the record in `version`. Returns `None` if nothing needs to
+    /// change.
     fn added_to(&self, version: &Version) -> Option<Record> {
         let new = match (self, version.record) {
             (Self::NotBegun(token), Some(record)) if version.token.as_ref() == Some(token) => {
