@@ -1,12 +1,13 @@
 //! Removes the token of a finished or cancelled request from the store, in the background.
 //!
-//! **The release is retried until the token is gone and no command in flight can store it, or until
-//! its TTL has passed.** This also covers a normal release that failed or got no reply.
+//! **The release is retried until the token is gone and no in-flight command can write it again, or
+//! until the lock's TTL has passed.** A normal release that failed or got no reply is retried in
+//! the same way.
 //!
-//! An acquire command that got no reply can still reach the server after a release: the kernel or a
-//! proxy may have buffered it, even if its connection is closed. Only a release on the same
-//! connection is guaranteed to run after it. Until that release is answered, the cleanup also sends
-//! ordinary releases periodically.
+//! An acquire command that got no reply can still reach the server after a release, because the
+//! kernel or a proxy may deliver buffered data even after the connection is closed. Only a release
+//! on the same connection is guaranteed to run after the acquire command. The cleanup sends such a
+//! release and, while waiting for the reply, also sends ordinary releases periodically.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -27,40 +28,41 @@ use crate::store::queue::PassOn;
 use crate::store::{Attempt, Owned, Release, StoreError, Unanswered};
 use crate::telemetry::LockMetrics;
 
-/// The backoff after a failed release grows from `FIRST_RETRY` to `LAST_RETRY`. Reconnecting fixes
-/// most errors, and even after a long outage, the lock is free within a second.
+/// The backoff after a failed release grows from `FIRST_RETRY` to `LAST_RETRY`. It starts short
+/// because reconnecting fixes most errors. The cap ensures that the lock is freed within a second
+/// of the store recovering, even after a long outage.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_millis(500);
 /// The pause between releases while a delayed acquire command may still reach the store. If that
 /// command does acquire the lock, the next release frees it within this time.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
-/// How long a drain keeps waiting for a cleanup's periodic releases after the store answered the
-/// first one. Without this limit, a connection that closed during an acquire command would delay
-/// the shutdown by a whole TTL.
+/// How long a cleanup may delay a graceful shutdown after its first successful release. If a
+/// connection closed during an acquire command, the cleanup repeats the release for a whole TTL,
+/// which is too long for a shutdown to wait.
 const DRAIN_WAITS: Duration = Duration::from_secs(5);
 /// The resolution of expiry times in Redis.
 const SHORTEST_REST: Duration = Duration::from_millis(1);
-/// If a finished job's lock expires during an outage, the cleanup restores the lock, unless the
-/// outage lasts longer than this. The limit bounds the background work.
+/// How long a cleanup keeps trying to restore a finished job's lock that expired during a store
+/// outage. The limit stops background retries from piling up.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(3600);
 
-/// The background action that removes one token from the store. When it is dropped, the token's
-/// entry leaves the table.
+/// A background operation that removes one token from the store. Dropping the `Cleanup` deletes the
+/// token's table entry.
 pub(super) struct Cleanup {
     engine: Arc<Engine>,
     metrics: LockMetrics,
     id: ClaimId,
     token_state: Arc<TokenState>,
-    /// The request asked for any free place (permit) of an `at_most` semaphore, not for a specific
-    /// one.
+    /// Whether the request would accept any free semaphore permit, as opposed to one specific
+    /// permit.
     wants_any_place: bool,
     /// The time until which the lock must stay held after its work ends, for example to mark a job
     /// as finished. See [`give_back`].
     kept_until: Option<Moment>,
     ttl: Duration,
     command_timeout: Duration,
-    /// Whether a release has already found and removed the token, so that the metrics count that
-    /// only once.
+    /// Whether a release has already removed the token. Prevents the metrics from counting the
+    /// removal twice.
     was_removed: AtomicBool,
 }
 
@@ -70,7 +72,7 @@ struct Pass<'a> {
     cleanup: &'a Cleanup,
     store: &'a dyn MeteredStore,
     traces: Traces,
-    /// When the cleanup stops trying, because everything that it would remove has expired by then.
+    /// The deadline for retries. By this time, the token will have expired on its own.
     give_up: Moment,
     /// Marks this cleanup as high priority in the backlog: its token is probably stored, or its
     /// lock must stay held. When too many cleanups are stuck on a dead node, unmarked ones are
@@ -79,8 +81,8 @@ struct Pass<'a> {
 }
 
 impl Cleanup {
-    /// `metrics` may belong to any locker of the engine: the cleanup relabels them with the lock
-    /// name in `options`.
+    /// Creates a cleanup for an abandoned token. `metrics` may come from a different locker,
+    /// because the cleanup relabels its copy with the lock name in `options`.
     #[cold]
     pub(super) fn new(
         engine: &Arc<Engine>,
@@ -131,9 +133,8 @@ impl Cleanup {
         }
     }
 
-    /// Removes the token from the store. Usually one pass is enough. But if the request still has
-    /// an attempt to acquire the lock in flight, that attempt can store the token again. When the
-    /// attempt ends, the cleanup therefore starts a second pass.
+    /// Removes the token from the store, usually in one pass. If an acquire attempt is still in
+    /// flight, it could write the token again, so a second pass starts when that attempt ends.
     async fn run(&self, store: &dyn MeteredStore, end: End, mut started: Moment) {
         let (traces, result) = loop {
             let (traces, attempt_ended) = self.token_state.traces_to_remove();
@@ -147,9 +148,9 @@ impl Cleanup {
             }
             started = self.now();
         };
-        // The metrics count the result of the cleanup, with two exceptions. If a release removed
-        // the token, `count_removal` counted that already. If the token was only in the store's
-        // queue of waiters, it had no lock, and its cleanup must not look like a failed release.
+        // Record the result in the metrics, unless `count_removal` has already done so. Also skip
+        // tokens that were only in the store's wait queue: they never held the lock, so their
+        // cleanup must not be reported as a failed release.
         let had_lock = traces.may_hold_lock() || self.kept_until.is_some();
         if had_lock && !self.was_removed.load(Ordering::Relaxed) {
             self.metrics.cleaned_up(self.key(), &result.map(|()| Release::Missing));
@@ -193,17 +194,16 @@ impl<'a> Pass<'a> {
     /// Removes the token from every key that may contain it, and returns the first error.
     async fn run(&self, end: End) -> Result<(), StoreError> {
         if end == End::Forbidden {
-            // The store denied permission for the release, and since then the probe tests the
-            // permission periodically. Wait until the probe finds that an administrator granted the
-            // permission, or until it is time to give up.
+            // The release failed with a permission error, so an immediate retry is pointless. Wait
+            // until the periodic health probe finds that the permission has been granted, or until
+            // the cleanup's deadline.
             self.pause(PROBE_EVERY).await;
             if let Some(error) = self.cleanup.engine.availability.forbidden_command() {
                 return Err(error);
             }
         }
-        // An `at_most` semaphore has one key for each place (permit). An unanswered attempt that
-        // reaches the store late can acquire any of them. The token is then removed from all
-        // places, and not only from the one that the request held.
+        // A semaphore stores each permit under its own key. If a delayed acquire command may still
+        // arrive, it could take any permit, so remove the token from all of the keys.
         let key = self.cleanup.key();
         let places = if self.may_arrive() && self.cleanup.wants_any_place {
             key.whole().places()
@@ -217,17 +217,16 @@ impl<'a> Pass<'a> {
         let mut owned = Owned::new(place, &self.cleanup.token_state.token, self.cleanup.command_timeout);
         owned.pass_on = self.store.has_queue().then_some(&PassOn::CLEAN_UP);
         if let Some(giver) = &self.traces.giver {
-            // The previous holder (the giver) sent a command that hands its lock over to this
-            // token, and got no answer. As long as the key contains the giver's token, that command
-            // can still arrive and store ours. Removing the giver's token first makes the command
-            // fail.
+            // Remove the previous holder's (the giver's) token first. Its handover command got no
+            // reply, and could still arrive and write our token. Once the giver's token is gone,
+            // that command can no longer succeed.
             self.release(Owned { token: &giver.token, ..owned }, None).await?;
         }
         let mut is_gone = false;
-        // If the lock has to stay held after its work, as for a finished job, first replace its
-        // token with one that lasts until `kept_until`. The releases below then no longer match,
-        // and cannot delete the lock. For a semaphore, only the place (permit) that the work held
-        // is kept.
+        // If the lock must outlive its work (for example, to mark a job as finished), first swap in
+        // a different token that expires at `kept_until`. The releases below use the old token, so
+        // they cannot delete the lock. For a semaphore, this applies only to the permit that the
+        // work held.
         if let Some(until) = self.cleanup.kept_until.filter(|_| place == self.cleanup.key()) {
             self.release(owned, Some(until)).await?;
             is_gone = true;
@@ -244,16 +243,16 @@ impl<'a> Pass<'a> {
     /// token is also known to be gone.
     async fn outlast_attempts(&self, owned: Owned<'_>) -> Result<bool, StoreError> {
         let mut repeated = pin!(self.repeat_release(owned));
-        // The acquire attempt is still in flight. Wait for it to finish, because only then does the
-        // store report which connection was used.
+        // The acquire attempt is still in flight, and its connection is unknown until it ends. Send
+        // ordinary releases periodically in the meantime.
         if self.traces.is_asking {
             return repeated.await.map(|()| true);
         }
         let unanswered = &self.cleanup.token_state.unanswered;
-        // `store.clean_up` sends a release on the connection of the unanswered attempt, so the
-        // store executes it after that attempt. Its answer proves that the attempt cannot arrive
-        // any more, and saves repeating the release for a whole TTL. So this release gets a long
-        // timeout.
+        // `store.clean_up` sends a release on the same connection as the unanswered attempt, so the
+        // store executes the two in order. Give this release a long timeout: a reply proves that
+        // the attempt is no longer in flight, which saves repeating ordinary releases for a whole
+        // TTL.
         let patient = Owned { timeout: self.give_up.since(self.cleanup.now()).max(owned.timeout), ..owned };
         let mut in_order = pin!(self.cleanup.engine.store.clean_up(patient, unanswered));
         let result = match timeout(owned.timeout, &mut in_order).await {
@@ -267,28 +266,27 @@ impl<'a> Pass<'a> {
         match result {
             Ok(release) => {
                 let has_removed = self.count_removal(owned, release);
-                // `RedisStore::clean_up` sends its release only on connections with an unanswered
-                // attempt, so it may have sent nothing. That happens if Redis answered, but the
-                // request was dropped inside a store that wraps `RedisStore`, before it saw the
-                // answer. The token may then be stored, so return `false`, which makes the caller
-                // send an ordinary release.
+                // `RedisStore::clean_up` sends nothing if Redis replied to every attempt. The token
+                // can still be stored in that case: with a custom wrapper around `RedisStore`, the
+                // request may have been cancelled before the wrapper passed the reply on. Returning
+                // `false` then makes the caller send an ordinary release.
                 let was_skipped =
                     unanswered.is_empty() && (unanswered.has_reached_redis() || self.traces.is_queued);
                 Ok(has_removed || !was_skipped && !self.traces.is_stored())
             }
-            // The connection is closed, or a proxy has given up waiting for the server.
+            // The original connection is closed, or a proxy timed out waiting for the server. Fall
+            // back to periodic releases.
             Err(_) => repeated.await.map(|()| true),
         }
     }
 
-    /// Releases the token at intervals, until its TTL has passed.
+    /// Sends a release periodically until the lock's TTL has passed.
     async fn repeat_release(&self, owned: Owned<'_>) -> Result<(), StoreError> {
         let mut first_answer = None;
         loop {
             self.release(owned, None).await?;
-            // The store answered a release, so the token is gone, unless a delayed attempt stores
-            // it again. The cleanup continues for that case, but tells the table that the next
-            // request for the key need not wait for it any longer.
+            // The token is gone for now, so let the next request for the key proceed. Keep sending
+            // releases in case a delayed acquire command writes the token again.
             self.cleanup.report(Presence::Lingering);
             let now = self.cleanup.now();
             if now >= *first_answer.get_or_insert(now) + DRAIN_WAITS {
@@ -301,8 +299,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Sends [`give_back`] until the store answers, the error is permanent, or the cleanup gives
-    /// up.
+    /// Retries [`give_back`] until it succeeds, the error is permanent, or the cleanup gives up.
     async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.cleanup.token_state.token.seed());
         loop {
@@ -321,8 +318,8 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Acquires the lock of a finished job again after it expired during an outage, so that the job
-    /// does not run twice.
+    /// Reacquires a finished job's lock if it expired during an outage, so that the job does not
+    /// run twice.
     async fn keep_after_expiry(
         &self,
         owned: Owned<'_>,
@@ -363,11 +360,12 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Whether this cleanup stops retrying. It stops at `give_up`, or earlier if thousands of
-    /// actions are stuck on a dead cluster node and would delay the cleanups for other nodes.
-    /// Cleanups whose token was probably never stored stop first, and the rest only if there are
-    /// still too many. While the whole store is down, none stops early, because no other cleanup
-    /// would benefit.
+    /// Whether this cleanup should stop retrying, which normally happens at the `give_up` deadline.
+    ///
+    /// Cleanups stop early if thousands of them are stuck on a dead cluster node, delaying those
+    /// for healthy nodes. Cleanups whose token was probably never stored are abandoned first, and
+    /// the others only if the backlog is still too large. If the whole store is down, there are no
+    /// healthy nodes to make room for, so no cleanup stops early.
     fn gives_up(&self) -> bool {
         let Engine { background, availability, .. } = &*self.cleanup.engine;
         let backlog = background.backlog();
@@ -378,7 +376,7 @@ impl<'a> Pass<'a> {
     }
 }
 
-/// For how much longer the lock has to stay held after its work. `None` if it can be released.
+/// Returns the time remaining until `kept_until`, or `None` if the lock can be released now.
 fn rest(kept_until: Option<Moment>, now: Moment) -> Option<Duration> {
     kept_until.map(|until| until.since(now)).filter(|rest| *rest >= SHORTEST_REST)
 }
@@ -392,7 +390,7 @@ pub(crate) async fn give_back(
     now: Moment,
 ) -> Result<Release, StoreError> {
     let Some(rest) = rest(kept_until, now) else { return store.release(owned).await };
-    // This lock has to stay held after its work, so it is not passed on to a waiting process.
+    // The lock must stay held, so do not offer it to a waiting process.
     let owned = Owned { pass_on: None, ..owned };
     Box::pin(async move { store.hand_over(owned, &owned.token.finished(), rest).await }).await
 }

@@ -1,4 +1,4 @@
-//! Hands a lock over to the next request of this process, with one command.
+//! Transfers a lock directly to the next waiter in this process, using a single store command.
 //!
 //! `table/handover.rs` chooses the receiver. This file sends the command, and reports its result.
 
@@ -22,8 +22,8 @@ impl Drop for ResultGuard<'_> {
     fn drop(&mut self) {
         let LockContext { engine, metrics, .. } = self.context;
         let left = engine.table.handed_over(self.receiver, self.result, engine.clock.now());
-        // The request that was to receive the lock was dropped while the command was in flight, so
-        // its token has to be removed.
+        // If the receiving request was dropped while the command was in flight, its token may now
+        // hold the lock and must be removed.
         if let Some(abandoned) = left.abandoned {
             Cleanup::new(engine, metrics, abandoned, &self.receiver.options, None).start(End::MaybeStored);
         }

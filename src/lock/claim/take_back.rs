@@ -1,15 +1,15 @@
-//! Takes locks back from a call whose future is no longer polled.
+//! Releases (*takes back*) the locks of an acquire call whose future is no longer being polled.
 //!
 //! An application can stop polling a future without dropping it, for example in a stream whose
 //! consumer pauses. A lock that such a call has acquired would then be held although no work runs
 //! under it.
 //!
-//! **Until a call returns, all its locks are taken back (released) if a poll of its future is
-//! [`GRACE`] (1 s) overdue.** A waiting future wakes itself every [`STEP_EVERY`], and a future that
-//! sent a command should be polled within one `command_timeout`. With the defaults, a lock is thus
-//! taken back 1.5 s after the last poll, or 1 s after a handover. If the call is polled again, it
-//! keeps its position among the waiters, acquires its locks with new tokens, and gets a longer
-//! grace period. [`AcquireOptions::restart`] allows three such restarts.
+//! **If an unfinished acquire call misses an expected poll by [`GRACE`] (1 s), all its locks are
+//! released.** A poll is expected every [`STEP_EVERY`] while the call is waiting, and within one
+//! `command_timeout` after it sends a command. With the defaults, a lock is thus released 1.5 s
+//! after the last poll, or 1 s after a handover. If polling resumes, the call keeps its position
+//! among the waiters, reacquires its locks with new tokens, and gets a longer grace period.
+//! [`AcquireOptions::restart`] allows three such restarts.
 //!
 //! The background task applies this rule to both kinds of locks that a call can have:
 //!
@@ -48,9 +48,9 @@ fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
 /// requests share this timer, so an uncontended acquisition needs no timer of its own.
 struct Supervisor {
     engine: Weak<Engine>,
-    /// The metrics of the locker whose request started this supervisor. Overdue claims can belong
-    /// to other lockers of the engine, so each cleanup makes a copy that is labelled with the name
-    /// of its own lock.
+    /// The metrics handle of the locker that started this supervisor. A stalled request may belong
+    /// to a different locker, so each cleanup relabels a copy of the handle with the correct lock
+    /// name.
     metrics: LockMetrics,
     slot: TimerSlot,
     due_at: Mutex<Option<Moment>>,
@@ -79,9 +79,8 @@ impl Scheduled for Supervisor {
         let engine = self.engine.upgrade()?;
         let (taken_back, next) = engine.table.take_back(now, engine.shutdown.tasks.is_closed());
         *self.due_at.lock() = next;
-        // Schedule the next search before starting the cleanups. Starting one can call the
-        // application's metrics recorder, and if that panicked first, the search would never run
-        // again.
+        // Schedule the next scan first. Starting a cleanup can call the application's metrics
+        // recorder, and a panic there must not prevent future scans.
         engine.background.schedule(&self);
         for (abandoned, options) in taken_back {
             let clean_up = Cleanup::new(&engine, &self.metrics, abandoned, &options, None);
@@ -92,14 +91,14 @@ impl Scheduled for Supervisor {
     }
 }
 
-/// Provisional locks: the locks that a call has acquired but not yet returned to its caller,
-/// indexed like its keys. Dropping this releases them in the background. No work runs under these
-/// locks, so `max_hold` does not count yet.
+/// The locks that an acquire call has obtained but not yet returned to its caller, in the same
+/// order as the requested keys. Dropping this value releases them in the background. No work is
+/// running under these locks yet, so their `max_hold` timers have not started.
 pub(crate) struct ProvisionalLocks(Arc<Shared>);
 
 struct Shared {
     engine: Arc<Engine>,
-    /// For how long after its last poll the call keeps its locks.
+    /// How long the call's future may go unpolled before the background task releases its locks.
     patience: Duration,
     slot: TimerSlot,
     state: Mutex<State>,
@@ -177,19 +176,20 @@ impl ProvisionalLocks {
         self.0.state.lock().locks[index].is_some()
     }
 
-    /// Removes the locks of the keys with these indexes, and returns them. Keys that the call has
-    /// not acquired are skipped.
+    /// Removes and returns the locks at the given indexes, skipping any that have not been
+    /// acquired.
     pub(crate) fn take(&self, indexes: impl IntoIterator<Item = usize>) -> Vec<KeptLock> {
         let mut state = self.0.state.lock();
         indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()
     }
 
-    /// Awaits `part`, and notes the time of each poll. If the background task has released the
-    /// locks because polling had stopped, this drops `part` and fails.
+    /// Awaits the future `part`, recording the time of each poll. If polling stalls for so long
+    /// that the background task releases the locks, the next poll drops `part` and returns an
+    /// error.
     pub(crate) async fn while_polled<F: Future>(&self, part: F) -> Result<F::Output, Interruption> {
         let mut part = pin!(part);
-        // The wait may sleep for a long time, which would look like a future that is no longer
-        // polled. This timer causes a poll periodically.
+        // Force a poll at regular intervals. Without this heartbeat, a long sleep in `part` would
+        // be mistaken for the application no longer polling the future.
         let mut heartbeat = interval(STEP_EVERY);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         poll_fn(|cx| {
@@ -213,9 +213,9 @@ impl ProvisionalLocks {
         Ok(())
     }
 
-    /// Returns the locks when the work may start. After a possible restart or failover of Redis,
-    /// this first waits, so that previous holders can notice that they lost their locks. The new
-    /// locks are renewed meanwhile.
+    /// Returns the locks once it is safe to start the work. If Redis may have just restarted or
+    /// failed over, first waits for previous holders to notice that they lost their locks. The new
+    /// locks are renewed during the wait.
     pub(crate) async fn into_locks(self) -> Result<Vec<KeptLock>, Interruption> {
         let starts_at = self.0.state.lock().locks.iter().flatten().map(|lock| lock.hold().starts_at()).max();
         let delay = starts_at.map_or(Duration::ZERO, |at| at.since(self.0.engine.clock.now()));
@@ -228,8 +228,8 @@ impl ProvisionalLocks {
         }
         let count = self.0.state.lock().locks.len();
         let locks = self.take(0..count);
-        // From here on, the background task cannot take the locks back. This last check fails if it
-        // has already done so.
+        // The locks are now out of the shared state, so the background task can no longer release
+        // them. Check one last time that it has not already done so.
         self.note_poll()?;
         let now = self.0.engine.clock.now();
         for lock in &locks {

@@ -9,7 +9,8 @@
 //!            └─────────────────────────► Lost(reason)
 //! ```
 //!
-//! **Invariant:** a lease that has left `Held` never returns to it, whatever the store answers later.
+//! **Invariant:** a released or lost lease never becomes `Held` again, even if the store later
+//! confirms a renewal.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,8 +27,8 @@ pub(crate) enum LeaseState {
 
 #[derive(Debug)]
 pub(crate) struct Lease {
-    /// The send time of the last acquisition or renewal that the store confirmed. The lease counts
-    /// from this time, because the TTL in the store cannot have begun earlier.
+    /// The send time of the last acquisition or renewal that the store confirmed. Measuring the
+    /// lease from this time is safe, because the key's TTL cannot start before the command is sent.
     confirmed: AtomicU64,
     /// Whether the lock was released or lost. Empty while it is held.
     end: OnceLock<LeaseState>,
@@ -46,19 +47,18 @@ impl Lease {
         self.end.get().copied().unwrap_or(LeaseState::Held)
     }
 
-    /// Extends the lease after the store has confirmed a renewal that was sent at `sent`. A late
-    /// answer to an older renewal never shortens the lease.
+    /// Extends the lease after a confirmed renewal. `sent` is the renewal's send time. A late reply
+    /// to an older renewal never shortens the lease.
     pub(crate) fn extend(&self, sent: Moment) {
         self.confirmed.fetch_max(sent.0, Ordering::AcqRel);
     }
 
-    /// Marks the lease as lost. Returns `false` if it was released or lost before.
+    /// Marks the lease as lost. Returns `false` if it was already released or lost.
     pub(crate) fn lose(&self, reason: LostReason) -> bool {
         self.end.set(LeaseState::Lost(reason)).is_ok()
     }
 
-    /// Marks the lease as released, and returns its state. That is `Lost` if the lock was lost
-    /// before.
+    /// Marks the lease as released, unless it is already lost. Returns the resulting state.
     pub(crate) fn release(&self) -> LeaseState {
         *self.end.get_or_init(|| LeaseState::Released)
     }

@@ -15,9 +15,9 @@ use super::lease::LeaseState;
 use super::work::{WorkOf, run_work_of};
 use crate::error::LostReason;
 
-/// Reports when one of a set of locks is lost. Each poll compares the clock with the locks'
-/// deadlines, instead of relying on the background task. So a caller that polls this signal before
-/// its work never resumes the work after a deadline, even if the whole process was paused.
+/// Signals when any lock in a set is lost. Each poll checks the locks' deadlines directly instead
+/// of relying on the background task. Polling this signal before the work therefore ensures that
+/// the work never resumes after a deadline, even if the whole process was paused.
 pub(crate) struct LossSignal(SmallVec<[Observed; 1]>);
 
 struct Observed {
@@ -30,8 +30,8 @@ impl Observed {
         if let Some(reason) = self.hold.lease.lost_reason() {
             return Poll::Ready(reason);
         }
-        // The future that waits for the loss is created on demand, because most work ends at its
-        // first poll and never needs it.
+        // Allocate the notification future lazily, because most work completes on its first poll
+        // and never needs one.
         let announced = self.announced.get_or_insert_with(|| {
             let hold = Arc::clone(&self.hold);
             Box::pin(async move { hold.loss.notified().await })
@@ -48,7 +48,7 @@ impl Observed {
 }
 
 impl LossSignal {
-    /// Reports the loss of any of these locks.
+    /// Creates a signal that fires when any of the given locks is lost.
     pub(crate) fn of<'a>(holds: impl IntoIterator<Item = &'a Arc<Hold>>) -> Self {
         Self(holds.into_iter().map(|hold| Observed { hold: Arc::clone(hold), announced: None }).collect())
     }
@@ -61,8 +61,7 @@ impl LossSignal {
         self.0.iter_mut().map(|observed| observed.poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
-    /// Runs `work` under all the locks in `holds`, until it ends or this signal reports a lost
-    /// lock.
+    /// Runs `work` under the locks in `holds`, stopping early if this signal reports a lost lock.
     pub(crate) fn run<'a, F: Future>(
         self,
         holds: impl IntoIterator<Item = &'a Arc<Hold>>,

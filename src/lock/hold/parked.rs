@@ -1,7 +1,8 @@
-//! Stops the work that is still running when a drain times out.
+//! Stops work that is still running when a graceful shutdown (drain) times out.
 //!
 //! The work's lock is marked as lost. As after any loss, the token is removed when the last
-//! reference to the lock is dropped. References of idle response streams ([`Parked`]) are ignored.
+//! reference to the lock is dropped. The exception is references held by idle response streams
+//! ([`Parked`]), which do not delay the removal.
 
 use std::task::{Context, Poll};
 
@@ -16,16 +17,16 @@ impl Hold {
         self.has_shares() && self.claim.delays_drain()
     }
 
-    /// Asks the work under this lock to stop. Response streams that are not polled cannot react, so
-    /// if only such streams keep the lock, this removes the token itself.
+    /// Signals the work under this lock to stop. An idle response stream cannot react to the
+    /// signal, so if only idle streams are holding the lock, this method releases it on their
+    /// behalf.
     pub(crate) fn stop(&self) {
         if self.check_state() == LeaseState::Held {
             self.lose(LostReason::Drained);
         }
-        // If only response streams keep the lock, and none is being polled right now, the token can
-        // be removed without waiting for them. That is safe because the lock was marked as lost
-        // above, before this check: each stream sees the loss at its next poll, before it does more
-        // work.
+        // If all remaining references belong to idle response streams, remove the token without
+        // waiting for them. This is safe because the lock is already marked as lost, and each
+        // stream checks for a loss before doing any more work.
         let state = self.state.lock();
         let is_parked = state.shares > 0 && state.shares == state.parked;
         drop(state);
@@ -35,13 +36,13 @@ impl Hold {
     }
 }
 
-/// Reports the loss of a lock to a response stream, and marks the stream as idle (*parked*) between
-/// its polls. A server does not poll a stream whose client has stopped reading, so that stream
-/// cannot release its locks. A drain may remove the locks of a parked stream, because each poll
-/// checks for a loss first.
+/// Reports lock loss to a response stream, and marks the stream as idle (*parked*) between polls.
+/// If a client stops reading, the server stops polling the stream, which then cannot release its
+/// locks. A graceful shutdown can safely release them instead, because the stream checks for a loss
+/// at the start of each poll.
 ///
-/// Drop this value before the stream's locks. Otherwise a drain could mistake another reference to
-/// a lock for the parked one, and remove a lock whose work still runs.
+/// Drop this value before the stream's locks. Otherwise the count of parked references would
+/// briefly be too high, and a shutdown could release a lock that other work is still using.
 pub(crate) struct Parked {
     loss: LossSignal,
     is_parked: bool,
@@ -54,15 +55,15 @@ impl Parked {
         this
     }
 
-    /// Calls `work`, unless a lock is lost.
+    /// Calls `work`, or returns the loss reason if one of the stream's locks has been lost.
     pub(crate) fn resume<T>(
         &mut self,
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Context<'_>) -> T,
     ) -> Result<T, LostReason> {
-        // Mark the stream as running before checking for a loss, because a drain can call
-        // `Hold::stop` at the same time. In this order, either the stream sees the loss and does no
-        // work, or `Hold::stop` sees that the stream runs and does not remove the token.
+        // Mark the stream as running before checking for a loss, because a shutdown can call
+        // `Hold::stop` concurrently. This order guarantees that either the stream sees the loss and
+        // does no work, or `Hold::stop` sees a running stream and leaves the token in place.
         self.set(false);
         if let Poll::Ready(reason) = self.loss.poll(cx) {
             return Err(reason);

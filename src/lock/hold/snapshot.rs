@@ -7,7 +7,7 @@ use super::{Duty, Hold};
 use crate::key::LockKey;
 use crate::store::{Holder, OwnerToken};
 
-/// A copy of the state of one held lock, which inspection shows to the user.
+/// A snapshot of one held lock, for the inspection API.
 #[derive(Clone, Debug)]
 pub(crate) struct HeldSnapshot {
     /// The lock's name in metrics.
@@ -31,7 +31,7 @@ impl Hold {
         Holder::new(self.token().clone(), Some(self.remaining()))
     }
 
-    /// The current state of this lock. `None` if the lock is lost, or if its release has ended.
+    /// Returns a snapshot of this lock, or `None` if it has been lost or its release has finished.
     pub(crate) fn snapshot(&self) -> Option<HeldSnapshot> {
         let now = self.now();
         let is_valid = self.lease.state() == LeaseState::Held && now < self.lost_at();

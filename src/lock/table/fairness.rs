@@ -3,8 +3,8 @@
 //!
 //! A busy process can monopolize a lock: local handovers never free it, and even a released lock is
 //! reacquired before other processes notice. After 0.5 s of continuous use, this process therefore
-//! releases the lock and backs off long enough for another client to acquire it. Such clients
-//! cannot be detected, so the pause happens even if none is waiting.
+//! releases the lock and backs off long enough for another client to acquire it. Clients outside
+//! the queue cannot be detected, so this *fairness pause* happens even if none is waiting.
 
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ const BATCH: Duration = Duration::from_millis(10);
 /// A sentinel wait time, sent to the store to give the next local request priority over all other
 /// processes. No real waiter can have waited this long, because `max_wait` is at most 7 days.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
-/// The number of currently unlocked keys for which the table remembers how long this process has
-/// been using them. Without that history, a client that sends requests back to back would never
-/// pause for other processes.
+/// The size of the cache that keeps usage history for recently released keys. Without the cache, a
+/// key's history would be lost between back-to-back requests, and this process would never pause to
+/// let other processes acquire the lock.
 const SLOTS: usize = 256;
 
 /// How many times in a row, and for how long, this process may hold a lock before it gives other
@@ -38,8 +38,8 @@ pub(crate) struct TurnLimit {
 }
 
 impl TurnLimit {
-    /// For how long the queue may pass the lock from waiter to waiter before a release leaves it
-    /// free, see [`PassOn::pause_after`].
+    /// Returns how long the store may keep passing the lock between waiters before it must insert a
+    /// fairness pause, or zero if a pause is already due. See [`PassOn::pause_after`].
     pub(super) fn pause_after(self, is_due: bool) -> Duration {
         if is_due { Duration::ZERO } else { self.time }
     }
@@ -59,11 +59,10 @@ pub(crate) struct ReleaseAnswer {
 /// it free long enough for another process to take it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Fairness {
-    /// Since when this process has had the lock without a break: the time at which it found the
-    /// lock free, or got it from another process.
+    /// The start of this process's current period of continuous use: when it acquired the free lock
+    /// or received it from another process.
     began: Option<Moment>,
-    /// When this process first released the lock in its current series of holds. The value has no
-    /// meaning while `turns` is 0.
+    /// The time of the first release counted in `turns`. Meaningless while `turns` is 0.
     since: Moment,
     turns: u32,
     /// The shortest round trip to the store while this process has held the lock, in microseconds.
@@ -77,14 +76,14 @@ pub(super) struct Fairness {
 }
 
 impl Fairness {
-    /// Until when this process leaves the lock free, so that other processes can take it. No local
-    /// request contacts the store before that.
+    /// The end of the fairness pause. Until then, local requests do not try to acquire the lock, so
+    /// that other processes can.
     pub(super) fn pause_until(&self) -> Moment {
         self.pause_until
     }
 
-    /// Notes that this process has acquired the lock again. If other processes have had enough time
-    /// to take it since the last release, the count of consecutive turns starts again.
+    /// Records an acquisition by this process. Resets the count of consecutive acquisitions if the
+    /// lock was free long enough for another process to take it.
     pub(super) fn acquired(&mut self, sent: Moment, answered: Moment) {
         if sent >= self.chance_until {
             self.began = None;
@@ -95,10 +94,10 @@ impl Fairness {
         self.measured(answered.since(sent));
     }
 
-    /// Called before a release is sent. Returns whether this process has to pause afterwards, so
-    /// that other processes can take the lock. The pause starts now, and not when the store
-    /// answers: otherwise another request of this process could send an attempt right behind the
-    /// release, on the same connection, and take the lock again immediately.
+    /// Records that a release is about to be sent, and returns whether this process must now pause
+    /// to let other processes acquire the lock. The pause starts immediately. If it started only
+    /// with the store's reply, another local request could pipeline an attempt behind the release
+    /// and reacquire the lock.
     pub(super) fn releasing(&mut self, now: Moment, limit: TurnLimit, uses_all_places: bool) -> bool {
         if self.turns == 0 {
             self.since = now;
@@ -145,8 +144,8 @@ impl Fairness {
         Duration::from_micros(self.round_trip.into())
     }
 
-    /// How long the lock is left free: long enough for another process to be told of the release,
-    /// to read the key, and to send its attempt.
+    /// The length of a fairness pause: long enough for another process to receive the release
+    /// notification, read the key, and send an acquire attempt.
     fn pause(&self) -> Duration {
         self.round_trip() * 2 + REACTION
     }
@@ -174,9 +173,9 @@ impl Recent {
         if slot.hash == hash { slot.fairness } else { Fairness::default() }
     }
 
-    /// Remembers how long this process has been using a key. If another key has the same slot, that
-    /// entry is replaced only if it is out of date (`chance_until` has passed), or if the new key
-    /// has been in use for longer. So keys that are locked only once do not displace a busy one.
+    /// Caches a key's usage history. On a slot collision, the existing entry is evicted only if it
+    /// is stale (`chance_until` has passed) or the new key has been in use for longer. This stops
+    /// one-off keys from evicting a busy key.
     pub(super) fn keep(&mut self, hash: u64, fairness: Fairness, now: Moment) {
         let slot = &mut self.0[hash as usize % SLOTS];
         if slot.hash == hash

@@ -1,12 +1,13 @@
 //! Chooses which waiting request of this process receives a lock directly from its holder, and
 //! tells that request whether the handover succeeded.
 //!
-//! The holder moves the first waiter to the phase `Receiving`, sends one command, and reports the
-//! result (`claim/handover.rs`). The receiver takes the lock with its next step, without a command.
+//! The holder moves the first waiter to the `Receiving` phase, sends one command, and reports the
+//! result (`claim/handover.rs`). The receiver accepts the lock when it is next polled, without
+//! contacting the store.
 //!
-//! If the receiver's request is dropped while the command is in flight, its claim stays until the
-//! result is known, because a release could overtake the handover. If the request is no longer
-//! polled, the lock is [taken back](super::take_back).
+//! If the receiver is dropped while the command is in flight, its cleanup is deferred until the
+//! result is known, because an earlier release could overtake the handover. If the receiver's
+//! future stops being polled, the lock is [released in the background](super::take_back).
 
 use std::sync::Arc;
 
@@ -30,10 +31,10 @@ pub(crate) enum Handover {
     Done {
         sent: Moment,
     },
-    /// The receiver does not have the lock: the previous holder had lost it, or another process is
-    /// next.
+    /// The handover did not happen, for example because the previous holder had lost the lock or
+    /// another process is next in line.
     Refused,
-    /// The command may have been executed, or may still be.
+    /// No reply arrived. The store may have executed the command, or may still do so.
     Unanswered,
 }
 
@@ -58,8 +59,8 @@ impl<H> KeyQueue<H> {
         };
         let next = self.claims.iter().position(is_ready)?;
         // Skip the handover if it would bypass an earlier request whose future has not been polled
-        // in time. The holder's own work may have starved that future, so release the lock normally
-        // to give the earlier request a chance.
+        // in time. The holder's own work may have kept that future from being polled, so release
+        // the lock normally and let the earlier request compete for it.
         if self.is_behind_overdue(next, now) {
             return None;
         }

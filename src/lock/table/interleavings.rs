@@ -1,7 +1,7 @@
-//! The table under many interleavings of threads, chosen by shuttle.
+//! Tests the table under many thread interleavings, using the `shuttle` crate.
 //!
-//! The store is a model: one cell that contains a token or nothing. Time stands still, so a claim
-//! that is not woken waits forever, which shuttle reports as a deadlock.
+//! The store is modelled as a single cell holding an optional token. The clock is frozen, so a
+//! missed wakeup leaves a request waiting forever, which shuttle reports as a deadlock.
 
 use std::time::Duration;
 
@@ -77,8 +77,8 @@ impl Model {
                     thread::yield_now();
                     return self.leave(&id);
                 }
-                // No wait needs a timeout: every holder is in this table, and wakes the next waiter
-                // when it leaves.
+                // Wait without a timeout. In this model, every holder uses the same table, so each
+                // release must wake the next waiter.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
                 Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
                 Step::TakenBack => panic!("no claim is overdue"),

@@ -1,4 +1,4 @@
-//! The keys of the table. A request looks its key up four times, so the hash is computed once.
+//! The table's key type. Each request looks up its key four times, so the key caches its hash.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash, Hasher};
@@ -6,8 +6,8 @@ use std::sync::LazyLock;
 
 use crate::key::LockKey;
 
-/// The random seed of the hash. Clients choose keys, and with a known seed they could make many
-/// keys collide.
+/// A random hash seed. Lock keys can come from clients, who could flood the table with colliding
+/// keys if the seed were predictable.
 static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// A lock key with its precomputed hash. Equality ignores `at_most` limits and permit numbers, so
@@ -20,8 +20,8 @@ pub(super) struct TableKey {
 
 impl TableKey {
     pub(super) fn new(key: LockKey) -> Self {
-        // Only the bytes are hashed. `Hash` would add their length, which costs time on each
-        // request.
+        // Write the bytes to the hasher directly. Going through the `Hash` trait would also hash
+        // their length, which is needless work on every request.
         let mut hasher = SEED.build_hasher();
         hasher.write(key.whole().as_bytes());
         Self { hash: hasher.finish(), key }
@@ -40,7 +40,7 @@ impl Hash for TableKey {
     }
 }
 
-/// A hasher that passes on the hash which a [`TableKey`] has computed already.
+/// An identity hasher that returns the hash already cached in a [`TableKey`].
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct KnownHash(u64);
 

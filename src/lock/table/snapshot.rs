@@ -1,6 +1,6 @@
-//! Copies data about waiting requests and held locks out of the table, for inspection and for the
-//! drain. Held locks are returned as `Weak` references, which the caller upgrades after the table's
-//! mutex is unlocked.
+//! Snapshots of waiting requests and held locks, used by the inspection API and by graceful
+//! shutdown. Held locks are returned as `Weak` references, which the caller upgrades after the
+//! table's mutex is unlocked.
 
 use std::collections::HashMap;
 use std::sync::Weak;
@@ -12,7 +12,7 @@ use super::state::{Phase, Places};
 use crate::key::LockKey;
 use crate::store::OwnerToken;
 
-/// A copy of the state of one waiting request, which inspection shows to the user.
+/// A snapshot of one waiting request, for the inspection API.
 #[derive(Clone, Debug)]
 pub(crate) struct WaitingSnapshot {
     pub(crate) options: AcquireOptions,
@@ -20,23 +20,24 @@ pub(crate) struct WaitingSnapshot {
     /// The request's 1-based position among local waiters for the same lock. 0 means that the
     /// request is currently trying to acquire the lock, or is receiving it through a handover.
     pub(crate) position: usize,
-    /// How many attempts of this request the store has refused.
+    /// How many of this request's acquire attempts have failed.
     pub(crate) refusals: u32,
 }
 
 impl<H> Table<H> {
-    /// Finds the lock that this process holds on `place` with `token`, if there is one.
+    /// Finds the locally held lock with the given key (`place`) and token, if any.
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // Inspection identifies a semaphore permit only by its stored key name, which cannot be
-        // mapped back to a table key. In that case, search every queue for the token.
+        // The inspection API identifies a semaphore permit only by its stored key name, which
+        // cannot be mapped back to a table key. If the name looks like a permit's, search every
+        // queue for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.token_state.token == *token)?.holder.clone()
     }
 
-    /// Whether a request of this process waits for any place (permit) of the semaphore `key`.
+    /// Whether a local request is waiting for a permit of the semaphore `key`.
     pub(crate) fn has_waiter_for_limit(&self, key: &LockKey) -> bool {
         let key = TableKey::new(key.clone());
         let state = self.state.lock();
@@ -44,8 +45,7 @@ impl<H> Table<H> {
         claims.any(|claim| claim.wait.is_some() && claim.wants.has_limit())
     }
 
-    /// All locks of this process that are still in the table, including those that were lost while
-    /// their work runs.
+    /// Returns all locks held by this process, including lost locks whose work is still running.
     pub(crate) fn holders(&self) -> Vec<Weak<H>> {
         let state = self.state.lock();
         state

@@ -18,18 +18,17 @@ use crate::store::Holder;
 pub(super) struct ClaimState<H> {
     /// Distinguishes this entry from the other entries for the same key.
     pub(super) number: Sequence,
-    /// The sequence number at which the request ended, leaving its token to be removed in the
-    /// background.
+    /// Set if the request has ended and its token is being removed in the background. The sequence
+    /// number shows which other requests arrived after that point.
     pub(super) detached_at: Option<Sequence>,
     pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
     pub(super) wants: Places,
-    /// The number of the place (semaphore permit) that the store granted. An ordinary lock is
-    /// place 1.
+    /// The number of the semaphore permit that the store granted, or 1 for an ordinary lock.
     pub(super) place: Option<u8>,
     pub(super) phase: Phase,
-    /// Set until the acquisition ends. Boxed, because a held lock does not need it.
+    /// Present only while the lock is being acquired. Boxed to keep entries for held locks small.
     pub(super) wait: Option<Box<WaitState>>,
     /// The held lock. It is set when the lock is granted, and stays set if the lock is lost. It is
     /// cleared when the work has ended and only the token's cleanup remains.
@@ -38,11 +37,11 @@ pub(super) struct ClaimState<H> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Another request of this process is ahead, so this one sends no commands. Its token is not in
-    /// the store.
+    /// The request is queued behind another local request and sends no commands. Its token is not
+    /// in the store.
     Waiting,
-    /// Another request of this process has sent a command that passes its lock to this claim, and
-    /// the store has not answered yet.
+    /// The local lock holder has sent a command to hand the lock over to this request, and the
+    /// store has not replied yet.
     Receiving,
     /// The request is sending attempts to the store, or is about to accept a lock that was handed
     /// over to it.
@@ -53,7 +52,8 @@ pub(super) enum Phase {
     Releasing {
         pauses: bool,
     },
-    /// A cleanup is removing the token, and the next request waits for that.
+    /// A background cleanup is removing the token. The next request for the key waits for the
+    /// removal.
     Leaving,
     /// The token may stay in the store for a long time, so the next request for the key does not
     /// wait for its removal. A lost lock is in this phase while its work still runs.
@@ -64,10 +64,10 @@ pub(super) enum Phase {
 /// limit has several permits, and an ordinary key has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
-    /// The request wants this one numbered place (permit) of a semaphore. An ordinary lock without
-    /// a limit counts as place 1.
+    /// The request accepts only the permit with this number. An ordinary lock is treated as permit
+    /// 1.
     Only(u8),
-    /// The request wants any one of the places (permits) of an `at_most` semaphore of this size.
+    /// The request accepts any permit of a semaphore with this `at_most` limit.
     AtMost(NonZeroU8),
 }
 
@@ -84,17 +84,18 @@ pub(super) struct WaitState {
     /// handover's reply instead.
     pub(super) overdue_at: Moment,
     /// The most recent reason why the lock was unavailable: the error from this request's last
-    /// attempt, or one inherited from the request ahead. After a release or handover, the table
-    /// also stores a "held in this process" error here, so that new requests cannot jump the queue.
+    /// attempt, or one inherited from the request ahead. Later requests that cannot wait may be
+    /// rejected with this error. After a release or handover, it is set to "held in this process"
+    /// so that such requests cannot jump the queue.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
     /// This process may have released the lock since the last attempt was sent, so `refusal` may no
     /// longer apply.
     pub(super) is_refusal_outdated: bool,
-    /// If another request handed the lock over to this one: when that command was sent. This
-    /// request accepts the lock in its next step.
+    /// The send time of the command that handed the lock over to this request, if any. The request
+    /// accepts the lock the next time it is polled.
     pub(super) handed_over_at: Option<Moment>,
-    /// Wakes the task of the request. Set while that task waits.
+    /// Wakes the request's task. Present only while the task is waiting.
     pub(super) waker: Option<Arc<Notify>>,
     /// Whether this request is waiting for an earlier request's token to be removed (rule 3 in
     /// `mod.rs`). If so, it must be woken whenever a claim leaves the queue.
@@ -113,8 +114,8 @@ impl Places {
         key.limit().map_or_else(|| Self::Only(key.place_number()), Self::AtMost)
     }
 
-    /// Builds the key to send to the store: the key of one specific place (semaphore permit), or
-    /// `key` with its `at_most` limit.
+    /// Builds the key to send to the store: either a specific semaphore permit's key, or `key` with
+    /// its `at_most` limit.
     pub(super) fn key(self, key: &LockKey) -> LockKey {
         match self {
             Self::Only(place) => key.whole().place(place),
@@ -168,8 +169,8 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// Creates a second table entry that stands for this claim's old token until a cleanup has
-    /// removed it. The claim itself can then continue with a new token.
+    /// Creates a separate table entry to track this request's old token until it is removed from
+    /// the store. The original entry is then free to continue with a new token.
     pub(super) fn leaving(&self, number: Sequence) -> Self {
         Self {
             number,
@@ -184,8 +185,8 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// The place (semaphore permit) that the request holds or, if it has none yet, the places that
-    /// it would accept.
+    /// The semaphore permit that the request holds or, if it has none yet, the permits that it
+    /// would accept.
     pub(super) fn places(&self) -> Places {
         self.place.map_or(self.wants, Places::Only)
     }
@@ -196,7 +197,8 @@ impl<H> ClaimState<H> {
         own.start() <= other.end() && other.start() <= own.end()
     }
 
-    /// Whether the request holds the lock or is releasing it. Retries by a cleanup do not count.
+    /// Whether the request holds the lock or is releasing it. False once a failed release has been
+    /// left to a background cleanup to retry.
     pub(super) fn has_lock(&self) -> bool {
         matches!(self.phase, Phase::Holding | Phase::Releasing { .. })
     }
@@ -227,9 +229,9 @@ impl<H> ClaimState<H> {
             }
     }
 
-    /// Whether this request is actively trying to acquire one of the permits in `places`, and is
-    /// likely to succeed. Success is likely if the store has not refused the request, or if this
-    /// process may have released the lock since the request found it held.
+    /// Whether this request is trying to acquire one of the permits in `places` and has a good
+    /// chance of success: either the store has not refused it yet, or this process may have
+    /// released the lock since the refusal.
     pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {
         self.phase == Phase::Asking
             && self.competes_for(places)
@@ -259,8 +261,8 @@ impl<H> ClaimState<H> {
 }
 
 impl WaitState {
-    /// Records that the request should take its next step by `moment`. The request becomes overdue
-    /// if it is late by `GRACE`.
+    /// Records that the request's future should next be polled by `moment`. If it has not been
+    /// polled `GRACE` after that, the request is considered stalled (overdue).
     pub(super) fn steps_by(&mut self, moment: Moment) {
         self.overdue_at = moment + GRACE;
     }
@@ -272,16 +274,16 @@ impl WaitState {
     }
 
     pub(super) fn set_refusal(&mut self, refusal: Option<AcquireError>, update: &mut Update<'_>) {
-        // An error of a custom store can contain any value, whose destructor could drop a guard and
-        // so lock the table again. The replaced error is therefore dropped only after the table's
-        // mutex is unlocked.
+        // Defer dropping the old error until the table's mutex is unlocked. A custom store's error
+        // can own any value, including a lock guard whose destructor would lock the mutex again and
+        // deadlock.
         if let Some(earlier @ AcquireError::Store(_)) = std::mem::replace(&mut self.refusal, refusal) {
             update.deferred().errors.push(earlier);
         }
     }
 
-    /// The claim's `refusal`, if it still applies. A refusal because the lock was held no longer
-    /// applies once this process may have released the lock. A failure of the store always applies.
+    /// Returns the error in `refusal`, unless it is stale. A "lock is held" error becomes stale
+    /// once this process may have released the lock. Store errors never become stale.
     pub(super) fn current_refusal(&self) -> Option<&AcquireError> {
         self.refusal
             .as_ref()
@@ -289,7 +291,7 @@ impl WaitState {
     }
 }
 
-/// The refusal for a lock that another request of this process holds, or is about to hold.
+/// Builds the "lock is held" error for a lock that another local request holds or is about to hold.
 pub(super) fn held_in_this_process() -> AcquireError {
     AcquireError::Contended(Holder::from_value(&[], None).in_this_process(true))
 }

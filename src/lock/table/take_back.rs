@@ -1,10 +1,10 @@
 //! Decides whether a token needs a cleanup when its request ends, or when the request's future is
 //! no longer polled.
 //!
-//! **The token of an overdue claim is taken back if it may hold the lock.** The claim itself keeps
-//! its position among the waiters. If its request is polled again, the next step is
-//! [`Step::TakenBack`](super::Step::TakenBack), and the request continues with a new token, because
-//! the cleanup could remove the old one while the work runs.
+//! **If a request's future stalls while its token may hold the lock, the token is taken back
+//! (revoked and released).** The request keeps its position among the waiters. If polling resumes,
+//! the request gets [`Step::TakenBack`](super::Step::TakenBack) and continues with a new token.
+//! Reusing the old token would be unsafe, because the cleanup could delete it while the work runs.
 //!
 //! `claim/take_back.rs` decides when to call this module, and documents the timing.
 
@@ -28,13 +28,14 @@ use crate::clock::Moment;
 /// visits every key in the table, so requests that stall close together are handled in one scan.
 const SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// A token that the store may have, and that no request uses. The caller has to start its cleanup.
+/// A token that is no longer in use but may still be in the store. The caller must start a cleanup
+/// to remove it.
 pub(crate) struct Abandoned {
-    /// The entry that stays in the table until the cleanup has ended.
+    /// Identifies the table entry that tracks the token until the cleanup ends.
     pub(crate) id: ClaimId,
     pub(crate) token_state: Arc<TokenState>,
-    /// The request asked for any free place (permit) of an `at_most` semaphore, not for a specific
-    /// one.
+    /// Whether the request would accept any free semaphore permit, as opposed to one specific
+    /// permit.
     pub(crate) wants_any_place: bool,
 }
 
@@ -44,33 +45,33 @@ pub(crate) struct Abandoned {
 #[must_use]
 pub(crate) struct Left {
     pub(crate) abandoned: Option<Abandoned>,
-    /// Set if a drain need not wait for the lock token any more, usually because no cleanup is
-    /// needed. Dropping this value can wake the drain, so it must be dropped outside the table's
-    /// mutex.
+    /// The request's shutdown registration, if a graceful shutdown no longer needs to wait for it
+    /// (usually because there is nothing to clean up). Drop it outside the table's mutex, because
+    /// dropping it can wake the shutdown task.
     task: Option<TaskTrackerToken>,
 }
 
 /// How a held lock ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HoldEnd {
-    /// The lock has to stay held after its work has ended, as for a finished job. A cleanup then
-    /// extends the lock instead of releasing it.
+    /// Whether the lock must outlive its work, for example to mark a job as finished. If so, the
+    /// background cleanup extends the lock instead of releasing it.
     pub(crate) is_kept: bool,
-    /// The answer to the first release, if one was sent.
+    /// The outcome of the initial release command, if one was sent.
     pub(crate) answer: Option<ReleaseAnswer>,
 }
 
 impl<H> Table<H> {
-    /// Ends a claim. `hold` says how its lock was released, and is `None` if the acquisition failed
-    /// or was dropped.
+    /// Records that a request is done with its key. `hold` describes how the lock was released, and
+    /// is `None` if the acquisition failed or was cancelled.
     pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
         let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
-                // The request was dropped while a lock is being handed over to it. A release sent
-                // now could reach the store before the handover and remove nothing, so the cleanup
-                // starts only when the result is known, in `handed_over`. Until then, a drain waits
-                // only for the previous holder: if it also waited for this claim, it would count
-                // one lock twice.
+                // The request was dropped while the lock was being handed over to it. A release
+                // sent now could overtake the handover and have no effect, so `handed_over` starts
+                // the cleanup once the result is known. Meanwhile, deregister this request from the
+                // shutdown tracker: the previous holder is still registered, and the lock must not
+                // be counted twice.
                 queue.detach(index, update);
                 return Left { abandoned: None, task: queue.claims[index].token_state.take_task() };
             }
@@ -81,13 +82,12 @@ impl<H> Table<H> {
         left.unwrap_or_default()
     }
 
-    /// Delivers the result of a handover command to the receiving request. If that request has been
-    /// dropped, ends its claim.
+    /// Delivers the result of a handover command to the receiving request. If that request was
+    /// cancelled in the meantime, ends its table entry and returns any token that needs a cleanup.
     pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> Left {
         let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
-            // The result of a handover can be so late that the receiving request has continued
-            // without it, with a new token. So the result applies only if the token is still the
-            // same.
+            // Ignore a result that arrives too late: the receiver may have stopped waiting for it,
+            // and may even have restarted with a new token.
             let claim = &queue.claims[index];
             if claim.phase == Phase::Receiving && claim.token_state.token == receiver.token {
                 queue.receive(index, result, update);
@@ -103,9 +103,9 @@ impl<H> Table<H> {
         self.update(&receiver.id, now, report).unwrap_or_default()
     }
 
-    /// Lets a request continue with the new token in `token_state`, after its old token was taken
-    /// back because its future was not polled. The claim keeps its position among the waiters.
-    /// Returns its next step, and the cleanup that the caller may have to start for the old token.
+    /// Resumes a stalled request whose token was revoked, using the new token in `token_state`. The
+    /// request keeps its position among the waiters. Returns the request's next step, and the old
+    /// token if the caller must start a cleanup for it.
     pub(crate) fn restart(
         &self,
         id: &ClaimId,
@@ -119,8 +119,8 @@ impl<H> Table<H> {
             if let Some(wait) = &mut claim.wait {
                 debug_assert_eq!(wait.options.arrived, options.arrived, "a request keeps its rank");
                 wait.options = *options;
-                // The request now waits until its old token has been removed. Otherwise the store
-                // could refuse it because that token still holds the lock.
+                // Make the request wait until its old token has been removed, or it could find the
+                // lock held by its own old token.
                 wait.token_since = update.counts.next_sequence();
                 wait.handed_over_at = None;
                 wait.set_refusal(None, update);
@@ -132,18 +132,18 @@ impl<H> Table<H> {
     }
 
     /// Finds requests whose futures are no longer being polled, and wakes the waiters blocked
-    /// behind them. Takes back and returns any of their tokens that may hold a lock; the caller
-    /// must start a cleanup for each. Also returns the time of the next scan, or `None` if no
+    /// behind them. If a stalled request's token may hold a lock, the token is revoked and returned
+    /// for the caller to clean up. Also returns the time of the next scan, or `None` if no
     /// acquisition is in progress.
     ///
-    /// If the locker `is_draining`, the drain stops waiting for overdue claims that cannot have a
-    /// lock.
+    /// During a graceful shutdown (`is_draining`), this also stops the shutdown from waiting for
+    /// stalled requests that cannot be holding a lock.
     pub(crate) fn take_back(
         &self,
         now: Moment,
         is_draining: bool,
     ) -> (Vec<(Abandoned, AcquireOptions)>, Option<Moment>) {
-        // This is declared before the mutex is locked, so that it is dropped after the unlock.
+        // Declare `deferred` before the mutex guard, so that its destructor runs after unlocking.
         let mut deferred = None;
         let State { queues, counts, is_supervised, .. } = &mut *self.state.lock();
         if counts.acquiring == 0 {
@@ -152,8 +152,8 @@ impl<H> Table<H> {
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut taken_back = Vec::new();
-        // Scan again within `GRACE`. Requests added after this scan do not schedule their own, and
-        // can become overdue that soon.
+        // Scan again within `GRACE`, the shortest time in which a new request can become overdue.
+        // New requests rely on that scan instead of scheduling one themselves.
         let mut next = now + GRACE;
         for (key, queue) in queues {
             // Iterate backwards, so that removing or appending an entry does not shift the indexes
@@ -204,8 +204,8 @@ impl<H> KeyQueue<H> {
         left
     }
 
-    /// Handles the request at `index`, whose future was not polled in time. If its token may hold
-    /// the lock, the token is given to a cleanup.
+    /// Handles the request at `index`, whose future was not polled in time. If the request's token
+    /// may hold the lock, revokes the token and returns it for cleanup.
     fn take_back(
         &mut self,
         index: usize,
@@ -242,8 +242,8 @@ impl<H> KeyQueue<H> {
         self.retire_token(index, key, update)
     }
 
-    /// Gives up the token of the claim at `index`, and asks for a cleanup if the token may be
-    /// stored. The claim keeps its position in the queue.
+    /// Revokes the token of the request at `index`, and returns the token for cleanup if it may be
+    /// in the store. The request keeps its position in the queue.
     fn retire_token(&mut self, index: usize, key: &TableKey, update: &mut Update<'_>) -> Left {
         match self.claims[index].token_state.abandon(false) {
             Disposal::Nothing(task) => Left { abandoned: None, task },

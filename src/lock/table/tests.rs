@@ -48,7 +48,7 @@ impl Rig {
         self.enter_at(name, SECOND * 60, 3, NOW)
     }
 
-    /// The first step of a request that does not wait. It leaves immediately.
+    /// Adds a request with a zero `max_wait`, removes it again, and returns the step it was given.
     fn try_once(&self) -> Step<()> {
         let (id, step) = self.enter_at("a", Duration::ZERO, 3, NOW);
         self.leave(&id);
@@ -63,7 +63,7 @@ impl Rig {
         assert!(self.0.end_claim(id, None, NOW).abandoned.is_none());
     }
 
-    /// A holder that has begun to hand its lock over to a waiter.
+    /// Sets up a handover in progress, and returns the lock holder and the receiving waiter.
     fn hand_over(&self) -> (ClaimId, Box<Recipient>) {
         let (giver, _) = self.enter("a");
         assert!(self.0.hold(&giver, Weak::new(), None, Grant { sent: NOW, answered: NOW }));

@@ -1,8 +1,8 @@
 //! The single source of truth for whether a token may be in the store.
 //!
-//! The claim notes its attempts here, the table notes handovers, and the cleanup reads what it has
-//! to remove. All three share this state, so a reply that a request receives after its token was
-//! taken back still reaches the cleanup.
+//! The request records its acquire attempts here, and the table records handovers. The background
+//! cleanup reads the same state to decide what to remove from the store. The cleanup therefore sees
+//! even replies that the request receives after the cleanup has started.
 //!
 //! Lock order: the table's mutex first, then the token state's mutex. No other mutex is locked
 //! while the latter is held.
@@ -18,18 +18,20 @@ use crate::store::{OwnerToken, Unanswered};
 
 pub(crate) struct TokenState {
     pub(crate) token: OwnerToken,
-    /// The connections that may still deliver an attempt with this token.
+    /// The connections on which an unanswered acquire command for this token may still reach the
+    /// store.
     pub(crate) unanswered: Unanswered,
     state: Mutex<State>,
 }
 
-/// The part of the token state that its mutex protects. Each held lock has one, so keep it small.
+/// The mutex-protected part of `TokenState`. Keep it small, because every held lock has one.
 struct State {
     traces: Traces,
-    /// A drain (the shutdown of the locker) waits as long as this value exists. It is taken out and
-    /// dropped when the drain no longer has to wait for this lock token.
+    /// Keeps a graceful shutdown (drain) waiting. Cleared once the shutdown no longer needs to wait
+    /// for this lock.
     task: Option<TaskTrackerToken>,
-    /// Wakes a cleanup that started while the request still had an attempt in flight.
+    /// Notified when the in-flight acquire attempt ends, to wake a cleanup that started during the
+    /// attempt.
     attempt_ended: Option<Arc<Notify>>,
 }
 
@@ -39,10 +41,9 @@ struct State {
 pub(crate) struct Traces {
     /// An attempt is in progress: its future exists, and may send its command at any later poll.
     pub(crate) is_asking: bool,
-    /// An attempt ended without an answer. The store may have executed it, or may do so later.
+    /// An acquire attempt got no reply. The store may have executed it, or may still do so.
     pub(crate) may_arrive: bool,
-    /// The token may have an entry in the store's queue of waiters, so a release may pass the lock
-    /// on to it.
+    /// The token may be in the store's wait queue, in which case a release could offer it the lock.
     pub(crate) is_queued: bool,
     /// An upper bound on when the token expires in the store, based on every command that stored or
     /// renewed it. Empty if the token was never stored or is known to be gone.
@@ -50,8 +51,8 @@ pub(crate) struct Traces {
     /// The previous holder, if its command to hand the lock over to this token has no reply yet.
     /// That command can still succeed as long as the key contains the previous holder's token.
     pub(crate) giver: Option<Arc<TokenState>>,
-    /// Whether the request or a cleanup is responsible for the token now. The field is here and not
-    /// in [`State`], where alignment would make it cost eight bytes.
+    /// Whether the request or a background cleanup currently owns the token. Logically part of
+    /// [`State`], but stored here because padding would make it take eight bytes there.
     user: User,
 }
 
@@ -83,12 +84,11 @@ pub(crate) enum AttemptEnd {
 
 /// Whether a cleanup has to remove a token from the store, after its request has stopped using it.
 pub(super) enum Disposal {
-    /// No cleanup is needed, because the store cannot have the token. A drain waits for the token
-    /// until the caller drops the `TaskTrackerToken` in this variant.
+    /// No cleanup is needed, because the token cannot be in the store. The caller must drop the
+    /// enclosed `TaskTrackerToken` to let a graceful shutdown proceed.
     Nothing(Option<TaskTrackerToken>),
     StartCleanup,
-    /// No new cleanup is needed, because one that removes this token from the store is running
-    /// already.
+    /// A cleanup for this token is already running, so no new one is needed.
     CleanupRuns,
 }
 
@@ -99,7 +99,8 @@ impl Traces {
         self.stored_until.get().is_some()
     }
 
-    /// Whether the token may hold the lock now, or may still get it without another attempt.
+    /// Whether the token may hold the lock now, or may yet acquire it through a command that is
+    /// already in progress.
     pub(crate) fn may_hold_lock(&self) -> bool {
         self.is_asking || self.may_arrive || self.is_stored()
     }
@@ -130,9 +131,9 @@ impl TokenState {
         self.state.lock().traces.user != User::Request
     }
 
-    /// Records an attempt before it is sent, and returns whether the token may already hold the
-    /// lock. Returns `None` if the token was taken back. The attempt must then not be sent, because
-    /// the token's cleanup would miss it.
+    /// Records an acquire attempt before it is sent, and returns whether the token may already hold
+    /// the lock. Returns `None` if the background task has revoked the token. The caller must then
+    /// not send the attempt, because it could write the token after the cleanup has removed it.
     pub(crate) fn begin_attempt(&self) -> Option<bool> {
         let traces = &mut self.state.lock().traces;
         if traces.user != User::Request {
@@ -144,10 +145,10 @@ impl TokenState {
         Some(may_hold_lock)
     }
 
-    /// Notes the end of the attempt that is in flight. Does nothing if there is none.
+    /// Records the outcome of the in-flight acquire attempt. Does nothing if there is none.
     pub(crate) fn end_attempt(&self, end: AttemptEnd) {
-        // The store's client may have sent this attempt twice, and got an answer only to the second
-        // copy. The first copy can then still reach the server and acquire the lock.
+        // The store client may have resent this attempt and received a reply only to the second
+        // copy. In that case, the first copy can still reach the server and acquire the lock.
         let has_unanswered = !self.unanswered.is_empty();
         let mut state = self.state.lock();
         let traces = &mut state.traces;
@@ -160,9 +161,9 @@ impl TokenState {
                 traces.may_arrive |= has_unanswered;
                 traces.is_queued = false;
                 traces.stored_until = OptionalMoment::of(until);
-                // An unanswered handover to this token works only while the key contains the
-                // previous holder's token. The key now contains this token instead, so a cleanup no
-                // longer has to remove the previous holder's token first.
+                // Stop tracking any unanswered handover to this token. A handover succeeds only
+                // while the key contains the previous holder's token, and the key now contains
+                // ours.
                 giver = traces.giver.take();
             }
             AttemptEnd::Refused { is_queued } => {
@@ -180,9 +181,9 @@ impl TokenState {
         }
     }
 
-    /// Notes that `giver` is about to hand its lock over to this token, which may then be stored
-    /// until `until`. This is called before the command is sent, so that a cleanup knows of the
-    /// handover even if no answer comes.
+    /// Records that the current holder (`giver`) is about to hand its lock over to this token.
+    /// `until` is the latest time at which the new lock could expire. Call this before sending the
+    /// command, so that the token is cleaned up even if no reply arrives.
     pub(super) fn begin_hand_over(&self, giver: Arc<Self>, until: Moment) {
         let traces = &mut self.state.lock().traces;
         debug_assert!(!traces.exist(), "only a claim that has sent nothing receives a lock");
@@ -190,29 +191,29 @@ impl TokenState {
         traces.giver = Some(giver);
     }
 
-    /// Notes that the handover to this token was answered, and so cannot be executed later. Returns
-    /// the previous holder's token state, which the caller has to drop after it has unlocked the
+    /// Records that the store replied to the handover command, so the command is no longer in
+    /// flight. Returns the previous holder's token state, which the caller must drop outside the
     /// table's mutex.
     pub(super) fn hand_over_answered(&self) -> Option<Arc<Self>> {
         self.state.lock().traces.giver.take()
     }
 
-    /// Notes that the token may now stay in the store until `until`, because a renewal of its lock
-    /// was executed, or may be.
+    /// Updates the token's latest possible expiry time after a renewal that succeeded or may still
+    /// succeed.
     pub(crate) fn renewed(&self, until: Moment) {
         self.state.lock().traces.stored_until = OptionalMoment::of(until);
     }
 
-    /// Notes that the token is not stored: its lock expired or was removed, or the handover to it
-    /// was refused.
+    /// Records that the token is not in the store, because the lock expired, was removed, or could
+    /// not be handed over.
     pub(crate) fn not_stored(&self) {
         self.state.lock().traces.stored_until = OptionalMoment::NONE;
     }
 
-    /// Notes that the request no longer uses its token, and returns whether a cleanup has to start.
-    /// A cleanup is needed if the store may have the token or may still get it. It is also needed
-    /// if the lock `is_kept`, that is, has to stay held after its work, as for a finished job: the
-    /// cleanup then extends the lock.
+    /// Records that the request is done with its token, and returns whether to start a background
+    /// cleanup. A cleanup is needed if the token may be in the store or may still be written. One
+    /// is also needed if `is_kept` is set, meaning that the lock must outlive its work (for
+    /// example, to mark a job as finished). That cleanup extends the lock instead of releasing it.
     pub(super) fn abandon(&self, is_kept: bool) -> Disposal {
         let mut state = self.state.lock();
         if state.traces.user == User::Cleanup {
@@ -236,8 +237,8 @@ impl TokenState {
         (state.traces.clone(), attempt_ended)
     }
 
-    /// Marks the cleanup of this token as finished. `removed` is what was known about the token
-    /// when the cleanup began its last pass.
+    /// Marks this token's cleanup as finished. `removed` is the snapshot of the token's state that
+    /// the cleanup's last pass acted on.
     ///
     /// Returns `false` if an acquire attempt was in flight at the start of that pass and has since
     /// ended. The cleanup must then run again, because the attempt may have stored the token after
@@ -253,19 +254,20 @@ impl TokenState {
         true
     }
 
-    /// Whether a drain waits for this token.
+    /// Whether a graceful shutdown (drain) must wait for this token to be released.
     pub(crate) fn delays_drain(&self) -> bool {
         self.state.lock().task.is_some()
     }
 
-    /// Ensures that a drain waits for this token. The token may have been deregistered when the
-    /// lock was lost, or while the request's future was not being polled.
+    /// Registers this token with the shutdown tracker if necessary, so that a graceful shutdown
+    /// waits for its release. The original registration may have been dropped when the lock was
+    /// lost or the request's future stalled.
     pub(crate) fn ensure_task(&self, task: impl FnOnce() -> TaskTrackerToken) {
         self.state.lock().task.get_or_insert_with(task);
     }
 
-    /// Takes the tracker token that keeps a drain waiting. Dropping the returned value can wake the
-    /// drain, so drop it outside the table's mutex.
+    /// Removes and returns the registration that keeps a graceful shutdown waiting. Drop it outside
+    /// the table's mutex, because dropping it can wake the shutdown task.
     pub(crate) fn take_task(&self) -> Option<TaskTrackerToken> {
         self.state.lock().task.take()
     }
