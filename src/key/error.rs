@@ -1,23 +1,23 @@
-//! [`KeyError`].
+//! Defines [`KeyError`].
 
 use std::borrow::Cow;
 use std::fmt;
 
-/// Why a request has no lock key.
+/// The reason why a lock key could not be built for a request.
 ///
-/// The handler does not run. The client gets 400 if the request is at fault, and 500 if the application is. The message of
-/// this error is logged. The client does not see it.
+/// The handler does not run. The client gets HTTP 400 if the request is at fault, or 500 if the
+/// application is at fault. The error message is logged but not sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// The key, or a part of it, is missing or empty: 400.
+    /// The key or one of its parts is missing or empty. Results in HTTP 400.
     Missing,
-    /// A part of the key is missing from the request, duplicated or invalid (such as letters
-    /// instead of a number): HTTP 400.
+    /// A key part is missing from the request, duplicated or invalid (such as letters instead of a
+    /// number). Results in HTTP 400.
     Invalid(Cow<'static, str>),
-    /// The request reached the lock without a matched route: 404.
+    /// The request reached the lock layer without matching a route. Results in HTTP 404.
     NoRoute,
-    /// The application is at fault: 500, and an error is logged.
+    /// The application is at fault. Results in HTTP 500 and is logged as an error.
     Application(Cow<'static, str>),
 }
 

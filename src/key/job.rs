@@ -1,11 +1,11 @@
-//! The keys of scheduled jobs. The `job::` prefix contains an empty part, which `lock_key!`
-//! rejects, so it cannot collide with keys built by that macro.
+//! Key names for scheduled jobs. These cannot collide with keys built by `lock_key!`, because the
+//! `job::` prefix contains an empty part, which the macro rejects.
 //!
-//! | | a job with a name | a job with a key |
+//! | | job identified by name | job identified by key |
 //! |---|---|---|
-//! | the lock of a run | `job::NAME` | `KEY` |
-//! | the mark of a tick | `job::NAME:TICK` | `job:::KEY:TICK` |
-//! | the record | `job::NAME:record` | `job:::KEY:record` |
+//! | lock held during a run | `job::NAME` | `KEY` |
+//! | marker for one scheduled time (tick) | `job::NAME:TICK` | `job:::KEY:TICK` |
+//! | persistent state (record) | `job::NAME:record` | `job:::KEY:record` |
 //!
 //! `NAME` is escaped, and so contains no colon. `TICK` is in milliseconds since 1970.
 
@@ -15,9 +15,9 @@ const NAMED: &[u8] = b"job::";
 const KEYED: &[u8] = b"job:::";
 
 impl LockKey {
-    /// The key that each run of the job `name` holds, see
-    /// [`Locker::run_on_schedule`](crate::Locker::run_on_schedule). Acquire it for a manual run, so
-    /// that no scheduled run overlaps with it.
+    /// Returns the key that the job `name` locks while it runs (see
+    /// [`Locker::run_on_schedule`](crate::Locker::run_on_schedule)). Lock this key during a manual
+    /// run to keep scheduled runs from overlapping with yours.
     ///
     /// ```
     /// # use tower_redis_lock::{LockKey, Locker, MemoryStore};
@@ -44,8 +44,8 @@ impl LockKey {
         self.job_subkey("record")
     }
 
-    /// Given a job's lock key, returns the key that marks the job's run for the scheduled time
-    /// `tick` as taken.
+    /// Given a job's lock key, returns the key that an instance locks to reserve the run scheduled
+    /// at `tick`.
     pub(crate) fn job_mark(&self, tick: u64) -> Self {
         self.job_subkey(&tick.to_string())
     }

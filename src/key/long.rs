@@ -1,8 +1,8 @@
-//! Keys of over 256 bytes: how they are shortened, and how their memory and CPU use is limited.
+//! Shortens keys longer than 256 bytes, and limits the memory and CPU time spent on them.
 //!
-//! A client can repeat one long part in many keys, which costs memory and CPU time. To limit the
-//! memory, shortened keys keep their full text only within a budget ([`WholeText`]). To limit the
-//! time, a key function may hash only a certain amount for each request ([`with_allowance`]).
+//! A client can repeat one long part in many keys, which costs memory and CPU time. Shortened keys
+//! therefore retain their full text only within a memory budget ([`WholeText`]), and a key function
+//! may hash only a limited number of bytes per request ([`with_allowance`]).
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -15,8 +15,9 @@ use sha2::{Digest, Sha256};
 
 use super::error::KeyError;
 
-/// The maximum length of a key that is stored without shortening, in bytes. Typical identifiers
-/// fit, and a command stays small. The number is part of the stored format.
+/// The maximum length, in bytes, of a key that is stored without shortening. The limit fits typical
+/// identifiers while keeping commands small. Changing it would change the stored names of long
+/// keys.
 pub(super) const MAX_LEN: usize = 256;
 /// The length of a SHA-256 digest in hexadecimal.
 const DIGEST_LEN: usize = 64;
@@ -56,12 +57,12 @@ pub(super) fn warn_of_shortening(length: usize) {
 /// [`LockKey::join`](super::LockKey::join) needs this text.
 pub(super) struct WholeText(pub(super) Box<[u8]>);
 
-/// A shortened key always keeps its full text up to this length, because such a text needs only
-/// about as much memory as the lock itself.
+/// Key texts up to this length are always retained and do not count against the memory budget,
+/// because they use only about as much memory as the lock itself.
 const ALWAYS_KEPT: usize = 1024;
 /// The process-wide memory budget, in bytes, for full key texts longer than `ALWAYS_KEPT`. A key
-/// whose text does not fit cannot be joined with other keys. The size equals the default of
-/// `max_buffered`, the other memory budget that clients can fill.
+/// whose text does not fit cannot be joined with other keys. The value matches the default for
+/// `max_buffered`, which also limits memory that clients control.
 const MAX_KEPT: usize = 64 * 1024 * 1024;
 /// A lower memory budget for keys built in a key function, equal to the default request body limit.
 /// These keys are rarely joined, so they retain their full text only while the process-wide total
@@ -76,8 +77,8 @@ tokio::task_local! {
     static KEEP_UP_TO: usize;
 }
 
-/// Runs `build`, and lets every key that it builds keep its full text, even beyond the budget. The
-/// caller joins and drops these keys immediately, so they use the memory only briefly.
+/// Runs `build` with the memory budget lifted, so that every key it creates retains its full text.
+/// The extra memory is short-lived, because the caller joins and drops these keys immediately.
 pub(crate) fn keeping_texts<T>(build: impl FnOnce() -> T) -> T {
     KEEP_UP_TO.sync_scope(usize::MAX, build)
 }
@@ -103,12 +104,13 @@ impl Drop for WholeText {
     }
 }
 
-/// How many bytes of long keys a request may hash in total, if it builds more than `max_keys` of
-/// them. Hashing this much takes tens of milliseconds.
+/// The maximum total size, in bytes, of the long keys that a request may hash. The limit applies
+/// only if the request builds more than `max_keys` long keys. Hashing this much takes tens of
+/// milliseconds.
 pub(crate) const MAX_HASHED: usize = 16 * 1024 * 1024;
 
-/// How many more long keys a request may build, and how many more bytes it may hash. A field
-/// becomes `None` when it is exceeded. Additional long keys are refused only when both are `None`.
+/// A request's remaining budget for long keys, as a key count and a byte count. Each field becomes
+/// `None` once its limit is exceeded. Long keys are rejected only when both fields are `None`.
 #[derive(Clone, Copy)]
 struct Allowance {
     keys: Option<usize>,
@@ -119,8 +121,8 @@ tokio::task_local! {
     static ALLOWANCE: Cell<Allowance>;
 }
 
-/// Runs `work`, and limits the long keys that it builds: up to `keys` of any length, or any number
-/// that together have at most [`MAX_HASHED`] bytes.
+/// Runs `work` with a budget for long keys. `work` may build either up to `keys` long keys of any
+/// size, or any number of long keys totalling at most [`MAX_HASHED`] bytes.
 ///
 /// Returns `None` if `work` exceeded the limit. The output is discarded because `work` may have
 /// ignored the key errors, which would let the request run without some of its locks.
@@ -159,8 +161,8 @@ pub(super) fn spend(length: usize) -> Result<(), KeyError> {
 mod tests {
     use super::*;
 
-    /// No other unit test needs a key text of over 1 KiB, so this one may fill the process-wide
-    /// memory budget.
+    /// This test can safely exhaust the process-wide memory budget, because no other unit test
+    /// needs to retain a key text longer than 1 KiB.
     #[test]
     fn texts_beyond_64_mib_are_kept_only_if_they_are_short_or_joined_at_once() {
         let keep = |mib: usize| WholeText::keep(vec![0; mib * 1024 * 1024]);

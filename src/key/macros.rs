@@ -1,4 +1,4 @@
-//! [`lock_key!`](crate::lock_key).
+//! Defines the [`lock_key!`](crate::lock_key) macro.
 
 /// Builds a [`LockKey`](crate::LockKey) from strings, numbers, UUIDs, and other values that
 /// implement [`Display`](std::fmt::Display). The parts are borrowed.
@@ -14,8 +14,8 @@
 /// # Ok::<_, tower_redis_lock::KeyError>(())
 /// ```
 ///
-/// A part is not a format string. A literal with a colon or a brace does not compile, because it
-/// would be escaped, and name a different lock from the same text in a `RouteKey`:
+/// Parts are not format strings. A string literal containing `:` or `{` is a compile error. These
+/// characters would be escaped, so the key would not match a `RouteKey` written with the same text:
 ///
 /// ```compile_fail,E0080
 /// let key = tower_redis_lock::lock_key!("order:{}", 42);

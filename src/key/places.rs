@@ -31,12 +31,12 @@ impl LockKey {
     /// # }
     /// ```
     ///
-    /// The limit may differ from key to key, for example by the plan of a tenant. If instances use different limits,
-    /// for example during a rollout, the highest one applies. Each attempt to acquire the key checks all its places,
-    /// so keep limits below 64.
+    /// Each key can have its own limit, for example based on a tenant's plan. If instances use
+    /// different limits for the same key, as during a rollout, the highest one applies. Every
+    /// acquire attempt checks all permits, so keep limits below 64.
     ///
-    /// [Fencing tokens](crate::HeldLock::fencing_token) do not order the writes of several holders: each place has its own
-    /// numbers.
+    /// [Fencing tokens](crate::HeldLock::fencing_token) cannot order writes across concurrent
+    /// holders, because each permit has its own token sequence.
     #[must_use]
     #[doc(alias = "semaphore")]
     pub fn at_most(mut self, limit: NonZeroU8) -> Self {
@@ -44,12 +44,13 @@ impl LockKey {
         self
     }
 
-    /// The places (permits) of a key with a limit. Each is an ordinary key, and the first one is
-    /// the key without its limit.
+    /// Returns one key for each of this semaphore's places (permits). Each can be locked like an
+    /// ordinary key. The first is this key itself, without the `at_most` limit.
     ///
-    /// A job that acquires all of them with [`Locker::acquire_all`](crate::Locker::acquire_all)
-    /// runs alone. The job's limit must be at least as high as every other caller's. When you raise
-    /// the limit, update the job first. When you lower it, update the job last.
+    /// A job can exclude all other holders by acquiring every permit with
+    /// [`Locker::acquire_all`](crate::Locker::acquire_all). For this to work, the job must use an
+    /// `at_most` limit at least as high as every other caller's. Update the job first when raising
+    /// the limit, and last when lowering it.
     pub fn places(&self) -> Vec<Self> {
         let Some(limit) = self.limit() else { return vec![self.clone()] };
         (1..=limit.get()).map(|number| self.place(number)).collect()

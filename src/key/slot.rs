@@ -1,7 +1,8 @@
-//! Names for additional keys in the cluster slot of a lock: a Redis Cluster accepts only keys of one slot in a
-//! script.
+//! Builds names for a lock's auxiliary keys so that they hash to the lock's cluster slot. Redis
+//! Cluster requires all keys in a script to be in the same slot.
 //!
-//! Redis hashes what is between the first `{` and the next `}`, if that is not empty, and the whole key otherwise.
+//! Redis hashes only a key's hash tag: the text between the first `{` and the next `}`. If the tag
+//! is missing or empty, Redis hashes the whole key.
 
 use std::iter::once;
 use std::sync::LazyLock;
@@ -9,7 +10,8 @@ use std::sync::LazyLock;
 /// The number of hash slots in every Redis Cluster.
 const SLOTS: u16 = 16_384;
 
-/// A name that starts with `head` and is in the same slot as `key`. Different keys give different names.
+/// Returns a name that starts with `head` and hashes to the same cluster slot as `key`. Different
+/// keys produce different names.
 pub(crate) fn companion_key(head: &[u8], key: &[u8]) -> Vec<u8> {
     let has_braces = key.iter().any(|byte| matches!(byte, b'{' | b'}'));
     let name = if has_braces { [head, key, b":"].concat() } else { [head, b"{", key, b"}"].concat() };
@@ -61,7 +63,7 @@ pub(crate) fn slot(key: &[u8]) -> u16 {
     crc16(tag(key).unwrap_or(key)) % SLOTS
 }
 
-/// CRC-16/XMODEM, as Redis Cluster uses it.
+/// Computes CRC-16/XMODEM, the checksum that Redis Cluster uses to assign slots.
 fn crc16(bytes: &[u8]) -> u16 {
     bytes.iter().fold(0, |crc: u16, &byte| {
         let [high, _] = crc.to_be_bytes();

@@ -1,13 +1,13 @@
-//! Exponential backoff with jitter: the pauses between attempts double up to a limit, and each is
-//! cut to a random 10 to 100 %.
+//! Exponential backoff with jitter. The base delay doubles after each attempt, up to a maximum. The
+//! actual delay is chosen at random between 10 % and 100 % of the base delay.
 //!
 //! Jitter keeps waiters from retrying in lockstep, so they need fewer attempts; see "Exponential
 //! Backoff and Jitter", M. Brooker, AWS Architecture Blog, 2015.
 
 use std::time::Duration;
 
-/// Produces the pauses between retries, which grow up to a limit and are partly random. It never
-/// runs out, so the caller decides when to give up.
+/// An endless sequence of exponentially growing retry delays, with jitter and an upper bound. The
+/// caller decides when to give up.
 #[derive(Clone, Debug)]
 pub(crate) struct Backoff {
     step: Duration,

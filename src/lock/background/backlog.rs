@@ -16,22 +16,22 @@ use tokio::time::timeout;
 use super::task_set::{CONGESTED, TaskSet};
 use crate::lock::outage::MeteredStore;
 
-/// How many actions run at a time. The number is limited, so that the cleanups of many dropped
-/// requests do not delay renewals.
+/// The maximum number of concurrent background actions. The limit keeps renewals from being delayed
+/// when many cancelled requests need cleaning up at the same time.
 const MAX_RUNNING: usize = 256;
-/// An action that takes longer than this continues, but no longer counts against the limit of
-/// running actions, see [`TaskSet`]. A healthy server answers within this time, even from another
-/// region, so such an action probably waits for a dead one.
+/// The time after which a running action stops counting against `MAX_RUNNING` (see [`TaskSet`]).
+/// Even a server in another region replies within this time, so a slower action is probably stuck
+/// on a dead server.
 pub(super) const SLOW_AFTER: Duration = Duration::from_millis(100);
-/// The maximum number of queued actions, which need about 50 MB. Additional actions are dropped,
-/// and the locks that they would have released expire after their TTL.
+/// The maximum number of queued actions. A full queue uses about 50 MB. Additional actions are
+/// dropped, and the locks that they would have released expire after their TTL.
 const MAX_WAITING: usize = 100_000;
-/// When this many actions are queued, new acquisitions pause before they contact the store. This is
-/// backpressure: a request that is cancelled after it sent a command can queue one more cleanup,
-/// but a request that is cancelled during the pause queues none.
+/// The queue length at which backpressure starts: new acquisitions pause before contacting the
+/// store. This lets the queue shrink, because a request that is cancelled before sending any
+/// command needs no cleanup action.
 const CROWDED: usize = 1_000;
-/// The longest time that an acquisition pauses while too many actions are queued: half of the
-/// default `max_wait`.
+/// The maximum time that an acquisition pauses for backpressure. This is half the default
+/// `max_wait`.
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
 /// A factory for a background action's future. If the runtime shuts down before the future
@@ -40,16 +40,17 @@ type Action = Box<dyn Fn(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send
 type UrgentAction = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 pub(crate) struct Backlog {
-    /// The store's handle for these actions. It has a connection that renewals do not use.
+    /// The store handle used by background actions. Its connection is separate from the one used
+    /// for renewals.
     store: Arc<dyn MeteredStore>,
     waiting: Arc<Mutex<VecDeque<Action>>>,
     urgent: Mutex<Vec<UrgentAction>>,
     is_crowded: AtomicBool,
-    /// Whether thousands of actions wait for a server that does not answer, see
+    /// Whether thousands of actions are stuck on an unresponsive server. See
     /// [`TaskSet::is_congested`].
     is_congested: AtomicBool,
-    /// Counts the running cleanups whose token is known to be in the store. Each of them holds a
-    /// clone of this `Arc`.
+    /// Counts the running cleanups that are removing a lock token known to be in the store. Each
+    /// such cleanup holds a clone of this `Arc`.
     stored_tokens: Arc<()>,
     /// Wakes the acquisitions that paused because too many background actions were waiting.
     relieved: Notify,
@@ -68,8 +69,8 @@ impl Backlog {
         }
     }
 
-    /// Queues an action. If the queue is full, this unlocks the mutex, drops the action and returns
-    /// `false`.
+    /// Queues an action, or returns `false` if the queue is full. A rejected action is dropped
+    /// after the queue's mutex is unlocked.
     pub(super) fn push(&self, action: Action) -> bool {
         let mut waiting = self.waiting.lock();
         if waiting.len() >= MAX_WAITING {
@@ -119,8 +120,8 @@ impl Backlog {
         }
     }
 
-    /// Whether actions that are stuck on an unresponsive server are close to delaying other
-    /// actions.
+    /// Whether so many actions are stuck on an unresponsive server that new actions may soon be
+    /// delayed.
     pub(crate) fn is_congested(&self) -> bool {
         self.is_congested.load(Ordering::Relaxed)
     }
@@ -131,19 +132,20 @@ impl Backlog {
         Arc::clone(&self.stored_tokens)
     }
 
-    /// Whether thousands of running cleanups have a token that is probably still stored. Under
-    /// overload, cleanups of other tokens are abandoned first. If this returns `true`, that is not
-    /// enough, and cleanups of stored tokens are abandoned too.
+    /// Whether thousands of running cleanups are removing tokens that are probably still stored.
+    /// Under overload, these cleanups are the last to be abandoned: they give up early only if this
+    /// returns `true`.
     pub(crate) fn has_many_stored_tokens(&self) -> bool {
         Arc::strong_count(&self.stored_tokens) > CONGESTED
     }
 
-    /// Whether so many actions wait that new acquisitions have to pause.
+    /// Whether the action queue is so long that new acquisitions must pause.
     pub(crate) fn is_crowded(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed)
     }
 
-    /// Waits until the queue of actions has shrunk, for at most [`LONGEST_PAUSE`].
+    /// Waits up to [`LONGEST_PAUSE`] for the action queue to shrink enough for acquisitions to
+    /// resume.
     pub(crate) async fn until_relieved(&self) {
         let relieved = self.relieved.notified();
         if self.is_crowded() {

@@ -5,9 +5,9 @@
 //! queue, runs the actions in the [`Backlog`], and watches keys for [`Observer`]s. Any thread can
 //! submit work, even without a runtime.
 //!
-//! Renewals come first: actions run in limited numbers and on another connection. A panic in
-//! application code, such as a metrics recorder or a log subscriber, ends only the piece of work in
-//! which it happens.
+//! To avoid delaying renewals, backlog actions have a concurrency limit and use a separate
+//! connection. A panic in application code, such as a metrics recorder or a log subscriber, aborts
+//! only the current work item, and the task keeps running.
 
 mod backlog;
 mod observer;
@@ -60,7 +60,7 @@ pub enum KeeperMode {
 /// Work that is due at certain times, such as the renewals of a lock.
 pub(crate) trait Scheduled: Send + Sync + 'static {
     fn slot(&self) -> &TimerSlot;
-    /// When this work has to run next. `None` if it has ended.
+    /// Returns when this work is next due, or `None` if there is nothing left to run.
     fn due_at(&self) -> Option<Moment>;
     /// Runs the synchronous part of the scheduled work. Any asynchronous part, such as sending a
     /// renewal, is returned as a future for the background task to spawn.
@@ -73,29 +73,30 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     }
 }
 
-/// While a value of this type exists, the background task keeps reconnecting to the server, and so
-/// notices a restart quickly. A held lock gets one when the watch of its key starts, after 250 ms
-/// by default. A younger lock needs none: after a restart, other processes delay new work by 0.5 s,
-/// and by then the lock has been released or has a `LongHold`.
+/// A guard that makes the background task keep reconnecting to the server, so that a restart is
+/// detected quickly. A lock gets this guard when its key starts being watched, by default after
+/// 250 ms. That is early enough, because other processes wait 0.5 s after a restart before they
+/// start new work.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
-/// Remembers which entry of the timer queue belongs to one piece of work, such as a lock's renewal,
-/// so that the entry can be replaced or removed. Empty while the work has no entry.
+/// Stores the timer queue entry id for a work item, such as a lock's renewal, so that the entry can
+/// be replaced or removed. Empty if the item is not scheduled.
 #[derive(Debug, Default)]
 pub(crate) struct TimerSlot(Mutex<Option<EntryId>>);
 
-/// The lockers' handle to the background task. After this is dropped, the task finishes the
-/// renewals and cleanups that remain, and then ends.
+/// A handle to the background task, shared by a locker and its clones. When the handle is dropped,
+/// the task finishes its remaining renewals and cleanups and then exits.
 pub(crate) struct Background(Arc<Shared>);
 
 struct Shared {
     mode: KeeperMode,
-    /// The id of the process in which the background task runs, or 0 while no task runs. A forked
-    /// child has another id, and nothing runs the task there, so comparing the ids reveals a fork.
+    /// The PID of the process running the background task, or 0 if the task is not running. A
+    /// mismatch with the current PID means that we are in a forked child, which has no background
+    /// task.
     process: AtomicU32,
     clock: Clock,
-    /// The store's handle for renewals. It has its own connection, so that other work cannot delay
-    /// them.
+    /// The store handle used for renewals. A dedicated connection keeps other commands from
+    /// delaying the renewals.
     store: Arc<dyn MeteredStore>,
     timers: Mutex<TimerQueue<Arc<dyn Scheduled>>>,
     backlog: Backlog,
@@ -135,9 +136,9 @@ impl Background {
         Ok(Self(shared))
     }
 
-    /// Makes the background task call [`run_due`](Scheduled::run_due) once, when the work is due.
-    /// This replaces an earlier entry of the work in the timer queue. To run again, the work has to
-    /// be scheduled again.
+    /// Schedules a single call to [`run_due`](Scheduled::run_due) at the work item's due time,
+    /// replacing any existing timer for that item. Recurring work must be rescheduled after each
+    /// run.
     pub(crate) fn schedule<T: Scheduled>(&self, scheduled: &Arc<T>) {
         let shared = &self.0;
         // Lock the slot before reading `due_at`. Two threads can schedule the same work
@@ -149,8 +150,8 @@ impl Background {
         let (entry, wakes) = timers.insert(due, Arc::clone(scheduled) as _);
         let replaced = slot.replace(entry).and_then(|earlier| timers.remove(earlier));
         drop((timers, slot));
-        // The replaced entry is dropped outside the mutexes, because it can be the last reference
-        // to a held lock, whose destructor locks them again.
+        // Drop the replaced entry only after unlocking both mutexes. The entry may be the last
+        // reference to a held lock, whose destructor needs the same mutexes.
         drop(replaced);
         if wakes {
             shared.wake.notify_one();
@@ -165,7 +166,7 @@ impl Background {
         drop(removed);
     }
 
-    /// Runs an action in the background. If too many actions wait already, it is dropped, and this
+    /// Queues an action to run in the background. If the queue is full, drops the action and
     /// returns `false`.
     ///
     /// If the runtime shuts down before the action completes, the action restarts on another
@@ -180,7 +181,7 @@ impl Background {
         is_accepted
     }
 
-    /// Runs an action immediately, however many others run or wait.
+    /// Runs an action immediately, bypassing the queue and the concurrency limit.
     pub(crate) fn run_immediately(
         &self,
         action: impl FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send + 'static,
@@ -198,15 +199,15 @@ impl Background {
         &self.0.backlog
     }
 
-    /// Whether this process is a fork of the one that runs the background task. A fork copies no
-    /// other thread, and the parent's runtime does not continue in the child.
+    /// Whether this process was forked after the background task started. If so, the task is not
+    /// running here, because the parent's other threads and its runtime do not survive a fork.
     pub(crate) fn is_lost_by_fork(&self) -> bool {
         let process = self.0.process.load(Ordering::Relaxed);
         process != 0 && process != std::process::id()
     }
 
-    /// In [`KeeperMode::Task`], starts the background task on the current runtime if its last
-    /// runtime has ended.
+    /// In [`KeeperMode::Task`], starts the background task on the current runtime if the task is
+    /// not running, for example because its previous runtime shut down.
     pub(crate) fn ensure_running(&self) {
         self.0.ensure_running();
     }
@@ -227,8 +228,8 @@ impl Drop for Background {
     }
 }
 
-/// Starts the OS thread of the background task. Its runtime is built there and not by the caller,
-/// because tokio panics if a runtime is dropped inside another one.
+/// Spawns the background task's OS thread. The runtime is built on the new thread so that the
+/// caller never has to drop it: tokio panics if a runtime is dropped from async code.
 fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
     let (built, is_built) = sync_channel(1);
     std::thread::Builder::new().name("tower-redis-lock".to_owned()).spawn(move || {
@@ -236,9 +237,9 @@ fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
         match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = built.send(Ok(()));
-                // The future is boxed because of `fork`. A child process can still wake it, but
-                // reuses this thread's stack for new threads, so a future on the stack would be
-                // overwritten.
+                // Keep the future on the heap for fork safety. A forked child may reuse this
+                // thread's stack for new threads, which would overwrite a future that the child can
+                // still wake.
                 runtime.block_on(Box::pin(shared.run()));
             }
             Err(error) => drop(built.send(Err(error))),
@@ -248,7 +249,8 @@ fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
 }
 
 impl Shared {
-    /// Starts the task, in [`KeeperMode::Task`], if there is a runtime to start it on.
+    /// In [`KeeperMode::Task`], spawns the background task on the current runtime. Does nothing if
+    /// the task is already running or there is no runtime.
     fn ensure_running(self: &Arc<Self>) {
         if self.mode == KeeperMode::Task
             && let Ok(runtime) = Handle::try_current()
@@ -313,8 +315,8 @@ impl Shared {
         }
     }
 
-    /// Takes the next entry that is due. This is a function of its own, because inside `while let`
-    /// the mutex would stay locked during the body of the loop.
+    /// Pops the next due entry. This is a separate function because a mutex guard created in a
+    /// `while let` condition would be held for the whole loop body.
     fn next_due(&self, now: Moment) -> Option<Arc<dyn Scheduled>> {
         self.timers.lock().pop_due(now)
     }

@@ -10,8 +10,8 @@ use crate::store::{Owned, OwnerToken, Ownership};
 /// The pause between two rounds of rate-limited reads. A round reads each observer's key at most
 /// once, so even endless change notifications cause at most ten such reads a second per observer.
 pub(super) const PACED_EVERY: Duration = Duration::from_millis(100);
-/// How many keys the watch reads in one round. The limit bounds the commands of a locker that
-/// watches many keys.
+/// The maximum number of keys per round of rate-limited reads. This caps the command rate
+/// regardless of how many keys are watched.
 const ROUND: usize = 16;
 
 /// A waiting request or a held lock that needs to know the owner of a key. The background task
@@ -24,19 +24,19 @@ pub(crate) trait Observer: Send + Sync + 'static {
     fn token(&self) -> Option<OwnerToken> {
         None
     }
-    /// Whether the request still waits for the lock, or still holds it. If not, the watch stops
-    /// reading the key for this observer.
+    /// Whether the request is still waiting for or holding the lock. Once this returns `false`, the
+    /// key is no longer read for this observer.
     fn is_interested(&self) -> bool;
-    /// Notifies the observer that the store reported a change of its key. Returns how soon the key
-    /// has to be read.
+    /// Called when the store reports that the observed key changed. Returns how urgently the key
+    /// should be re-read.
     fn reported(&self, now: Moment) -> Pace;
-    /// Tells the observer who owns the key, after the watch has read it.
+    /// Called with the key's current ownership after each successful read.
     fn found(&self, ownership: Ownership);
-    /// The watch has closed, so changes of the key are no longer reported.
+    /// Called when the watch closes, meaning that changes to the key are no longer reported.
     fn unwatched(&self) {}
 }
 
-/// How soon the watch reads a key after the store reported a change of it.
+/// How urgently a key is re-read after a change notification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     Immediate,
@@ -46,8 +46,8 @@ pub(crate) enum Pace {
     Paced,
 }
 
-/// The observers whose keys are read at a limited rate, so that a flood of reports causes no flood
-/// of commands. Each observer is listed once, the oldest first.
+/// A FIFO queue of observers waiting for a rate-limited read, without duplicates. The rate limit
+/// keeps a flood of change notifications from causing a flood of commands.
 #[derive(Default)]
 pub(super) struct PacedReads {
     waiting: VecDeque<Weak<dyn Observer>>,
@@ -67,7 +67,7 @@ impl PacedReads {
         (!self.waiting.is_empty()).then_some(self.next_at)
     }
 
-    /// Removes and returns the observers whose keys are read now.
+    /// Dequeues the next batch of observers whose keys should be read.
     pub(super) fn take_round(&mut self, now: Moment) -> Vec<Arc<dyn Observer>> {
         self.next_at = now + PACED_EVERY;
         let mut round = Vec::new();

@@ -12,7 +12,8 @@ use tokio::task::unconstrained;
 
 type Release = BoxFuture<'static, ()>;
 
-/// The release task of each runtime. When this is dropped, each task ends after its last release.
+/// One release task per runtime. When this value is dropped, each task finishes its pending
+/// releases and exits.
 #[derive(Default)]
 pub(crate) struct ReleaseTasks(RwLock<Vec<Task>>);
 
@@ -42,10 +43,10 @@ impl ReleaseTasks {
 impl Task {
     fn start(runtime: &Handle) -> Self {
         let (sender, mut receiver) = unbounded_channel::<Release>();
-        // `for_each_concurrent` wakes its own task and yields whenever it has polled all its
-        // futures in one go. tokio then wakes another thread, which is expensive. To prevent that,
-        // the set contains one extra future that is not woken until this `Task` is dropped, and so
-        // is not polled again.
+        // If `for_each_concurrent` polls all of its futures in a single pass, it yields by waking
+        // its own task. Tokio then wakes another worker thread, which is expensive. To avoid this,
+        // add a dummy future that stays idle until this `Task` is dropped, so that later passes
+        // always leave one future unpolled.
         let (_is_open, closed) = oneshot::channel();
         drop(sender.send(Box::pin(closed.map(drop))));
         let releases = stream::poll_fn(move |cx| receiver.poll_recv(cx));

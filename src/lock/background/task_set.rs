@@ -1,4 +1,4 @@
-//! A set of tasks that send commands to the store, in which slow tasks do not hold up the others.
+//! A task set for store commands that keeps slow commands from delaying the rest.
 
 use std::time::Duration;
 
@@ -7,8 +7,8 @@ use futures_util::future::BoxFuture;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
-/// How many slow tasks may run without counting against the caller's concurrency limit. Each needs
-/// about 3 KB, so all of them need 24 MB.
+/// How many slow tasks may run without counting against the caller's concurrency limit. At about
+/// 3 KB per task, this caps their memory at 24 MB.
 const MAX_SLOW: usize = 8_192;
 /// The number of slow tasks at which the set is considered congested. Beyond `MAX_SLOW`, additional
 /// slow tasks keep counting against the caller's concurrency limit and delay new tasks.
@@ -17,8 +17,8 @@ pub(super) const CONGESTED: usize = MAX_SLOW / 2;
 /// A set of tasks in two groups. The caller limits how many *quick* tasks run at a time. A task
 /// that runs for longer than `slow_after` becomes *slow*, and no longer counts against that limit.
 ///
-/// Slow tasks usually wait for a server that does not answer. If they counted, one dead node of a
-/// cluster would use up the limit, and stop the work on all nodes.
+/// Slow tasks are usually stuck on an unresponsive server. If they counted against the limit,
+/// commands to one dead cluster node could fill every slot and block commands to the healthy nodes.
 pub(super) struct TaskSet<T> {
     slow_after: Duration,
     /// A task that turns out to be slow returns its unfinished future, which then continues in

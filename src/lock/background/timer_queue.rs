@@ -1,5 +1,5 @@
-//! The background work, sorted by the time at which it is due. This only keeps the order: the
-//! background task does the sleeping.
+//! A queue of background work, ordered by due time. The queue runs no timers of its own: the
+//! background task sleeps until the next entry is due.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -25,9 +25,10 @@ pub(super) struct EntryId {
 pub(super) struct TimerQueue<T> {
     entries: BTreeMap<EntryId, T>,
     next_number: NonZeroU64,
-    /// When the entry that was inserted last is due.
+    /// The due time of the most recently inserted entry.
     last_due: Moment,
-    /// When the background task will wake up. An entry that is due earlier has to wake it.
+    /// When the background task will next wake up. If a new entry is due before this time, the task
+    /// must be woken early.
     sleeps_until: Option<Moment>,
 }
 
@@ -41,7 +42,7 @@ impl<T> TimerQueue<T> {
         }
     }
 
-    /// Adds an entry. The flag says whether the background task has to be woken.
+    /// Adds an entry. Returns its id, and whether the caller must wake the background task.
     pub(super) fn insert(&mut self, due: Moment, entry: T) -> (EntryId, bool) {
         let id = EntryId { due, number: self.next_number };
         self.next_number = self.next_number.saturating_add(1);
@@ -64,9 +65,10 @@ impl<T> TimerQueue<T> {
 
     /// Returns the time until which the background task may sleep.
     ///
-    /// That is when the next entry is due. If the timer queue is empty, the task still sleeps only
-    /// until the last entry would have been due. New entries are usually due later than that, so
-    /// they need not wake the task, which keeps short locks cheap.
+    /// This is normally the next entry's due time, capped by `MAX_SLEEP`. If the queue is empty,
+    /// the due time of the most recently inserted entry is used instead of sleeping indefinitely.
+    /// New entries are usually due after that time, so short-lived locks can come and go without
+    /// waking the task.
     pub(super) fn sleep_until_next(&mut self, now: Moment) -> Option<Moment> {
         let next = self.entries.keys().next().map(|id| id.due);
         let until = next.or_else(|| (now < self.last_due).then_some(self.last_due));

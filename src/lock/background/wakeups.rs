@@ -17,26 +17,26 @@ use crate::store::{Owned, OwnerToken, Ownership};
 /// A release and the next acquisition cause two notifications, and a renewal causes one. Any more
 /// are probably spurious, so the reads are then rate-limited.
 const FREE_REPORTS: u32 = 4;
-/// How many change notifications trigger an immediate read after the waiting request has seen a new
-/// holder. The request's next attempt comes within 0.5 s, and resets the count if the holder
-/// changed again. The value is enough for one new holder (two notifications) every millisecond.
+/// How many change notifications may trigger an immediate read after the lock has changed hands.
+/// The budget must last until the request's next attempt, at most 0.5 s later. This value allows
+/// for a new holder (two notifications) every millisecond.
 const FREE_WHILE_BUSY: u32 = 1024;
 
-/// Wakes one waiting request when a key that it wants changes in the store. The keys are watched as
-/// long as this exists.
+/// Wakes a waiting request when one of its requested keys changes in the store. The keys are
+/// watched until this value is dropped.
 pub(crate) struct Wakeups {
     signals: Arc<Signals>,
     places: Vec<Arc<Place>>,
 }
 
-/// Shared by the request, which waits for a lock, and the background task, which watches its keys.
+/// State shared between a waiting request and the background task that watches the request's keys.
 struct Signals {
-    /// The token of the request that waits now. If a watched key contains it, the last holder has
-    /// passed that lock on to the request.
+    /// The currently waiting request's token. Finding this token in a watched key means that the
+    /// previous holder passed the lock to this request.
     token: Mutex<OwnerToken>,
     free: Notify,
     reported: Notify,
-    /// How many changes of the keys the store has reported since the request's last attempt.
+    /// The number of change notifications received since the request's last attempt.
     reports: AtomicU32,
     /// How many more change notifications trigger an immediate read of the key. At zero, reads are
     /// rate-limited. `note_holder` refills the count when the request sees a new holder.
@@ -49,12 +49,12 @@ struct Place {
     token: OwnerToken,
     timeout: Duration,
     state: Mutex<Known>,
-    /// When the store last reported a change of this key.
+    /// When the last change notification for this key arrived.
     reported_at: Mutex<Moment>,
     signals: Arc<Signals>,
 }
 
-/// What the watch has found out about one of the keys that a request waits for.
+/// The last known state of a key that a request is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Known {
     Unwatched,
@@ -96,7 +96,7 @@ impl Wakeups {
         self
     }
 
-    /// Starts to watch each wanted key that is not watched yet, or not any more.
+    /// Starts watching every requested key that is not currently being watched.
     pub(crate) fn watch(&self, background: &Background) {
         for place in self.places.iter().filter(|place| *place.state.lock() == Known::Unwatched) {
             *place.state.lock() = Known::Nothing;
@@ -104,12 +104,13 @@ impl Wakeups {
         }
     }
 
-    /// Notified when a wanted key was found free, or passed on to this request.
+    /// Notified when a read finds that a requested lock is free or has been passed to this request.
     pub(crate) fn free(&self) -> &Notify {
         &self.signals.free
     }
 
-    /// Notified when the store reports a change, before the key is read, and when a watch ends.
+    /// Notified as soon as a change notification arrives, without waiting for the key to be read.
+    /// Also notified when the watch closes.
     pub(crate) fn reported(&self) -> &Notify {
         &self.signals.reported
     }
@@ -119,25 +120,26 @@ impl Wakeups {
         self.signals.reports.load(Ordering::Acquire)
     }
 
-    /// Whether a read since [`forget`](Self::forget) found the request's own token in one of the
-    /// keys, which means that the previous holder passed the lock on to this request.
+    /// Whether the previous holder has passed the lock to this request since the last call to
+    /// [`forget`](Self::forget). This is detected by finding the request's own token in a watched
+    /// key.
     pub(crate) fn is_offered(&self) -> bool {
         self.signals.is_offered.load(Ordering::Acquire)
     }
 
-    /// Resets the number of reported changes, and the flag that a lock was passed on to this
-    /// request. The request calls this before each attempt. The store's answer reflects all earlier
-    /// changes, so they must not cause yet another attempt.
+    /// Resets the notification count and the `is_offered` flag. Call this before each attempt: the
+    /// attempt's reply will reflect all earlier changes, so those changes must not trigger another
+    /// retry.
     pub(crate) fn forget(&self) {
         self.signals.reports.store(0, Ordering::Release);
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
-    /// Adjusts how many change notifications may trigger an immediate read. If the holder changed
-    /// between the request's last two attempts, the notifications are real, so the allowance is
-    /// refilled. If not, it shrinks to a quarter, down to a small minimum. It shrinks gradually
-    /// because two quick attempts can see the same holder of a busy lock, and rate-limited reads
-    /// would miss the moment when that lock is free.
+    /// Adjusts the budget of change notifications that may trigger an immediate read. If the holder
+    /// changed between the last two attempts, the notifications were genuine, so the budget is
+    /// refilled. Otherwise, the budget is divided by four, down to a small minimum. The decrease is
+    /// gradual because even a busy lock can show the same holder twice, and rate-limiting too early
+    /// would miss the brief moments when the lock is free.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         let free_reports = &self.signals.free_reports;
@@ -176,9 +178,9 @@ impl Observer for Place {
         let Signals { reports, reported, free_reports, .. } = &*self.signals;
         reports.fetch_add(1, Ordering::AcqRel);
         reported.notify_one();
-        // Some servers report a change whenever a key is read, so each read would cause the next. A
-        // report that comes long after the last one, for example after a renewal, cannot be such an
-        // echo, so the key is read immediately.
+        // Some servers send a change notification whenever a key is read, which would cause an
+        // endless loop of reads. A notification that follows a quiet period cannot be part of such
+        // a loop, so it is exempt from the rate limit.
         let last = std::mem::replace(&mut *self.reported_at.lock(), now);
         if now.since(last) >= PACED_EVERY * 2 {
             return Pace::Immediate;
@@ -191,9 +193,9 @@ impl Observer for Place {
 
     fn found(&self, ownership: Ownership) {
         let mut state = self.state.lock();
-        // The answer to a read can arrive after the watch connection has closed. The state must
-        // then stay `Unwatched`. Otherwise the request would rely on reports that no longer come,
-        // and `Wakeups::watch` would skip this key.
+        // A read's reply can arrive after the watch connection has closed. Keep the `Unwatched`
+        // state in that case. Otherwise, the request would wait for notifications that never come,
+        // and `Wakeups::watch` would not resubscribe to this key.
         if *state != Known::Unwatched {
             *state = if ownership == Ownership::Free { Known::Free } else { Known::Taken };
         }

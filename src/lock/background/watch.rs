@@ -26,25 +26,25 @@ use crate::store::{
 };
 use crate::telemetry::StoreMetrics;
 
-/// The first pause before a watch is opened again. It is short, because most watches end only
-/// because one connection was closed.
+/// The initial backoff before reopening the watch. The usual cause is just a dropped connection, so
+/// the first retry comes quickly.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
-/// The longest pause before a failed watch is opened again. During an outage, the pauses grow to
-/// this limit, and each is cut to a random 10 to 100 %.
+/// The maximum backoff, before jitter, between attempts to reopen a failed watch.
 const LAST_PAUSE: Duration = Duration::from_secs(1);
-/// The pause before reopening the watch if the server does not support a watch, or does not permit
-/// it. It is long, because Redis logs each refusal.
+/// The delay before retrying if the server rejected the watch as unsupported or not permitted.
+/// Redis logs each rejection, so retries are kept infrequent.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
-/// How often the watch reads one of its keys to test its connection. A connection can be cut
-/// without an error, and the watch would then miss all changes. Each test runs one script in Redis.
+/// How often the watch connection is tested by reading one watched key, which costs one Redis
+/// script call. Without this test, a silently dropped connection would go unnoticed and all changes
+/// would be missed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// A watch is closed when nothing was watched for this time, to free its connection.
+/// How long the watch connection stays open while no keys are being watched.
 const IDLE: Duration = Duration::from_secs(60);
-/// Observers that have ended are purged whenever the number of observers has doubled and is at
-/// least this high.
+/// The minimum number of observers that triggers a purge of finished ones. Above this minimum, a
+/// purge runs whenever the count has doubled since the previous purge.
 const MIN_SWEEP: usize = 256;
-/// How many keys the watch reads at a time. Each read needs about as much memory as a held lock, so
-/// reading all keys concurrently would double the memory.
+/// The maximum number of concurrent reads. A pending read uses about as much memory as a held lock,
+/// so reading every key concurrently would double memory use.
 const MAX_READS: usize = 32;
 /// The time after which a pending read stops counting against the concurrency limit, see
 /// [`TaskSet`]. A batch of reads stuck on a dead cluster node therefore delays reads on other nodes
@@ -59,11 +59,11 @@ pub(super) struct Watch {
     /// A generation counter, incremented each time the watch is opened. Messages are tagged with
     /// the generation so that stale ones from an earlier connection can be detected.
     number: u64,
-    /// The observers, by their key and their address in memory. Few keys have more than one.
+    /// The observers, indexed by lock key and memory address. Most keys have only one observer.
     observers: BTreeMap<(LockKey, usize), Weak<dyn Observer>>,
     sweep_at: usize,
     backoff: Backoff,
-    /// A failure of the watch was logged, so its recovery has to be logged too.
+    /// Whether a watch failure has been logged, in which case the recovery is logged too.
     failure_logged: bool,
     sender: UnboundedSender<(u64, Change)>,
     changes: UnboundedReceiver<(u64, Change)>,
@@ -76,31 +76,30 @@ pub(super) struct Watch {
     /// soon as the concurrency limit allows.
     urgent: VecDeque<(Arc<dyn Observer>, Cause)>,
     paced: PacedReads,
-    /// Keys that are read only to make sure that no change was missed. There can be many, so they
-    /// come after the urgent ones.
+    /// Low-priority reads that guard against missed notifications. There can be many of these, so
+    /// they start only when `urgent` is empty.
     checks: VecDeque<Arc<dyn Observer>>,
-    /// Set if the store reported "any key may have changed" again while the reads for the previous
-    /// such report were still queued. All keys are then read once more afterwards.
+    /// Set if a `Change::All` notification arrives while `checks` still has queued reads. All keys
+    /// are re-read once that queue is empty.
     check_all_again: bool,
 }
 
 /// Why the watch reads a key: because the store reported a change, or as a precaution.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
-    /// The store reported a change of this key.
+    /// The store sent a change notification for this key.
     Report,
-    /// No change was reported. The key is read because its observer is new, or to make sure that no
-    /// report was missed.
+    /// A precautionary read, made because the observer is new or a notification may have been
+    /// missed.
     Check,
 }
 
-/// What the store answered about the key of an observer.
+/// The result of reading an observer's key.
 struct ReadResult {
     observer: Arc<dyn Observer>,
     result: Result<Ownership, StoreError>,
-    /// The value of `Watch::number` when the read was sent. If the watch has been reopened since,
-    /// the result says nothing about the new connection: an error must not close it, and a success
-    /// must not mark it as up.
+    /// The connection generation (`Watch::number`) that the read was sent on. A result from an
+    /// older generation must neither close the current connection nor mark it as healthy.
     number: u64,
 }
 
@@ -112,8 +111,8 @@ enum State {
     Open {
         watch: Arc<dyn KeyWatch>,
         check_at: Moment,
-        /// No key was watched at the last periodic check. If that stays so, the connection is
-        /// closed.
+        /// Whether no keys were being watched at the last periodic check. If there are still none
+        /// at the next check, the connection is closed.
         is_idle: bool,
     },
     /// The store does not report changes.
@@ -153,9 +152,8 @@ impl Watch {
         }
     }
 
-    /// Waits for the watch's next event, such as a reported change, an answer or a timer, and
-    /// handles it. The background task calls this in a loop. No event is lost if the future is
-    /// dropped.
+    /// Waits for the next event, such as a change notification, a reply or a timer, and handles it.
+    /// The background task calls this in a loop. Cancel safe.
     pub(super) async fn handle_next_event(&mut self) {
         let now = self.clock.now();
         let pause = self.due_at().map(|at| at.since(now));
@@ -203,7 +201,7 @@ impl Watch {
         self.look(observer, Cause::Check);
     }
 
-    /// When the watch has to be opened, checked or closed.
+    /// Returns when the watch connection is next due to be opened, checked or closed.
     fn due_at(&self) -> Option<Moment> {
         match self.state {
             State::Closed { retry_at } => (!self.observers.is_empty()).then_some(retry_at),
@@ -300,9 +298,9 @@ impl Watch {
                     }
                 }
             }
-            // Any key may have changed, so the watch reads all its keys. Redis reports this for
-            // each flush of any database, so many such reports can come in a row. All that arrive
-            // while keys still wait to be read cause only one more round of reads.
+            // Any key may have changed, so re-read them all. Redis sends this notification whenever
+            // any database is flushed, so bursts are possible. Notifications that arrive while
+            // reads are still queued are coalesced into one extra round.
             Change::All if self.checks.is_empty() => self.check_all(),
             Change::All => self.check_all_again = true,
             Change::Closed if self.is_open(number) => {
@@ -326,8 +324,8 @@ impl Watch {
                 }
                 observer.found(ownership);
             }
-            // Only this key cannot be read, for example because its node of a cluster is down. The
-            // watch stays open for the others, and tries this key again later.
+            // The error affects only this key, for example because its cluster node is down. Keep
+            // the watch open for the other keys, and retry this read later.
             Err(error) if error.evidence() == Evidence::KeyOnly => {
                 let observer = Arc::downgrade(&observer);
                 if self.paused.insert(observer.as_ptr().addr()) {
@@ -367,9 +365,8 @@ impl Watch {
         self.metrics.set_watch_up(Some(false));
     }
 
-    /// Starts the queued reads, urgent ones first, as far as the limit of concurrent reads allows.
-    /// If the watch is not open, this empties both queues instead, because the watch reads all its
-    /// keys when it opens.
+    /// Starts queued reads up to the concurrency limit, urgent ones first. If the watch is not
+    /// open, the queued reads are discarded, because every key is read anyway when it opens.
     fn start_reads(&mut self) {
         let State::Open { watch, .. } = &self.state else {
             self.urgent.clear();
@@ -399,8 +396,8 @@ impl Drop for Watch {
     }
 }
 
-/// Turns a panic during a command, for example of a metrics recorder, into an error. The watch then
-/// repeats the command later, instead of ending.
+/// Converts a panic during a command (in a metrics recorder, for example) into an error, so that
+/// the watch survives and retries the command later.
 async fn caught<T>(command: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
     let result = AssertUnwindSafe(command).catch_unwind().await;
     let panicked = || StoreError::new(StoreErrorKind::Connect, "a panic").key_only();

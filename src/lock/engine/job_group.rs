@@ -11,16 +11,17 @@ use tokio::sync::Semaphore;
 use super::Engine;
 use super::limiter::{Expiry, Limiter, Permit, Priority};
 
-/// How many jobs with the same name may send commands concurrently. That keeps a nearby Redis busy,
-/// and a request waits behind only a few dozen commands.
+/// How many jobs with the same name may send commands concurrently. This is enough to keep a
+/// low-latency Redis busy, yet requests on the same connection queue behind only a few dozen
+/// commands.
 const MAX_SENDING: usize = 32;
 /// Extra permits reserved for [`Priority::Urgent`]. Without them, jobs stuck on a dead cluster node
 /// could hold every permit, and other jobs could not start or finish a run until those commands
 /// timed out.
 const RESERVED: usize = 8;
-/// The maximum number of jobs per name that may watch a held key. The same limit applies separately
-/// to jobs in the store's wait queues. Both kinds send a few commands per second that bypass
-/// `MAX_SENDING`. All other jobs poll, subject to `MAX_SENDING`.
+/// How many jobs with the same name may watch a held key, and, separately, how many may join the
+/// store's wait queues. Each of these jobs sends a few commands per second that `MAX_SENDING` does
+/// not limit. Jobs beyond this limit fall back to polling, which does count against `MAX_SENDING`.
 const MAX_WAITING_IN_STORE: usize = 16;
 
 pub(crate) struct JobGroup {
@@ -32,7 +33,7 @@ pub(crate) struct JobGroup {
 }
 
 impl JobGroup {
-    /// Adds a job to the group of `name`, until the returned `Arc` is dropped.
+    /// Adds a job to the group for `name`. The job is a member until the returned `Arc` is dropped.
     pub(crate) fn join(engine: &Arc<Engine>, name: &'static str) -> Arc<Self> {
         let mut groups = engine.job_groups.lock();
         let entry = groups.entry(name).or_default();
@@ -60,7 +61,8 @@ impl JobGroup {
         self.store.acquire(MAX_SENDING + reserved, priority)
     }
 
-    /// Like [`store_permit`](Self::store_permit), but always queues first, see [`Limiter::queue`].
+    /// Like [`store_permit`](Self::store_permit), but joins the queue even if a permit is free. See
+    /// [`Limiter::queue`].
     pub(crate) fn queue_for_store(&self, priority: Priority) -> impl Future<Output = Permit> {
         self.store.queue(MAX_SENDING, priority)
     }

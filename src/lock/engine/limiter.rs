@@ -1,8 +1,9 @@
-//! A semaphore with priorities, for the scheduled jobs of one name.
+//! A priority semaphore shared by scheduled jobs with the same name.
 //!
-//! Tokio's semaphore assigns a permit to a waiter before that waiter is polled, so the jobs of one
-//! blocked runtime would collect all permits. Here, a waiter is only woken, and then takes the permit
-//! itself. If a permit stays free, the background task wakes the next waiter.
+//! Tokio's semaphore assigns a permit to a waiter before that waiter is polled, so jobs on a
+//! blocked runtime would end up holding every permit. This semaphore only wakes the waiter, which
+//! must then take the permit itself. If the waiter fails to do so, the background task wakes the
+//! next one.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,26 +19,30 @@ use crate::clock::Moment;
 use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::outage::MeteredStore;
 
-/// How soon the background task looks for permits that are free or have expired, while jobs wait.
+/// The delay before the background task checks whether waiting jobs can use a free or expired
+/// permit.
 const SWEEP_AFTER: Duration = Duration::from_millis(20);
-/// With [`Expiry::WhenStuck`], a permit stops counting against the limit after this time. A shorter
-/// time would admit more and more jobs to a store that is slow because it is overloaded.
+/// With [`Expiry::WhenStuck`], a permit held for this long stops counting against the limit. With a
+/// shorter expiry, an overloaded store's slow replies would let ever more jobs in and make the
+/// overload worse.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// A shorter permit expiry, used when a job that started later has returned its permit
-/// `OVERTAKEN_BY` times faster. In that case the store is not overloaded: the slow job is stuck on
-/// a dead cluster node, or is waiting out the delay after a failover.
+/// The minimum age at which a permit can expire early. A permit expires early once it has been held
+/// `OVERTAKEN_BY` times as long as a newer permit that was already returned. The quick return shows
+/// that the store is not overloaded, so the slow job must be stuck on a dead cluster node or
+/// waiting out a failover.
 const OVERTAKEN_AFTER: Duration = Duration::from_millis(100);
 const OVERTAKEN_BY: u32 = 10;
 
-/// The order in which waiters get a permit. Waiters of equal priority get it in order of arrival.
+/// Determines which waiter gets the next permit. Waiters of equal priority are served in arrival
+/// order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
     /// The job already holds locks or a run permit, so delaying it would also block other jobs.
     Urgent,
-    /// The job is due to run. Jobs that were last tried longest ago come first, so that a limit
-    /// which is too small does not starve the same tenants every night.
+    /// The job is due to run. The least recently tried job goes first, so that the same tenants are
+    /// not starved every time if the concurrency limit is too low for all jobs to run.
     Due { last_tried: u64, tiebreak: u64 },
-    /// The job reads its record at startup, polls, or retries after an error.
+    /// The job is reading its stored state at startup, polling, or retrying after an error.
     Routine,
 }
 
@@ -55,8 +60,8 @@ pub(crate) struct Limiter {
     state: Mutex<State>,
 }
 
-/// A waiter's position in the queue. The highest limit sorts first, so if the first waiter cannot have
-/// a permit, none can.
+/// A waiter's sort key in the queue. Each waiter specifies its own concurrency limit, and the
+/// highest limit sorts first. If the first waiter cannot get a permit, no other waiter can either.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     limit: Reverse<usize>,
@@ -71,7 +76,7 @@ struct State {
     /// Dropping a sender wakes its waiter.
     queue: BTreeMap<Position, oneshot::Sender<()>>,
     last_id: u64,
-    /// The id of the permit that was returned last, and for how long it was held.
+    /// The id of the most recently returned permit, and how long that permit was held.
     last_returned: Option<(u64, Duration)>,
     sweep_at: Option<Moment>,
 }
@@ -82,7 +87,7 @@ impl State {
         self.last_id
     }
 
-    /// How many permits are free for the first waiter. Zero if no job waits.
+    /// The number of free permits under the first waiter's limit, or zero if the queue is empty.
     fn free_for_waiters(&self) -> usize {
         self.queue.first_key_value().map_or(0, |(first, _)| first.limit.0.saturating_sub(self.permits.len()))
     }
@@ -114,7 +119,7 @@ impl Limiter {
         !self.state.lock().queue.is_empty()
     }
 
-    /// Returns a permit if fewer than `limit` are in use, even if other jobs wait.
+    /// Returns a permit if fewer than `limit` are in use, bypassing any queued jobs.
     pub(crate) fn try_acquire(self: &Arc<Self>, limit: usize) -> Option<Permit> {
         let mut state = self.state.lock();
         if state.permits.len() >= limit {
@@ -136,9 +141,9 @@ impl Limiter {
         self.queue(limit, priority).await
     }
 
-    /// Same as [`acquire`](Self::acquire), but queues for up to [`SWEEP_AFTER`] even if a permit is
-    /// free. Jobs that are due together then start by priority, and not in the order of their
-    /// timers.
+    /// Like [`acquire`](Self::acquire), but waits in the queue for up to [`SWEEP_AFTER`] even if a
+    /// permit is free. This lets jobs that are due at the same time start in priority order,
+    /// regardless of whose timer fired first.
     pub(crate) async fn queue(self: &Arc<Self>, limit: usize, priority: Priority) -> Permit {
         let position = Position { limit: Reverse(limit), priority, id: self.state.lock().next_id() };
         let _waiter = Waiter { limiter: self, position };
@@ -158,9 +163,9 @@ impl Limiter {
         woken
     }
 
-    /// Wakes up to `count` waiters for which a permit is free. If more permits are free or may
-    /// expire, the background task checks again later, because a woken waiter may be dropped or
-    /// never be polled.
+    /// Unlocks `state` and wakes up to `count` waiters, at most one per free permit. A woken waiter
+    /// might never take its permit, so this also schedules a background check if the remaining
+    /// waiters could use a permit that is free or may expire.
     fn wake_and_unlock(self: &Arc<Self>, mut state: MutexGuard<'_, State>, count: usize) {
         let count = count.min(state.free_for_waiters());
         let woken: Vec<_> = std::iter::from_fn(|| state.queue.pop_first()).take(count).collect();

@@ -3,13 +3,14 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A moving average over all keys, in nanoseconds; 0 before the first hold has ended.
+/// A moving average of lock hold times across all keys, in nanoseconds. Zero means that there are
+/// no samples yet.
 #[derive(Debug, Default)]
 pub(crate) struct TypicalHold(AtomicU64);
 
 impl TypicalHold {
-    /// Adds the duration of a hold to the average. If two holds end at the same time, one of them
-    /// may be left out, which does not matter for an estimate.
+    /// Adds one lock's hold time to the average. Concurrent calls may lose a sample, which is
+    /// acceptable for an estimate.
     pub(crate) fn add(&self, held_for: Duration) {
         let nanos = u64::try_from(held_for.as_nanos()).unwrap_or(u64::MAX);
         let average = match self.0.load(Ordering::Relaxed) {
@@ -21,7 +22,7 @@ impl TypicalHold {
         self.0.store(average.max(1), Ordering::Relaxed);
     }
 
-    /// The average time for which these locks are held. `None` before the first hold has ended.
+    /// Returns the average hold time, or `None` if there are no samples yet.
     pub(crate) fn get(&self) -> Option<Duration> {
         let nanos = self.0.load(Ordering::Relaxed);
         (nanos > 0).then(|| Duration::from_nanos(nanos))

@@ -10,52 +10,56 @@ use super::Locker;
 use crate::log;
 use crate::telemetry::{Details, Event};
 
-/// If a drain takes longer than this, it logs which locks it waits for. Most requests end earlier.
+/// How long a drain waits before logging the locks that are holding it up. Most requests finish
+/// sooner.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of pending releases that a drain logs. During an outage, thousands can be
 /// pending for the same reason.
 const MAX_LOGGED: usize = 5;
-/// After its timeout, a drain stops all work that still holds a lock, and repeats that at this
-/// interval. Once is not enough: a lock can be granted later, and a response stream cannot be
-/// stopped while it is being polled.
+/// How often a timed-out drain repeats its attempt to stop the remaining work. One attempt is not
+/// enough: a pending acquisition can still be granted, and a response stream cannot be stopped
+/// while it is being polled.
 const READ_EVERY: Duration = Duration::from_millis(50);
-/// When the timeout of a drain has passed, it stops the remaining work. This is how long that work
-/// gets to reach its next await, where it is dropped. The drain then waits two more command
-/// timeouts for the release.
+/// How long a timed-out drain gives the remaining work to reach an await point and be cancelled.
+/// The drain allows an additional two command timeouts for releasing the locks.
 const TO_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Shuts down gracefully: lets running work finish, and leaves no lock behind. Call it before
-    /// the process exits. For a server, [`serve_until`](Self::serve_until) calls it at the right
-    /// moment.
+    /// Shuts down gracefully, letting running work finish and release its locks. Call this before
+    /// the process exits. In a server, use [`serve_until`](Self::serve_until), which drains the
+    /// locker at the right point in the shutdown.
     ///
     /// 1. New work gets [`ShuttingDown`](crate::AcquireError::ShuttingDown), even if it is already
     ///    waiting for its first lock. A [leader](Self::run_as_leader) is asked to return.
-    /// 2. Work that holds a lock of this locker continues, and may take more locks. This returns
-    ///    when all are released: immediately if there is none, even while the store is down.
+    /// 2. Work that already holds one of this locker's locks continues, and may acquire more. The
+    ///    drain returns once all locks are released. If none are held, it returns immediately, even
+    ///    while the store is down.
     /// 3. After `limit`, the remaining work is stopped as if its lock were lost, with
     ///    [`LostReason::Drained`](crate::LostReason::Drained), and then its locks are released.
     ///    That takes at most 0.5 s and two `command_timeout`s.
     ///
-    /// The log says which locks the drain waits for, and how it ended.
+    /// The drain logs the locks that it is waiting for, and its outcome.
     ///
-    /// Work that holds a lock is: a handler behind a layer and its response body; the future of
-    /// [`with_lock`](Self::with_lock), of [`HeldLock::run`](crate::HeldLock::run) or of a similar method; and a
-    /// spawned task that has acquired a guard. Code in `main` that has a guard, and a task that such
-    /// work spawns, count only inside `HeldLock::run`.
+    /// The following count as holding a lock: a handler behind a lock layer, including its response
+    /// body; a future run by [`with_lock`](Self::with_lock),
+    /// [`HeldLock::run`](crate::HeldLock::run) or a similar method; and a spawned task that has
+    /// acquired a guard. Code running directly in `main` counts only inside `HeldLock::run`, even
+    /// if it owns a guard. The same goes for child tasks spawned by a lock holder.
     ///
-    /// A loss does not stop work with [`OnLost::Notify`](crate::OnLost::Notify), code that only has
-    /// a guard, and code that blocks its thread. Their locks are logged, count as
-    /// [`unfinished`](ShutdownReport::unfinished), and are renewed until the work or the process
-    /// ends. But `drain` cannot see a task that the work started with `spawn` or `spawn_blocking`,
-    /// even a task that feeds a stream: move the result of [`keep`](crate::HeldLock::keep) into it.
+    /// Step 3 cannot stop work that uses [`OnLost::Notify`](crate::OnLost::Notify), merely owns a
+    /// guard, or blocks its thread. The locks held by such work are logged, reported as
+    /// [`unfinished`](ShutdownReport::unfinished), and renewed until the work finishes or the
+    /// process exits. `drain` does not track child tasks started with `spawn` or `spawn_blocking`,
+    /// even those that feed a stream. To make the drain wait for such a task, move the handle
+    /// returned by [`keep`](crate::HeldLock::keep) into the task.
     ///
-    /// This affects all clones of this locker, including those with other settings or names. Do not
-    /// call it from work that holds a lock: it would wait for itself.
+    /// Draining affects all clones of this locker, including those with other settings or names. Do
+    /// not call `drain` while holding a lock, or it will wait for its own caller.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time; new work stays refused. Call it again to continue.
+    /// The future can be dropped at any time, but the locker keeps rejecting new work. Call `drain`
+    /// again to resume.
     pub async fn drain(&self, limit: Duration) -> ShutdownReport {
         let shutdown = &self.context.engine.shutdown;
         let locks = shutdown.tasks.len();
@@ -128,15 +132,16 @@ impl Locker {
     /// Refuses all acquisitions, including those that are already waiting, and waits for up to
     /// `limit` until all locks are released. A [leader](Self::run_as_leader) is asked to return.
     ///
-    /// **To end a process, prefer [`drain`](Self::drain).** After `shutdown`, a running job cannot
-    /// take its next lock, and nothing is stopped at the timeout: those locks are renewed as long
-    /// as the process runs, and then stay for their TTL.
+    /// **Before exiting the process, prefer [`drain`](Self::drain).** After `shutdown`, a running
+    /// job cannot acquire any more locks. Work that outlasts `limit` is not stopped: its locks are
+    /// renewed until the process exits, and then remain in the store until they expire.
     ///
     /// This affects all clones of this locker, including those with other settings or names.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time; acquisitions stay refused. Call it again to continue waiting.
+    /// The future can be dropped at any time, but the locker keeps rejecting acquisitions. Call
+    /// `shutdown` again to resume waiting.
     pub async fn shutdown(&self, limit: Duration) -> ShutdownReport {
         let engine = &self.context.engine;
         engine.shutdown.tasks.close();
@@ -147,12 +152,12 @@ impl Locker {
         ShutdownReport { unfinished, stopped: 0 }
     }
 
-    /// Returns whether all locks were released within `limit`.
+    /// Starts rejecting new work and waits up to `limit` for all locks to be released. Returns
+    /// `false` on timeout.
     async fn refuse_and_wait(&self, limit: Duration) -> bool {
         let engine = &self.context.engine;
-        // In `KeeperMode::Task`, the background task stops when its runtime ends. This call
-        // restarts it on the current runtime, because the releases that the drain waits for would
-        // otherwise not be sent.
+        // In `KeeperMode::Task`, the background task may have stopped along with its runtime.
+        // Restart the task here, or the drain would wait for releases that are never sent.
         engine.background.ensure_running();
         engine.shutdown.tasks.close();
         engine.shutdown.signalled.cancel();

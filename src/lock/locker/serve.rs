@@ -1,4 +1,4 @@
-//! Runs a server until a signal, and shuts it down in the right order: [`Locker::serve_until`].
+//! Coordinates the graceful shutdown of a server and its locker: [`Locker::serve_until`].
 
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
@@ -13,8 +13,9 @@ use super::{Locker, ShutdownReport};
 use crate::telemetry::{Details, Event};
 
 impl Locker {
-    /// Runs a server until `signal` resolves, and then ends it and [drains](Self::drain) this locker. The
-    /// [guide](crate::guide::layers#graceful-shutdown) shows it with SIGTERM.
+    /// Runs a server until `signal` resolves, then shuts the server down and [drains](Self::drain)
+    /// this locker. The [guide](crate::guide::layers#graceful-shutdown) has an example with
+    /// SIGTERM.
     ///
     /// The `server` closure receives a future that resolves when the server must stop accepting
     /// connections. The closure returns the server's future, which should complete once the last
@@ -35,23 +36,24 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// After the signal, no [job](Self::run_on_schedule) starts a run, and no standby becomes the
-    /// [leader](Self::run_as_leader). Each step ends as soon as nothing is left to wait for:
+    /// After the shutdown signal, [jobs](Self::run_on_schedule) start no new runs and standbys do
+    /// not become [leader](Self::run_as_leader). Shutdown then has three phases, each of which ends
+    /// early if there is nothing left to wait for:
     ///
-    /// 1. For a tenth of `limit`, the server finishes its requests. Those that wait for a lock can
-    ///    still get it.
-    /// 2. Until `limit`, the locker drains: new work is refused, and work that has begun continues,
-    ///    including jobs. Then the rest is stopped, such as an open stream, and its locks are
-    ///    released.
-    /// 3. For another tenth of `limit`, the server sends its last responses.
+    /// 1. The server gets a tenth of `limit` to finish in-flight requests. Requests waiting for a
+    ///    lock can still acquire it.
+    /// 2. The locker drains for the rest of `limit`: new work is refused, while running work,
+    ///    including jobs, continues. Any work left at the end, such as an open stream, is stopped
+    ///    and its locks are released.
+    /// 3. The server gets an additional tenth of `limit` to send its last responses.
     ///
     /// For example, with a `limit` of 20 s, this returns at most 22 s after the shutdown signal. A
     /// short `limit` can be exceeded by 0.5 s plus two `command_timeout`s. If the server is still
     /// running by then, it is dropped and a warning is logged. On a route with two lock layers, a
     /// handler that finishes just before `limit` can still result in HTTP 500.
     ///
-    /// For two servers, call this once, and join them in `server`: the
-    /// [guide](crate::guide::layers#graceful-shutdown) shows how.
+    /// To run two servers, call this once and join their futures in the `server` closure, as shown
+    /// in the [guide](crate::guide::layers#graceful-shutdown).
     ///
     /// # Errors
     ///
@@ -60,8 +62,9 @@ impl Locker {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future drops the server. After the signal, jobs and standby leaders do not
-    /// resume, and if the drain has begun, new work stays refused.
+    /// Dropping the future drops the server, but does not undo a shutdown in progress. If the
+    /// shutdown signal has arrived, jobs and standby leaders do not resume. If the drain has begun,
+    /// the locker keeps rejecting new work.
     pub async fn serve_until<S, E>(
         &self,
         signal: impl Future,
@@ -84,9 +87,9 @@ impl Locker {
         let tenth = limit / 10;
         let _ = timeout(tenth, &mut server).await;
         let rest = limit.saturating_sub(clock.now().since(signalled));
-        // Some servers run their handlers inside the server's future instead of spawning them. That
-        // future is therefore polled during the drain, or those handlers could not finish. It is
-        // dropped when its time is up, which releases the locks that they still hold.
+        // Keep polling the server during the drain, because some servers run their handlers inside
+        // their own future instead of spawning them. On timeout, drop the server, which releases
+        // any locks that those handlers still hold.
         let last_responses = async move {
             if timeout(rest.saturating_add(tenth), &mut server).await.is_err() {
                 self.metrics().log().write(Event::ServerDropped, Details::default());
@@ -99,7 +102,8 @@ impl Locker {
     }
 }
 
-/// A future that resolves when the server of [`Locker::serve_until`] has to stop accepting connections.
+/// A future that resolves when the server run by [`Locker::serve_until`] must stop accepting
+/// connections.
 #[derive(Debug)]
 #[must_use = "a server that ignores this keeps accepting requests until the limit"]
 pub struct StopSignal(Option<oneshot::Receiver<()>>);

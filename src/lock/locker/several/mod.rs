@@ -1,17 +1,19 @@
-//! The order in which a call acquires several keys. A key with an `at_most` limit is a semaphore,
-//! and each of its permits, called a *place*, is a key too.
+//! Defines the order in which a call acquires multiple keys. A key with an `at_most` limit is a
+//! semaphore. Each of its permits, called a *place*, has a key of its own.
 //!
 //! 1. **Exclusive keys come first, in sorted order.** Each stays held while the next is awaited.
-//! 2. **Several keys of one semaphore are acquired in a single step,** see [`places`]. These are
-//!    specific places that the caller listed, and perhaps the semaphore's own key.
-//! 3. **A waiting call does not occupy other semaphores.** It waits for one key, and makes one
-//!    attempt for each missing key. If one is busy, the call releases its places and waits for that
-//!    key. A single attempt never wins against queued waiters, so after two such rounds the call
-//!    keeps what it gets. If the caller also listed specific places of a semaphore, rule 2 applies
-//!    instead.
-//! 4. **A deadlock between two calls does not last.** After a while, a call that waits for a
-//!    semaphore releases the keys that sort after it. That matters only if the other call uses the
-//!    same key without its limit, lists specific places, or runs an earlier version of this crate.
+//! 2. **Keys that belong to the same semaphore are acquired together** (see [`places`]). Such a
+//!    group consists of the specific permits that the caller listed, plus the semaphore's own key
+//!    if that was listed too.
+//! 3. **A call avoids holding one semaphore's permit while waiting for another's.** The call waits
+//!    for one key, then tries each remaining key once. If any key is busy, the call releases its
+//!    permits and waits for that key instead. A single attempt never wins against queued waiters,
+//!    so after two such rounds the call holds on to its permits while it waits. Specific permits
+//!    listed by the caller follow rule 2 instead.
+//! 4. **Any remaining deadlock is broken by a timeout.** A call that has waited too long for a
+//!    semaphore releases the keys that sort after that semaphore. Such a deadlock can occur only if
+//!    the other call uses the same key without `at_most`, lists specific permits, or runs an
+//!    earlier version of this crate.
 
 mod places;
 
@@ -32,12 +34,12 @@ use crate::lock::hold::KeptLock;
 use crate::lock::table::{AcquireOptions, IfHeld};
 use crate::store::{StoreError, StoreErrorKind};
 
-/// Locks that were acquired together. The first one needs no allocation.
+/// Locks that were acquired together. A single lock is stored inline, without allocating.
 pub(crate) type Locks = SmallVec<[KeptLock; 1]>;
 
-/// A call tries its keys one by one for at least this long before it sends batches, even if
-/// `max_wait` is shorter. If two calls try the same keys one by one in sorted order, one of them
-/// gets all. With batches, each could get a part of the keys, and both would fail.
+/// The minimum time that a call spends trying keys sequentially before it switches to batches, even
+/// if `max_wait` is shorter. When two calls try the same keys sequentially in sorted order, one
+/// call wins them all. With batches, each could win some of the keys, and both would fail.
 const MIN_ONE_BY_ONE: Duration = Duration::from_millis(100);
 /// After `max_wait`, a call tries its remaining keys in concurrent batches of this size. Smaller
 /// batches would need more round trips, and larger ones would flood the store with commands.
@@ -47,12 +49,12 @@ const BATCH: usize = 128;
 /// waits finish sooner, so no keys are released.
 const OUT_OF_ORDER: Duration = Duration::from_secs(1);
 
-/// The state of one pass in which a call acquires all its keys. The keys are addressed by their
-/// indexes.
+/// The state of one attempt to acquire a whole set of keys. Methods refer to a key by its index in
+/// `keys`.
 struct Several<'a> {
     locker: &'a Locker,
-    /// The distinct keys. Keys of the same semaphore are adjacent: first its specific places
-    /// (permits), then the key that accepts any place.
+    /// The deduplicated keys. Keys of the same semaphore are adjacent: specific permits come first,
+    /// followed by the semaphore's own key, which accepts any permit.
     keys: &'a [Key<'a>],
     locks: &'a ProvisionalLocks,
     options: AcquireOptions,
@@ -70,7 +72,7 @@ struct Refused {
     error: AcquireError,
 }
 
-/// Acquires all keys. Returns one lock for each distinct key, sorted by their keys.
+/// Acquires all keys. Returns one lock per distinct key, sorted by key.
 pub(super) async fn acquire_all(
     locker: &Locker,
     keys: &[LockKey],
@@ -79,16 +81,16 @@ pub(super) async fn acquire_all(
     let context = &locker.context;
     let mut keys: Vec<_> =
         keys.iter().map(|given| Key { prefixed: context.prefixed(given), given }).collect();
-    // If the caller lists a key twice, with an `at_most` limit and without one, only the plain key
-    // is locked. The plain key is also one of that semaphore's places (permits).
+    // If the caller lists a key both with and without an `at_most` limit, lock only the plain key.
+    // The plain key doubles as the semaphore's first permit, so it satisfies both entries.
     keys.sort_unstable_by(|one, other| by_name(&one.prefixed).cmp(&by_name(&other.prefixed)));
     keys.dedup_by(|one, other| one.prefixed == other.prefixed);
-    // Acquire the semaphore's own key last. It accepts any free place (permit), so it could
-    // otherwise take a specific place that the caller also listed.
+    // Acquire the semaphore's own key last. That key accepts any free permit, so it could otherwise
+    // take a specific permit that the caller also listed.
     keys.sort_by(|one, other| limit_last(&one.prefixed).cmp(&limit_last(&other.prefixed)));
     loop {
-        // Room for one lock more than there are keys. The last entry is for the gate, the lock that
-        // lets only one call at a time wait for several places (permits) of a semaphore.
+        // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
+        // wait for multiple permits of a semaphore.
         let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
         let several = Several { locker, keys: &keys, locks: &locks, options };
         let result = match locks.while_polled(several.acquire_all()).await {
@@ -154,18 +156,17 @@ impl Several<'_> {
         self.acquire_each(&one_by_one, self.options).await
     }
 
-    /// The options for trying a key once, without waiting for its holder. While the call has time
-    /// left to wait for that key later, the metrics count a held lock as skipped, and not as
-    /// contention.
+    /// Returns the options for trying a key once, without waiting. If there is still time to wait
+    /// for the key later, a busy key is recorded in the metrics as skipped instead of contended.
     fn try_only(&self) -> AcquireOptions {
         let if_held = if self.has_time() { IfHeld::Skip } else { IfHeld::Wait };
         AcquireOptions { if_held, ..self.options.without_time() }
     }
 
-    /// Acquires one place (permit) of each `at_most` semaphore. The call waits for one key, and
-    /// tries the others once. If one is busy, the call releases the places that it has acquired and
-    /// waits for that key, so that it does not block unused places. After two such rounds it keeps
-    /// what it gets (rule 3 at the top of this file).
+    /// Acquires one permit from each `at_most` semaphore. Waits for one semaphore, then tries each
+    /// of the others once. If any is full, the call releases its permits so that other callers can
+    /// use them, and waits for the full semaphore instead. After two such rounds, the call holds on
+    /// to its permits while waiting (rule 3 in the module docs).
     async fn acquire_limited(&self) -> Result<(), Refused> {
         let limited = self.missing(LockKey::has_limit);
         let Some(mut awaited) = limited.first().copied() else { return Ok(()) };
@@ -210,15 +211,15 @@ impl Several<'_> {
         Ok(acquire(self.locker, key, options, StartDelay::LeaveToCaller).await?.into_kept())
     }
 
-    /// Acquires the key with this index, and adds its lock to the call's provisional locks.
+    /// Acquires the key at `index` and adds the lock to those acquired so far.
     async fn acquire_key(&self, index: usize, options: AcquireOptions) -> Result<(), Refused> {
         let result = self.acquire_one(self.keys[index].prefixed.clone(), options).await;
         self.locks.put(index, result.map_err(|error| Refused { index, error })?);
         Ok(())
     }
 
-    /// The indexes of the keys that are awaited together with the key at `index`: all keys of the
-    /// same semaphore, or else only that key.
+    /// Returns the index range of all keys that belong to the same semaphore as the key at `index`.
+    /// For an ordinary key, the range contains only `index`.
     fn group_of(&self, index: usize) -> Range<usize> {
         let whole = self.keys[index].prefixed.whole();
         let is_in_group = |other: &&Key<'_>| other.prefixed.whole() == whole;
@@ -236,8 +237,8 @@ impl Several<'_> {
             if group.len() == 1 {
                 return self.acquire_key(index, self.options).await;
             }
-            // Release the places (permits) of this semaphore that an earlier attempt acquired.
-            // Another call may hold the gate lock and be waiting for them, which would deadlock.
+            // First release any of this semaphore's permits that we already hold. Otherwise, we
+            // could deadlock with a call that holds the gate lock and is waiting for those permits.
             release(self.locks.take(group.clone())).await;
             self.acquire_together(group).await
         });
@@ -248,8 +249,9 @@ impl Several<'_> {
         }
     }
 
-    /// Acquires these keys one by one. After `max_wait`, they are tried in batches: those attempts
-    /// do not wait, so their order cannot cause a deadlock.
+    /// Acquires the keys at the indexes in `left`, one at a time. Once `max_wait` has elapsed, the
+    /// remaining keys are tried in concurrent batches. Those attempts never wait for a holder, so
+    /// they cannot deadlock.
     async fn acquire_each(&self, mut left: &[usize], options: AcquireOptions) -> Result<(), Refused> {
         let batches_from = self.options.give_up.max(self.options.since + MIN_ONE_BY_ONE);
         let mut has_sent_batch = false;
@@ -266,9 +268,9 @@ impl Several<'_> {
             let batch;
             (batch, left) = left.split_at(if has_sent_batch { left.len().min(BATCH) } else { 1 });
             let results = join_all(batch.iter().map(|index| self.acquire_key(*index, options))).await;
-            // If several keys of the batch have failed, prefer an error such as "held" to a store
-            // error. A held key is certain to keep the call from succeeding, while a store error
-            // does not say whether its key was free.
+            // If several keys in the batch failed, prefer to report contention over a store error.
+            // Contention proves that the call could not have succeeded, whereas a store error
+            // leaves the key's state unknown.
             let errors = results.into_iter().filter_map(Result::err);
             if let Some(refused) =
                 errors.min_by_key(|refused| matches!(refused.error, AcquireError::Store(_)))

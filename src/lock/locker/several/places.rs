@@ -1,9 +1,9 @@
 //! How a call acquires several places (permits) of one `at_most` semaphore.
 //!
-//! If the call acquired the places one by one, it would wait for a holder each time, because other
-//! requests keep taking the remaining places. It therefore waits for all of them concurrently, and
-//! keeps each one that it gets, so that later requests wait for it. Two such calls could each get
-//! some places and deadlock. To prevent that, **a call may hold one place while it waits for
+//! Acquiring the permits one by one would mean a new wait for each, because other requests keep
+//! taking the remaining ones. Instead, the call waits for all permits concurrently and keeps each
+//! one that it gets, which makes later requests queue behind the call. Two such calls could each
+//! get some permits and deadlock. To prevent that, **a call may hold one permit while waiting for
 //! another only if it holds an extra lock, the [`GATE`].**
 
 use std::convert::Infallible;
@@ -25,12 +25,12 @@ use crate::lock::table::STEP_EVERY;
 const GATE: u8 = 0;
 
 impl Several<'_> {
-    /// Acquires the keys with these indexes. They are specific places (permits) of one semaphore,
-    /// optionally followed by the key that accepts any place.
+    /// Acquires the keys in the index range `group`. These are specific permits of one semaphore,
+    /// optionally followed by the semaphore's own key, which accepts any permit.
     pub(super) async fn acquire_together(&self, group: Range<usize>) -> Result<(), Refused> {
         let group: Vec<_> = group.collect();
-        // The gate lock is stored with the call's other locks, although the caller never gets it.
-        // That way it is released too if the call's future is no longer polled.
+        // Store the internal gate lock with the call's other locks, so that it is released along
+        // with them if this future stops being polled.
         let gate_index = self.keys.len();
         while let Some(gate) = self.acquire_gate(&group, gate_index).await? {
             let has_all = tokio::select! {
@@ -55,12 +55,11 @@ impl Several<'_> {
         Ok(())
     }
 
-    /// Acquires the gate: the lock that allows a call to wait for several places (permits) of a
-    /// semaphore. Returns `None` if the call acquired all its places without waiting, and so needs
-    /// no gate.
+    /// Acquires the gate lock, which a call must hold to wait for multiple permits of a semaphore.
+    /// Returns `None` if the gate is not needed because all permits were acquired without waiting.
     async fn acquire_gate(&self, group: &[usize], gate_index: usize) -> Result<Option<HeldLock>, Refused> {
-        // The gate lock only prevents deadlocks between waiting calls. A call that has no time left
-        // to wait skips it, and tries each key once.
+        // The gate lock only prevents deadlocks between waiting calls. If there is no time left to
+        // wait, skip the gate and try each key once.
         let try_once = async || self.acquire_each(group, self.options.without_time()).await.map(|()| None);
         if !self.has_time() {
             return try_once().await;
@@ -68,8 +67,8 @@ impl Several<'_> {
         let gate = self.keys[group[0]].prefixed.whole().place(GATE);
         let lock = match self.acquire_one(gate.clone(), self.try_only()).await {
             Err(error) if error.is_busy() => {
-                // The call that holds the gate lock may want different places (permits), so try
-                // each of ours once before waiting for that lock.
+                // Another call holds the gate lock, but may need different permits. Try each of our
+                // permits once before waiting for the gate.
                 if self.acquire_each(group, self.try_only()).await.is_ok() {
                     return Ok(None);
                 }
@@ -103,15 +102,15 @@ impl Several<'_> {
         while let Some(result) = acquiring.next().await {
             result?;
         }
-        // Acquire the semaphore's own key last. It accepts any free place (permit), so it could
-        // otherwise take a specific place that the caller also listed.
+        // Acquire the semaphore's own key last. That key accepts any free permit, so it could
+        // otherwise take a specific permit that the caller also listed.
         self.acquire_each(&limited, self.options).await
     }
 
-    /// Lets earlier requests go first by joining the semaphore's general wait queue. The resulting
-    /// permit is kept if it is in `named`. Specific permits have separate queues, so without this
-    /// step the call would overtake earlier requests. The step is skipped if no request is waiting,
-    /// because a later request could take a freed permit in the meantime.
+    /// Lets earlier requests go first by queueing for any permit of the semaphore, as they do.
+    /// Waiting directly for specific permits would bypass that queue. The granted permit is kept if
+    /// it is in `named`, and released otherwise. If no request is waiting, this step is skipped,
+    /// because it would only give later requests a chance to take the permits that we need.
     async fn let_earlier_requests_pass(&self, named: &[usize]) -> Result<(), Refused> {
         let mut wholes = named.iter().map(|index| self.keys[*index].prefixed.whole());
         let Some(limited) = wholes.find(|whole| whole.has_limit()) else { return Ok(()) };
@@ -131,13 +130,14 @@ impl Several<'_> {
         Ok(())
     }
 
-    /// Whether requests of this process or of others may be waiting for the semaphore `key`.
+    /// Whether a request in any process may be waiting for the semaphore `key`.
     async fn has_waiters(&self, key: &LockKey) -> bool {
         let LockContext { engine, settings, .. } = &*self.locker.context;
         if engine.table.has_waiter_for_limit(key) {
             return true;
         }
-        // The queue is a key of the store that expires shortly after its last waiter has left.
+        // The wait queue is stored under a key that expires shortly after the last waiter leaves,
+        // so it is enough to check whether that key exists.
         let queue = key.with_queue(|name| LockKey::stored(name.to_vec()));
         match queue.filter(|_| engine.store.has_queue()) {
             Some(queue) => {
@@ -148,9 +148,9 @@ impl Several<'_> {
     }
 }
 
-/// Periodically checks that the gate lock is still held. On a store that does not report key
-/// changes, the call would otherwise learn of its loss only at the next renewal, which can be after
-/// `max_wait`.
+/// Periodically checks that the gate lock is still held. On a store without change notifications, a
+/// lost gate would otherwise go unnoticed until the next renewal, possibly after `max_wait` has
+/// elapsed.
 async fn check_at_intervals(gate: &HeldLock) -> Infallible {
     loop {
         sleep(STEP_EVERY).await;
