@@ -1,4 +1,4 @@
-//! Removes a token from Redis after an attempt to acquire a lock got no reply.
+//! Releases any lock that an unanswered acquire attempt may have taken.
 //!
 //! Such an attempt may still be in flight, so the release is sent behind it on the same connection.
 //! On another connection, the release could arrive first, and the late attempt would then leave the
@@ -15,8 +15,8 @@ use super::connection::link::{Order, Reply, Sent};
 use super::protocol::request::Request;
 use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// If a connection does not answer a cleanup's release within this time plus two round trips, it is
-/// marked for replacement. The value is the default timeout of a command.
+/// How long a cleanup waits for the reply to its release before marking the connection for
+/// replacement. Two round trips are added to this value, which matches the default command timeout.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 /// Returns `result`, the parsed reply to an acquire attempt, unchanged. If the reply could not be
@@ -26,15 +26,17 @@ pub(super) fn note_if_unanswered<T>(
     reply: &Reply,
     result: Result<T, StoreError>,
 ) -> Result<T, StoreError> {
-    // A reply that cannot be parsed may belong to another command. Redis may then not have answered
-    // the attempt yet, and the attempt may still take the lock.
+    // An unparsable reply may belong to a different command. In that case, the acquire attempt may
+    // still be in flight and could take the lock later.
     result.inspect_err(|_| attempt.unanswered.add(reply.link.sent()))
 }
 
 /// Sends `release` on each connection that has an unanswered acquire attempt, so that Redis
-/// executes the release after the attempt. Falls back to `usual`, an ordinary release on the
-/// current connection, if one of those connections fails to execute `release` and its attempt can
-/// no longer reach Redis.
+/// executes the release after the attempt.
+///
+/// If one of those connections cannot execute the release but its attempt is no longer in flight,
+/// ordering no longer matters. The cleanup then falls back to `usual`, an ordinary release on the
+/// current connection.
 pub(super) async fn clean_up(
     release: &Request<'_>,
     limit: Duration,
@@ -64,10 +66,11 @@ pub(super) async fn clean_up(
         .unwrap_or(Release::Missing))
 }
 
-/// Sends `release` on the connection of one unanswered attempt, and returns the result. Returns
-/// `None` if that connection did not execute the release, but can no longer deliver the attempt
-/// either. The attempt may have taken the lock, so the caller must then send an ordinary release.
-/// Fails if the attempt may still reach Redis.
+/// Sends `release` on the connection that carried an unanswered acquire attempt, and returns the
+/// outcome. Fails if the attempt may still be in flight.
+///
+/// `None` means that the attempt is no longer in flight, but the release was not executed. The
+/// caller must then send an ordinary release, in case the attempt took the lock.
 async fn release_after_attempt(
     sent: &Sent,
     release: &Request<'_>,
@@ -103,9 +106,9 @@ async fn release_after_attempt(
     };
     tokio::select! {
         biased;
-        // Give up early only if the store has abandoned the connection with unanswered commands. A
-        // connection that becomes `Settled` still answers, so keep waiting for the reply to the
-        // release, which says whether the token was removed.
+        // Stop waiting only if the store abandons the connection with commands still pending. If
+        // the connection is drained instead (`Order::Settled`), the release still gets a reply,
+        // which tells us whether the token was removed.
         Err(error) = ended => Err(error),
         answered = answered => answered,
     }

@@ -23,7 +23,7 @@ pub struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Why locks cannot work; `None` if they work.
+    /// Returns the error that prevents locking, or `None` if locks work.
     pub fn error(&self) -> Option<&StoreError> {
         self.error.as_ref()
     }
@@ -82,7 +82,8 @@ fn advice(error: &StoreError) -> &'static str {
     }
 }
 
-/// One line of a [`Diagnosis`]. The texts are for people, and may change.
+/// One line of a [`Diagnosis`]. The wording is meant for human readers and may change between
+/// versions.
 #[derive(Clone, Debug)]
 pub struct Finding {
     topic: &'static str,

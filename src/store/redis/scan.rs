@@ -21,16 +21,18 @@ const JOINED: &str =
     "a proxy such as Envoy joins the replies of its shards: use the URL of each server behind it";
 
 impl RedisStore {
-    /// The sorted keys that start with `prefix`, on all masters. They include the prefix, so pass
-    /// them to [`LockStore::holder`](crate::LockStore::holder), not to a `Locker`.
+    /// Returns the keys that start with `prefix`, collected from all masters and sorted. To inspect
+    /// a key, pass it to [`LockStore::holder`](crate::LockStore::holder). The keys already include
+    /// the prefix, which a `Locker` would add a second time.
     ///
-    /// This is for admin tools: it iterates over all keys of the database. Keys can be missing
-    /// while a cluster moves their slot.
+    /// This method is meant for admin tools, because it iterates over the whole database. In a
+    /// cluster, it may miss keys whose slot is being migrated.
     ///
     /// # Errors
     ///
-    /// If a master is unavailable, if the Redis user lacks permission for `SCAN` (as a service's
-    /// user normally does), or if a proxy does not forward `SCAN` to exactly one server.
+    /// Fails if a master is unavailable, if the Redis user may not run `SCAN`, or if a proxy does
+    /// not forward `SCAN` to exactly one server. A service's Redis user normally lacks the `SCAN`
+    /// permission.
     ///
     /// # Cancel safety
     ///
@@ -93,18 +95,17 @@ impl RedisStore {
         self.router.cluster().is_some()
     }
 
-    /// Adds advice to an error of `SCAN`. The server has just answered other commands, so the
-    /// likely cause is a missing permission or a proxy. twemproxy closes the connection for a
-    /// command that it does not know, and other proxies refuse it. Envoy sends `SCAN` to all shards
-    /// and returns a cursor for each, but the next `SCAN` takes only one, so the scan cannot be
-    /// continued.
+    /// Adds advice to a `SCAN` error. Other commands have just succeeded, so the likely cause is a
+    /// missing permission or a proxy. twemproxy disconnects on unsupported commands, while other
+    /// proxies return an error. Envoy sends `SCAN` to all shards and returns one cursor per shard,
+    /// so the scan cannot continue: `SCAN` accepts only a single cursor.
     fn scan_error(&self, error: StoreError) -> StoreError {
         let advice = match error.kind() {
             _ if error.to_string().contains("no permission") => "use an administrator's account",
             StoreErrorKind::Connect if self.router.is_one_address() => {
-                // Report the closed connection with a new message. The message of `error` quotes
-                // the last error that the server sent on this connection. That reply belongs to an
-                // earlier command, and would suggest a wrong cause.
+                // Replace the message, because `error` quotes the last error reply received on this
+                // connection. That reply belongs to an earlier command and would be misleading
+                // here.
                 let closed = StoreError::new(error.kind(), "SCAN failed: the connection was closed");
                 return closed.with_advice(Some(NO_SCAN)).with_source(error);
             }

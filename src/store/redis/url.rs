@@ -1,5 +1,5 @@
-//! Parses Redis URLs, and tolerates the quotes and whitespace that come with pasting them. No error
-//! quotes a part of the URL, because any part could be a password.
+//! Parses Redis URLs, ignoring stray quotes and whitespace from copy and paste. Errors never
+//! include text from the URL, because any part of a malformed URL could be a password.
 
 #[cfg(test)]
 mod tests;
@@ -159,9 +159,9 @@ impl Parts<'_> {
         Ok(percent_decode_str(name).decode_utf8_lossy().into_owned())
     }
 
-    /// Reads the URL's query options, and returns the protocol version. Options of other Redis
-    /// clients are accepted if they change nothing. All others are refused: if an option such as
-    /// `db` were ignored, two services could use different databases without notice.
+    /// Parses the URL's query options, and returns the protocol version. Options meant for other
+    /// Redis clients are accepted only if they are safe to ignore. Ignoring `db`, for example,
+    /// could silently put two services' locks in different databases.
     fn options(&self, topology: &mut Topology) -> Result<&'static str, ConfigError> {
         let mut protocol = "2";
         for (name, value) in form_urlencoded::parse(self.query.as_bytes()) {

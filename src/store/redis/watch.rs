@@ -1,5 +1,5 @@
-//! The watch of a `RedisStore`: separate connections on which Redis reports changes to the keys
-//! that were read on them. Holders thus notice a loss, and waiters a release, without polling.
+//! Watches keys for changes, using dedicated connections with `CLIENT TRACKING` enabled. This lets
+//! holders detect lost locks and waiters detect releases without polling.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ const CONNECT: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct RedisWatch {
     router: Router,
-    /// Whether the startup check has already warned that the server reports no changes, so that the
-    /// engine need not log it again.
+    /// Whether the startup check has already warned that key change notifications are unavailable.
+    /// If so, the engine does not repeat the warning.
     is_refusal_logged: bool,
     _following: AbortOnDropHandle<((), ())>,
 }
@@ -65,10 +65,11 @@ impl KeyWatch for RedisWatch {
                     reply => break reply?,
                 }
             };
-            // A watch that cannot connect, for example at the server's connection limit, borrows
-            // another of the store's connections. That connection has no key tracking, so the read
-            // must fail with this error. The read still serves as a keepalive: if the server closed
-            // the borrowed connection as idle, renewals could not open a new one.
+            // If the watch cannot connect, for example because the server is at its connection
+            // limit, the read above uses a borrowed connection. That connection does not track
+            // keys, so report an error even though the read succeeded. The read is still useful as
+            // a keepalive: if the server closed the borrowed connection for being idle, renewals
+            // might be unable to reconnect.
             let borrowed = || {
                 let error =
                     StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection");

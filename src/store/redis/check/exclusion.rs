@@ -1,7 +1,8 @@
 //! The step of the startup check that finds several masters behind one address.
 //!
-//! A load balancer gives each connection one of its servers. Every command then works, but two
-//! processes can hold the same lock. So this step lets several connections compete for one lock.
+//! A load balancer may route each connection to a different master. Every command still succeeds,
+//! but two processes can hold the same lock. To detect this, several connections compete for one
+//! test lock.
 
 use std::time::Duration;
 

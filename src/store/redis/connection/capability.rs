@@ -16,8 +16,8 @@ impl Capability {
     }
 
     pub(crate) fn worked(&self) {
-        // Write only if the flag is not set yet. This runs for each command, and a write each time
-        // would make the threads compete for the flag's cache line.
+        // Skip the write if the flag is already set. This method runs for every command, so writing
+        // unconditionally would cause cache-line contention between threads.
         if !self.has_worked() {
             self.has_worked.store(true, Ordering::Relaxed);
         }
@@ -29,8 +29,8 @@ impl Capability {
         self.has_worked.load(Ordering::Relaxed)
     }
 
-    /// Stops the use of the command. Returns `true` only for the first call, so that the caller
-    /// logs the change once.
+    /// Disables the command. Only the first call returns `true`, so that the caller can log the
+    /// change once.
     pub(crate) fn turn_off(&self) -> bool {
         !self.is_off.swap(true, Ordering::Relaxed)
     }

@@ -21,10 +21,9 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
     {
         return result.never_sent();
     }
-    // Two errors are marked so that they do not count as an outage of the store. The first is that
-    // this process has run out of file descriptors: clients of the service can cause that by
-    // opening many connections, while Redis works. The second is a missing permission for just this
-    // key.
+    // Two errors must not count as a store outage, because Redis itself is healthy. One is this
+    // process running out of file descriptors, which the service's clients can cause by opening
+    // many connections. The other is a permission error that affects only this key.
     let is_out_of_files = error.is_io_error() && mentions(error, &["too many open files"]);
     let is_forbidden_key =
         result.kind() == StoreErrorKind::NoPermission && !mentions(error, FORBIDDEN_COMMAND);
@@ -42,8 +41,8 @@ pub(crate) fn redirect(error: &StoreError) -> Option<(Address, bool)> {
     topology::redirect(error.source()?.downcast_ref()?)
 }
 
-/// Whether the error is `TRYAGAIN`: the cluster is moving the slot, and the keys of this command
-/// are on two nodes for the moment.
+/// Whether the error is `TRYAGAIN`, which means that a slot migration has temporarily split the
+/// command's keys across two nodes.
 pub(crate) fn is_split(error: &StoreError) -> bool {
     let error = error.source().and_then(|source| source.downcast_ref::<RedisError>());
     error.is_some_and(|error| error.code() == Some("TRYAGAIN"))
@@ -115,10 +114,10 @@ fn kind_of_code(code: &str) -> Option<StoreErrorKind> {
     })
 }
 
-/// Infers the error kind from the message text, for errors whose code is only `ERR`. Before Redis
-/// 7, an error inside a script arrives as `ERR Error running script …: -CODE …` or
-/// `@user_script: 16: -CODE …`. Redis 7 too reports a missing permission inside a script only in
-/// words.
+/// Infers the error kind from the message text, for errors with the generic code `ERR`. Before
+/// Redis 7, script errors embed the real code in the message: `ERR Error running script …: -CODE …`
+/// or `@user_script: 16: -CODE …`. Even in Redis 7, a permission error inside a script has no
+/// specific code.
 fn kind_in_text(error: &RedisError) -> StoreErrorKind {
     if mentions(error, FORBIDDEN_COMMAND)
         || mentions(error, &["can't access at least one", "no acl permissions"])

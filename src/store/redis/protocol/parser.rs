@@ -1,4 +1,4 @@
-//! Parses replies in the Redis protocol: version 2, and what our commands receive in version 3.
+//! Parses Redis replies: all of RESP2, and the subset of RESP3 that this crate's commands need.
 
 use bytes::{Buf, BytesMut};
 use redis::{ErrorKind, PushKind, RedisError, RedisResult, Value, parse_redis_value};
@@ -6,11 +6,11 @@ use redis::{ErrorKind, PushKind, RedisError, RedisResult, Value, parse_redis_val
 /// The deepest nesting of arrays that the parser accepts. No reply to our commands is nested as
 /// deeply, so a deeper one counts as malformed.
 const MAX_DEPTH: usize = 8;
-/// The maximum number of values that one reply may contain, so that an endless reply cannot use up
-/// the memory. `CLUSTER SLOTS` of the largest possible cluster returns a third as many.
+/// The maximum number of values in one reply, so that an endless reply cannot exhaust memory. Even
+/// for the largest possible cluster, the `CLUSTER SLOTS` reply reaches only a third of this limit.
 const MAX_VALUES: usize = 1 << 20;
-/// The maximum number of elements for which memory is reserved when an array begins. The announced
-/// length is not trusted, because the elements may never arrive.
+/// The maximum number of elements to preallocate for an array. The length in the array's header is
+/// not trusted, because the elements may never arrive.
 const MAX_RESERVED: usize = 8;
 /// The limit on the size of a reply, in bytes. This is the length of the longest string that Redis
 /// stores.

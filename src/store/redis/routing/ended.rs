@@ -1,10 +1,10 @@
 //! Remembers recently released locks, to release them again on the new master after a Sentinel
 //! failover.
 //!
-//! A new master still has the locks whose release was not replicated: those released just before a
-//! crash, or all since the replication was cut. After a planned failover, the old master also keeps
-//! executing releases for some seconds. Without a second release, these locks would block their
-//! keys until their TTL expires.
+//! A lock still exists on the new master if its release was not replicated. This affects releases
+//! sent just before a crash or while replication was broken. It also affects planned failovers,
+//! where the old master keeps accepting releases for a few seconds. Unless they are released again,
+//! these locks block their keys until the TTL expires.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,9 +21,10 @@ use crate::store::redis::commands;
 use crate::store::redis::node::Node;
 use crate::store::{Owned, OwnerToken};
 
-/// How long a released lock is remembered. This is the default TTL, so older locks have expired on
-/// the new master too. Old entries are removed only when another release is added, not by a timer:
-/// the store may switch to the new master long after its last release, and needs the entries then.
+/// How long a released lock is remembered. This matches the default TTL, after which an unreleased
+/// copy on the new master would have expired anyway. Entries are pruned only when another release
+/// is recorded. A timer could discard them too early, because the store may not switch to the new
+/// master until long after its last release.
 const KEPT: Duration = Duration::from_secs(30);
 /// The maximum number of released locks that are remembered, which takes about 2 MB. Beyond that,
 /// the oldest are forgotten.
@@ -45,10 +46,9 @@ pub(crate) struct Ended(Mutex<VecDeque<Lock>>);
 struct Lock {
     key: LockKey,
     token: OwnerToken,
-    /// Set if the lock was not freed, because `hold_at_least` keeps the key locked after the work.
-    /// Contains the token that replaced the holder's in the key, and the time at which the lock
-    /// ends. Until that time, `repeat_on` hands the lock to this token on the new master, instead
-    /// of releasing it.
+    /// Set if `hold_at_least` keeps the key locked after the work has finished. Contains the
+    /// placeholder token that now holds the lock, and its expiry time. Before that time,
+    /// `repeat_on` replays the handover to the placeholder instead of releasing the lock.
     kept: Option<(OwnerToken, Moment)>,
     at: Moment,
 }

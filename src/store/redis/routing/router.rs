@@ -27,12 +27,12 @@ const RECONNECT_EVERY: Duration = Duration::from_millis(100);
 /// to a former master and miss key changes. While locks are held, the store polls more often, see
 /// [`ASK`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// A watch on a single server or proxy checks that the server is still a master once every
-/// `ROLE_EVERY` intervals of `FOLLOW_EVERY`. A rare check is enough: it is needed only if a master
-/// became a replica but still accepts writes, so that no error reveals the change.
+/// With a single server or proxy, a watch verifies the master role only once in this many polling
+/// rounds. Infrequent checks suffice, because a demotion normally causes write errors. The check
+/// matters only if the demoted master still accepts writes.
 const ROLE_EVERY: u64 = 5;
-/// The interval at which a watch closes its connections to cluster nodes that it has not used since
-/// the previous check. An unused connection thus stays open for one to two minutes.
+/// How often a watch disconnects from cluster nodes that have been unused since the previous check.
+/// An idle connection is therefore closed after one to two minutes.
 const IDLE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
@@ -101,8 +101,8 @@ impl Router {
         }
     }
 
-    /// Reopens closed connections to the servers that may have locks of this process. With
-    /// Sentinel, this also keeps alive the task that polls for the current master.
+    /// Reopens closed connections to servers on which this process may hold locks. With Sentinel,
+    /// also keeps the task that polls for the current master running.
     fn keep_open(&self) {
         if let Self::One(server, cluster, answer) = self
             && answer.lock().is_some()

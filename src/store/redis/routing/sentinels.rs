@@ -1,8 +1,8 @@
-//! Asks the sentinels of a group of servers which server is the master.
+//! Discovers the current master through Redis Sentinel.
 //!
-//! After a planned failover, the old master grants locks for up to 11 s more, until the sentinels
-//! have demoted it. No error reveals the switch in that time, so the store polls the sentinels four
-//! times a second while it is in use.
+//! After a planned failover, the old master keeps granting locks for up to 11 s, until the
+//! sentinels demote it. Commands return no errors during that time, so an active store polls the
+//! sentinels four times a second to detect the switch.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -43,8 +43,8 @@ const OLDEST: Duration = Duration::from_millis(500);
 /// `down-after` setting, so a process that has become idle still learns of a failover and repeats
 /// its releases on the new master.
 const FOLLOW_FOR: Duration = Duration::from_secs(60);
-/// The base timeout for a sentinel query. At half the default command timeout, it leaves a command
-/// that was stuck on a dead sentinel enough time to reach the master.
+/// The base timeout for a sentinel query. This is half the default command timeout, so that a
+/// command still has time to reach the master after waiting for a dead sentinel.
 const ASK: Duration = Duration::from_millis(250);
 /// How long a sentinel may disagree with the store about the master before a warning is logged.
 /// Brief disagreement is normal, because sentinels learn of a failover at different times.
@@ -67,8 +67,8 @@ pub(crate) struct Sentinels {
     clock: Clock,
 }
 
-/// The task that polls the sentinels for the master, and the time at which it stops unless another
-/// command is sent.
+/// The task that polls the sentinels for the master, and its deadline. Every command extends the
+/// deadline, so the task stops only when the store is idle.
 #[derive(Default)]
 struct Following {
     until: Moment,
@@ -183,9 +183,8 @@ impl Sentinels {
             false => server.run(budget.for_command(), request).await,
         };
         let was_sent = match &result {
-            // Even a successful command is repeated if the master has changed meanwhile. The old
-            // master still executes commands after its successor has taken over, but their effect
-            // is lost.
+            // Resend even a successful command if the master has changed in the meantime. The old
+            // master keeps accepting writes for a while, but they never reach the new master.
             Ok(_) => true,
             Err(error) if matches!(error.kind(), ReadOnly | Loading | NoReplicas | Connect | Timeout) => {
                 self.failed(&server);
@@ -251,8 +250,8 @@ impl Sentinels {
         self.sentinels.iter().map(|sentinel| sentinel.server.round_trip()).max().unwrap_or_default()
     }
 
-    /// Records that `server` refused a command or did not answer. If it is the master in use, a
-    /// minority of the sentinels is then enough to switch to another one.
+    /// Records that `server` rejected a command or did not reply. If `server` is the current
+    /// master, the store no longer requires a sentinel majority to switch to a different master.
     fn failed(&self, server: &Node) {
         if let Some(choice) = &mut *self.choice.lock() {
             choice.has_failed |= server.connector().address() == Some(&choice.address);
@@ -318,10 +317,10 @@ impl Sentinels {
         Err(error.in_step("asking the sentinels").with_advice(advice))
     }
 
-    /// Chooses the master from the votes of the sentinels. Without a majority, the master in use is
-    /// kept until a command fails there, because the few sentinels that answer may be outdated. A
-    /// tie goes to a server that is not in use, and then to the lowest address, so that all
-    /// processes choose the same.
+    /// Chooses the master that the most sentinels voted for. Without a majority, the votes may be
+    /// stale, so the store keeps its current master unless a command has failed on it. Ties are
+    /// broken in favour of a server other than the current master, and then by lowest address, so
+    /// that all processes make the same choice.
     fn choose(&self, votes: &[(Address, Vec<&Sentinel>)], majority: usize) -> Option<Address> {
         let mut choice = self.choice.lock();
         let is_used = |address: &Address| choice.as_ref().is_some_and(|choice| choice.address == *address);

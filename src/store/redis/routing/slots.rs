@@ -69,10 +69,12 @@ impl Slots {
         })
     }
 
-    /// Whether the node id at `node`'s address has changed, according to the slot map `shards` that
-    /// the node returned. A node of another cluster may then have taken over the address, so the
-    /// caller must not use this map. Always `false` for a connector from the URL: if all nodes were
-    /// replaced, the names in the URL are the only way to find the new ones.
+    /// Whether a different node now answers at `node`'s address, judging by the node id in the slot
+    /// map `shards` that it returned. The new node may belong to another cluster, so the caller
+    /// must discard that map.
+    ///
+    /// Always `false` for the seed hosts in the URL. They have to be trusted, because they are the
+    /// only way to find the cluster after every node has been replaced.
     pub(crate) fn is_replaced(&self, node: &Connector, shards: &[Shard]) -> bool {
         let mut nodes = shards.iter().flat_map(|(_, nodes)| nodes);
         let own = nodes.find(|(address, _)| node.to(address).address() == node.address());
@@ -114,8 +116,8 @@ impl Slots {
         if count == SLOTS {
             self.nodes = nodes;
         }
-        // Close the connections to servers that no longer own a slot. That makes the watch read its
-        // keys again, now on their new masters.
+        // Disconnect from servers that no longer own any slot. The disconnect makes the watch
+        // re-read the watched keys, which starts tracking them on their new masters.
         former.retain(|former| !self.owners.iter().flatten().any(|owner| Arc::ptr_eq(owner, former)));
         for former in former {
             former.count_master_change();

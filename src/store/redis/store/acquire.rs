@@ -73,9 +73,11 @@ impl RedisStore {
     }
 
     /// Tries to acquire one of `places` with the queue script, which serves waiting processes in
-    /// order of arrival. `places` are the keys of an `at_most` limit, or the single key of an
-    /// ordinary lock. Returns `None` if `attempt.waiter` is not set, or the script is suspended or
-    /// was refused. The caller then sends a command that does not use the queue.
+    /// order of arrival. `places` contains one key per semaphore permit, or a single key for an
+    /// ordinary lock.
+    ///
+    /// Returns `None` if the attempt has no queue entry (`attempt.waiter`), the queue is suspended,
+    /// or the server rejected the script. The caller must then acquire the lock without the queue.
     pub(super) async fn attempt_in_order(
         &self,
         attempt: &Attempt<'_>,
@@ -86,9 +88,9 @@ impl RedisStore {
         Box::pin(self.queue.acquire(&self.router, attempt, waiter, places, limit)).await
     }
 
-    /// Tries to acquire one of `places`, the keys of an `at_most` limit, with a separate script for
-    /// each key. This is the fallback while a cluster moves their slot: the keys can then be on two
-    /// nodes, and Redis refuses the usual script that takes all of them.
+    /// Tries to acquire a semaphore permit by attempting each key in `places` separately. This is
+    /// the fallback during a slot migration, when the keys may be split across two nodes and Redis
+    /// rejects the usual multi-key script.
     pub(super) async fn acquire_one_of(
         &self,
         attempt: &Attempt<'_>,
@@ -96,8 +98,8 @@ impl RedisStore {
         budget: Budget,
     ) -> Result<AcquirePlace, StoreError> {
         if attempt.number > 1 {
-            // An earlier attempt whose reply was lost may already hold one of the semaphore's
-            // places (permits). Try that place first, or the token could end up holding two.
+            // An earlier attempt whose reply was lost may already have acquired a permit. If so,
+            // try that permit's key first, so that the caller does not end up holding two permits.
             for index in 0..places.len() {
                 let holder = self.holder(&places[index], budget.for_command()).await?;
                 if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {

@@ -47,11 +47,10 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // If the request was sent twice, the first attempt may have succeeded and its reply
-            // been lost. The second attempt then finds our token gone, which must not be reported
-            // as a lost lock. A handover without the queue needs no such rule: it can only have
-            // given the lock to the next token, and its script reports success if it finds that
-            // token.
+            // If the request was sent twice, the first copy may have succeeded without us seeing
+            // the reply. The retry then finds our token gone, which must not be reported as a lost
+            // lock. A handover that bypasses the queue needs no special case, because its script
+            // already reports success if the key contains `next`'s token.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
             Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
                 Release::PassedOn

@@ -1,11 +1,12 @@
-//! The certificates that an application gives to a store.
+//! TLS certificates supplied by the application.
 
 use std::fmt;
 
 use super::pem::tidy;
 
-/// Certificates in PEM format, for [`reload_certificates`](crate::RedisStoreBuilder::reload_certificates).
-/// The default trusts the authorities of the system, and has no client certificate.
+/// Certificates in PEM format, for
+/// [`reload_certificates`](crate::RedisStoreBuilder::reload_certificates). The default value trusts
+/// the system's root CAs and has no client certificate.
 #[derive(Clone, Default)]
 #[must_use]
 pub struct Certificates {

@@ -1,6 +1,6 @@
 //! Normalises PEM text for the rustls parser, and explains what is wrong with invalid PEM.
 //!
-//! Error messages never quote the PEM text or the reader's own error, because either can contain a
+//! Error messages never quote the PEM text or the parser's error, because either can contain a
 //! private key.
 
 use rustls::pki_types::pem::{Error, PemObject};
@@ -14,8 +14,8 @@ pub(crate) fn tidy(mut pem: Vec<u8>) -> String {
     // PEM is ASCII, so drop all other bytes. This removes byte order marks, and the zero bytes of a
     // file that was saved as UTF-16.
     pem.retain(|byte| byte.is_ascii() && *byte != 0);
-    // JSON and environment files write a line break as a backslash and a letter. Turn these escapes
-    // into real line breaks.
+    // PEM copied from JSON or an environment file may contain literal `\n` and `\r` escapes.
+    // Convert them to real line breaks.
     let text = String::from_utf8_lossy(&pem).replace("\\r", "\n").replace("\\n", "\n");
     // Drop comment lines. Otherwise the next step would move a commented-out marker to a line of
     // its own, and a certificate that the user disabled would be trusted.
@@ -51,9 +51,9 @@ pub(crate) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 fn cause(pem: &str, wanted: &str, error: &Error) -> String {
-    /// The length of one line of PEM. Shorter text is not reported as base64 without a `BEGIN`
-    /// line: it may be a file name that was passed instead of the file's contents, and the advice
-    /// to decode it would mislead.
+    /// The length of a full PEM line. Input must be at least this long to be diagnosed as bare
+    /// base64. Shorter input may be a file name passed by mistake, and advising the user to decode
+    /// it would be misleading.
     const LINE: usize = 64;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=\n".contains(c);
     let label = pem.lines().find_map(|line| line.strip_prefix(BEGIN)?.strip_suffix("-----"));

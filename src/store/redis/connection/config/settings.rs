@@ -54,8 +54,8 @@ pub(crate) struct Settings {
 
 impl Settings {
     pub(crate) fn new(info: ConnectionInfo, options: Options) -> Self {
-        // With keepalive, the kernel closes a connection after 30 s if the other end has vanished
-        // without closing it: 15 s without traffic, and three probes 5 s apart.
+        // Keepalive lets the kernel detect a dead peer after 30 s: 15 s of idle time, followed by
+        // three probes 5 s apart.
         let keepalive = TcpKeepalive::new()
             .with_time(Duration::from_secs(15))
             .with_interval(Duration::from_secs(5))
@@ -66,10 +66,10 @@ impl Settings {
         Self { info: info.set_tcp_settings(tcp), options }
     }
 
-    /// The address from the URL, for errors and logs. In a malformed URL, a password can end up as
-    /// the host or path. The address is therefore returned only if it looks like a domain,
-    /// `localhost`, an IP address or a socket file, or if `exists` says that the DNS lookup
-    /// succeeded. Otherwise the result is "the server in the URL".
+    /// Formats the URL's address for errors and logs without leaking a password, which a malformed
+    /// URL can put in the host or path. The address is shown if DNS has resolved it (`exists`), or
+    /// if it looks like a domain, `localhost`, an IP address or a socket file. Any other address is
+    /// replaced with "the server in the URL".
     pub(crate) fn shown(&self, exists: bool) -> String {
         let is_plain = |name: &str| {
             name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b'/'))

@@ -176,9 +176,10 @@ impl ServerCertVerifier for Verifier {
             now,
             self.algorithms.all,
         ) {
-            // `openssl req -x509` marks a self-signed certificate as an authority, which rustls
-            // refuses for a server. Accept it if the application trusts this very certificate.
-            // rustls has checked the dates before it returns this error.
+            // `openssl req -x509` marks self-signed certificates as CAs, and rustls rejects a CA
+            // certificate used as a server certificate. Ignore that error if the application
+            // explicitly trusts this certificate. Expired certificates still fail, because rustls
+            // checks the validity period first.
             Err(error) if is_given && format!("{error:?}").contains("CaUsedAsEndEntity") => {}
             result => result?,
         }

@@ -1,14 +1,19 @@
 //! Checks for an undetected restart or failover before a new connection grants its first lock.
 //!
-//! Signs of a failover come from old connections, and can come late: an unresponsive connection is
-//! noticed only once its replacement is open. Another connection can reach the new server first,
-//! and would grant a lock without the start delay. The reply to each connection's first attempt is
-//! therefore held back until **every older connection that awaits a reply has received one.** With
-//! a healthy server, those replies have already arrived, because their commands were sent earlier.
+//! After a failover, work under new locks must wait for the *start delay*, so that holders of lost
+//! locks can stop first. The store detects failovers on its existing connections, but may not
+//! notice an unresponsive one until it has been replaced. Meanwhile, a new connection could acquire
+//! a lock on the new server and skip the delay.
 //!
-//! An older connection that was **closed while in use** is also a sign of a failover. It is checked
-//! here because a process with one long-running handler uses only its renewal connection, and may
-//! never reopen it after the lock is lost.
+//! To prevent this, the reply to a connection's first acquire attempt is held back until **every
+//! older connection with pending commands has received a reply.** If that wait times out, the store
+//! suspects a failover. A healthy server causes no wait, because it answers the earlier commands
+//! first.
+//!
+//! This module also suspects a failover if an older connection was **closed while in use**. The
+//! store normally notices that when it reconnects, but the reconnect may never happen. For example,
+//! a process with one long-running handler uses only its renewal connection, and has nothing left
+//! to renew once the lock is lost.
 //!
 //! Idle connections are not probed. Their runtime may not be running, as in a program that calls
 //! `block_on` on several runtimes, and the missing reply would then delay work needlessly.
@@ -32,9 +37,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(1);
 /// A connection that was already open when a new one was opened. `FirstAttempt` checks it for signs
 /// of a failover.
 pub(crate) trait Older {
-    /// Returns a snapshot of the reply count, with which the caller can detect the next reply.
-    /// Returns `None` unless the connection is open, awaits a reply, and has answered no command
-    /// sent after `since`.
+    /// If the connection may be stalled, returns a snapshot of its reply count, so that the caller
+    /// can detect the next reply. A connection may be stalled if it is open, has a reply pending,
+    /// and has not answered any command sent after `since`.
     fn silence_since(&self, since: Moment) -> Option<ReplySnapshot>;
     /// Makes `silence_since` ignore all commands sent so far, so that one stall is not reported
     /// twice.
@@ -64,14 +69,14 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
         Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
     }
 
-    /// Call this when the attempt's reply has arrived. If an older connection was closed or still
-    /// gets no reply, this marks `server` as possibly replaced, so that the work under the new lock
-    /// waits for the start delay.
+    /// Waits briefly for the older connections' pending replies. If one of those connections stays
+    /// unresponsive or was closed while in use, marks `server` as possibly replaced, which delays
+    /// work under the new lock. Call this once the acquire attempt's reply has arrived.
     pub(crate) async fn end(self, server: &Server) {
         let Self { opened_at, older, mut waiting, give_up } = self;
-        // Check the connections before the server's state. Other threads record a suspected
-        // failover before dropping a closed connection, so this order guarantees that at least one
-        // check detects the failover.
+        // The order of these two checks matters. Another thread may drop a closed connection at any
+        // time, but it first records the suspected failover in `server`. If the first check misses
+        // the connection, the second is therefore guaranteed to see that record.
         let was_closed = older.iter().filter_map(Weak::upgrade).any(|older| older.was_closed_in_use());
         let mut is_in_doubt = server.extend_suspicion(opened_at);
         if was_closed && !is_in_doubt {

@@ -6,22 +6,25 @@
 //! find the lost ones. It also delays work under newly granted locks, so that other processes have
 //! time to do the same.
 //!
-//! **Only a connection that may lead to a new server causes a start delay.** That is a connection
-//! which was opened after a [`FailoverSign`], or any connection to a replica that was promoted.
-//! Other connections still lead to the old server. The delay lasts **for 0.5 s, counted from the
-//! first lock command that the server has executed on such a connection.** It cannot start earlier:
-//! until then the server may still be loading its data, and holders cannot notice their loss. Once
-//! such a connection has executed an acquire attempt during the delay, all new work of this store
-//! waits for the end of the delay.
+//! **Only a connection that may reach a new server triggers a start delay:** either one opened
+//! after a [`FailoverSign`], or any connection to a promoted replica. Other connections still reach
+//! the old server.
+//!
+//! The delay lasts **0.5 s from the first lock command executed on such a connection.** Counting
+//! from an earlier point would be unsafe, because holders cannot detect lost locks while the server
+//! is still loading its data. If such a connection executes an acquire attempt during the delay,
+//! work under all of the store's new locks waits until the delay ends.
 //!
 //! A connection can reach the new server before any sign of a failover is noticed, so its first
 //! attempt to acquire a lock triggers an additional check, see
 //! [`first_attempt`](super::first_attempt).
 //!
-//! A closed idle connection is not a sign of a failover, because many providers close idle ones. A
-//! standby instance has such a connection, so it applies its own start delay, see
-//! [`standby_start_delay`]. The store cannot ask the server whether it has restarted: the documented
-//! permissions allow no `INFO`, and a marker key would survive in snapshots and replicas.
+//! A closed idle connection is not a sign of a failover, because many hosting providers close idle
+//! connections. A standby instance, whose connection may be idle, could therefore miss a failover,
+//! so it uses a separate rule: see [`standby_start_delay`].
+//!
+//! The store cannot query the server directly for a restart. The documented ACL does not allow
+//! `INFO`, and a marker key would not disappear, because snapshots and replicas preserve it.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -55,8 +58,9 @@ const EVERY_CONNECTION: Moment = Moment::ORIGIN;
 pub(crate) enum FailoverSign {
     /// The server closed a connection that was in use, not idle.
     Closed,
-    /// A connection has left a command unanswered although a newer connection works. This is the
-    /// only sign of a host that dies without closing its connections. A long stall looks the same.
+    /// A command is still unanswered on one connection, although a newer connection works. If a
+    /// host dies without closing its connections, this is the only symptom. A long network stall
+    /// can also trigger this sign.
     Silent,
     /// The server refused a write, because it became a replica or is loading its data.
     RefusedWrite,
@@ -101,9 +105,9 @@ struct Signals {
     /// [`Moment`]. Set only when a possibly replaced server executes an acquire attempt. The delay
     /// applies to every lock, including those handed over within the process.
     work_starts_at: AtomicU64,
-    /// Asks the engine to renew held locks. If the counter has increased, the engine renews all of
-    /// them immediately. If the channel notifies it but the counter is unchanged, the engine
-    /// retries just one renewal that has failed.
+    /// Notifies the lock engine to renew held locks. Incrementing the counter makes the engine
+    /// renew every lock immediately. Notifying without an increment makes it retry a single failed
+    /// renewal.
     rechecks: watch::Sender<u64>,
 }
 
@@ -119,8 +123,8 @@ pub(crate) struct Server {
 
 #[derive(Debug, Default)]
 struct State {
-    /// Set when there is a sign that the server was replaced. Cleared when the server executes a
-    /// lock command on a connection that may lead to the new server; `delay` starts at that moment.
+    /// A suspected restart or failover whose start delay has not begun yet. The first lock command
+    /// executed on a connection that may reach the new server clears this field and sets `delay`.
     suspicion: Option<Suspicion>,
     delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
@@ -156,10 +160,12 @@ pub(crate) enum Executed {
     Other,
 }
 
-/// The start delay for a standby: a caller that found the lock held at `found_held_at` and has now
-/// acquired it. `first_attempt_at` is when the connection that granted the lock answered its first
-/// attempt. If that time is later than `found_held_at`, the connection is new, and the lock may be
-/// free only because the server was replaced.
+/// Returns the remaining start delay for a standby, that is, a caller that has just acquired a lock
+/// after finding it held at `found_held_at`.
+///
+/// `first_attempt_at` is when the connection that granted the lock completed its first acquire
+/// attempt. If that was after `found_held_at`, the caller has switched connections in between. The
+/// lock may then have been lost in a failover, with its previous holder still running.
 pub(crate) fn standby_start_delay(found_held_at: Moment, first_attempt_at: Moment) -> Duration {
     if first_attempt_at > found_held_at {
         (first_attempt_at + START_DELAY).since(Clock::system().now())
@@ -196,8 +202,8 @@ impl Replacements {
 }
 
 impl Server {
-    /// Whether there is a sign that the server was replaced, and no newer connection has executed a
-    /// lock command yet.
+    /// Whether a restart or failover is suspected, and no lock command has succeeded yet on a
+    /// connection that may reach the new server.
     pub(crate) fn is_suspected(&self) -> bool {
         self.state.lock().suspicion.is_some()
     }
@@ -211,8 +217,9 @@ impl Server {
         self.state.lock().has_connected = true;
     }
 
-    /// Records a sign that the server was replaced. Connections that are opened from `since` on may
-    /// lead to the new server. Of several signs, the one with the earliest `since` is kept.
+    /// Records a sign that the server was replaced, so that connections opened at or after `since`
+    /// may reach a new server. If a sign is already recorded, the one with the earlier `since`
+    /// wins.
     pub(crate) fn suspect(&self, since: Moment, evidence: FailoverSign) {
         let mut state = self.state.lock();
         if state.suspicion.is_none_or(|earlier| since < earlier.since) {
@@ -221,10 +228,11 @@ impl Server {
         self.is_in_doubt.store(true, Ordering::Release);
     }
 
-    /// If a failover is suspected or a start delay is in progress, extends it to cover the
-    /// connection opened at `opened_at`, and returns `true`. Call this for a connection's first
-    /// attempt to acquire a lock: the connection may have reached the new server before the sign of
-    /// the failover was noticed.
+    /// Returns whether a failover is suspected or a start delay is in progress. If so, also treats
+    /// every connection opened at or after `opened_at` as possibly reaching the new server.
+    ///
+    /// Call this on a connection's first acquire attempt, because the connection may have reached
+    /// the new server before the store noticed the failover.
     pub(crate) fn extend_suspicion(&self, opened_at: Moment) -> bool {
         let now = Clock::system().now();
         let State { suspicion, delay, .. } = &mut *self.state.lock();
@@ -259,9 +267,8 @@ impl Server {
         }
     }
 
-    /// Records that the sentinels or the cluster made this server a master instead of another one.
-    /// The server may lack locks, so new work is delayed and all held locks are renewed
-    /// immediately.
+    /// Records that Sentinel or the cluster promoted this server to master. Some locks may not have
+    /// been replicated to it, so new work is delayed and all held locks are renewed immediately.
     pub(crate) fn promoted(&self) {
         // Connections opened while the server was still a replica now reach the new master too.
         self.suspect(EVERY_CONNECTION, FailoverSign::Promoted);
@@ -278,10 +285,10 @@ impl Server {
         }
     }
 
-    /// Begins the start delay and asks the engine to renew all held locks, if this is the first
-    /// lock command on a connection opened since the sign of a failover. New work waits for the
-    /// delay to end only if such a connection executes an attempt to acquire a lock during the
-    /// delay.
+    /// Updates the start delay after a lock command. The first command on a connection that may
+    /// reach a new server starts the delay's timer and triggers a renewal of all held locks. The
+    /// delay is only enforced if such a connection executes an acquire attempt before the timer
+    /// expires.
     #[cold]
     fn update_start_delay(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
@@ -326,10 +333,9 @@ impl Server {
         self.signals.rechecks.send_modify(|count| *count += 1);
     }
 
-    /// Records that the server refused a command because it is not ready: it is loading its data,
-    /// its cluster is down, or it lacks replicas or cannot save to disk. `retry_if_not_ready` then
-    /// asks the engine to retry a renewal. The refusal is ignored unless there is a sign that the
-    /// server was replaced.
+    /// Records that the server rejected a command as not ready, so that `retry_if_not_ready` will
+    /// retry a renewal. Has no effect unless a failover is suspected. A server is not ready if it
+    /// is loading data, lacks replicas or cannot save to disk, or if its cluster is down.
     pub(crate) fn note_not_ready(&self) {
         let mut state = self.state.lock();
         state.was_not_ready |= state.suspicion.is_some();

@@ -1,7 +1,7 @@
 //! Describes how to connect to one server, and tracks all of a store's connections to it.
 //!
-//! A *part* of a store is a copy of it with its own connections. A locker uses four: for the
-//! application's requests, for renewals, for the watch, and for other background work.
+//! A *part* of a store is a clone that opens its own connections. A locker uses four parts, one
+//! each for application requests, renewals, watching keys, and other background work.
 //!
 //! `handshake.rs` opens these connections.
 
@@ -25,10 +25,12 @@ use crate::store::redis::connection::transport::redis_rs::Pool;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::Address;
 
-/// How many unresponsive connections to one server a tokio runtime may keep open while or after
-/// they are replaced. Without a limit, each timeout could add a connection to a stalled server.
-/// Besides these, each of the store's four parts has one connection, or two while it is connecting.
-/// One runtime therefore has at most 4 + 4 * 2 = 12 connections to a server.
+/// The maximum number of unresponsive connections kept open alongside their replacements, per
+/// server and tokio runtime. Without a limit, every timeout could open another connection to a
+/// stalled server.
+///
+/// A locker also has four regular connections (requests, renewals, the watch and background work),
+/// each of which may race two handshakes. The total is thus at most 4 + 4 * 2 = 12.
 const MAX_SPARE: usize = 4;
 /// The timeout for asking a server whether it is still a master. It is generous, because the query
 /// runs in the background and no request waits for it.
@@ -42,8 +44,8 @@ pub(crate) struct Connector {
     /// The server's address, if a cluster or a sentinel announced it. With `None`, the connector
     /// uses the address in the URL.
     pub(crate) announced: Option<Address>,
-    /// Set only for a watch. Redis reports changes to the keys that were read on this connector's
-    /// connections (`CLIENT TRACKING`), and the reports are passed to this sink.
+    /// Receives key change notifications (`CLIENT TRACKING`) for keys read on this connector's
+    /// connections. `None` unless the connector is used to watch keys.
     pub(crate) changes: Option<ChangeSink>,
     pub(crate) shared: Arc<Shared>,
 }
@@ -64,7 +66,7 @@ pub(crate) struct Shared {
     replacements: Replacements,
     pub(crate) fastest_handshake: Mutex<Option<Duration>>,
     pub(crate) hello: Arc<Capability>,
-    /// Whether the server in the URL reported the role of a replica in the last handshake.
+    /// Whether the server in the URL identified itself as a replica in the last handshake.
     pub(crate) is_replica: Arc<AtomicBool>,
 }
 
@@ -112,8 +114,8 @@ impl Connector {
         }
     }
 
-    /// A connector with the same settings for another server. An empty host means the host of this
-    /// connector, because a cluster node may leave out its own host in a reply.
+    /// Returns a connector to another server, with the same settings. Cluster nodes may omit their
+    /// own host from replies, so an empty `host` defaults to this connector's host.
     pub(crate) fn to(&self, (host, port): &Address) -> Self {
         let host = match (&self.announced, self.settings()) {
             (Some((same, _)), _) if host.is_empty() => same,
@@ -128,9 +130,9 @@ impl Connector {
         self.announced.as_ref()
     }
 
-    /// The name of the server for errors and logs. `stage` is the step that connecting has reached.
-    /// Until DNS has resolved the URL's host, the host is shown only if it looks like an ordinary
-    /// address, because a malformed URL can have a part of the password in that position.
+    /// The server's name, for errors and logs. A malformed URL can put part of the password where
+    /// the host belongs, so an unusual-looking host is hidden unless `stage` shows that the DNS
+    /// lookup succeeded.
     pub(crate) fn name(&self, stage: Stage) -> String {
         match (&self.announced, self.settings()) {
             (Some((host, port)), _) => format!("{host}:{port}"),
@@ -200,9 +202,9 @@ impl Connector {
         self.shared.is_replica.load(Ordering::Relaxed)
     }
 
-    /// Asks the server whether it is still a master. If it has become a replica, all connections to
-    /// it are retired, so that the next commands open new ones. No error would reveal this
-    /// otherwise, because a demoted master can keep its connections and can even accept writes.
+    /// Queries the server's role and, if it has become a replica, retires all connections to it so
+    /// that later commands reconnect. An explicit query is needed because a demoted master may keep
+    /// its connections open and even accept writes, without returning any error.
     pub(crate) async fn confirm_role(self) {
         let Some(link) = self.borrow() else { return };
         let Some(question) = link.role_query else { return };

@@ -29,12 +29,12 @@ use crate::store::{Evidence, StoreError, StoreErrorKind};
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
 
 /// How long `open` waits for a handshake before racing a second one against it. The second
-/// handshake is restarted after each subsequent pause. A single handshake can hang although the
-/// server works again, because TCP retries at growing intervals. After a restart of Redis, a holder
-/// would then reconnect too late to notice its lost lock before other processes start new work.
+/// handshake is then restarted at this interval. TCP retransmits with exponential backoff, so a
+/// lone handshake can stay stuck after Redis has restarted. A holder would then notice its lost
+/// lock only after other processes had started new work.
 ///
-/// Until the first handshake has succeeded, the pause doubles each time, up to `LAST_PAUSE`.
-/// Afterwards it is at least twice as long as the fastest handshake.
+/// If the store has never connected, the interval doubles each time, up to `LAST_PAUSE`. Once it
+/// has connected, the interval is at least twice the duration of its fastest handshake.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LAST_PAUSE: Duration = Duration::from_secs(1);
 
@@ -119,9 +119,9 @@ impl Connector {
     /// Adds the server's name and advice on the likely cause to an error that occurred while a
     /// connection was being opened.
     pub(crate) fn explain(&self, error: StoreError, stage: Stage) -> StoreError {
-        // Errors from the TLS handshake or the first commands can suggest switching between
-        // `redis://` and `rediss://`. If an earlier connection worked, the scheme is correct, so
-        // report `Stage::Greeting` to suppress that hint.
+        // For errors during the TLS handshake or the first commands, `advice` may suggest switching
+        // between `redis://` and `rediss://`. If an earlier connection worked, the scheme is
+        // correct, so use `Stage::Greeting` to suppress that hint.
         let has_worked = stage > Stage::Socket && self.shared.fastest_handshake.lock().is_some();
         let stage = if has_worked { Stage::Greeting } else { stage };
         let advice = stage.advice(&error, self.announced.is_some());

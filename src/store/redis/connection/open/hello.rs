@@ -38,9 +38,9 @@ impl Greeting {
 pub(crate) struct Greeted {
     pub(crate) round_trip: Duration,
     pub(crate) hello: Hello,
-    /// The `HELLO` command with which the store later asks whether the server is still a master.
-    /// Set only if the server reported that it is one. The command has the same arguments as in the
-    /// greeting, so that it does not change the connection's protocol version.
+    /// The `HELLO` command for checking later that the server is still a master. `None` unless the
+    /// server identified itself as a master. The command repeats the greeting's arguments, so that
+    /// it does not change the connection's protocol version.
     pub(crate) role_query: Option<&'static [&'static str]>,
     /// The error with which the server refused `HELLO` or `CLIENT TRACKING`. Locks still work on
     /// the connection.
@@ -60,10 +60,10 @@ pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
         send(transport, &words).await.and_then(accepted).map_err(|error| {
-            // A server may echo the password in an error, so `without` truncates the message at the
-            // first substring shared with the password. The standard messages below never contain
-            // the password and are left intact. Their text is well known, so truncating one at a
-            // coincidental match would reveal part of the password.
+            // A server may echo the password in an error, so `without` truncates the message where
+            // it first matches part of the password. The standard messages below never echo the
+            // password and must stay intact: if a coincidental match truncated one, a reader who
+            // knows the full text could infer part of the password.
             let usual = [
                 "or user is disabled",
                 "without any password configured",
@@ -109,8 +109,8 @@ pub(crate) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
     Ok(Greeted { round_trip, hello, role_query, refusal: refused })
 }
 
-/// Tests a connection with a command that changes nothing: `hello` if it is given, because `HELLO`
-/// needs no permission, and otherwise a call of an unknown script.
+/// Pings the server with a command that has no side effects. Uses `hello` if provided, because
+/// `HELLO` needs no permission. Falls back to `EVALSHA` with a nonexistent script.
 pub(crate) async fn ask_harmless(transport: &Transport, hello: Option<&[&str]>) -> Result<Value, StoreError> {
     match hello {
         Some(hello) => send(transport, hello).await,
@@ -121,8 +121,8 @@ pub(crate) async fn ask_harmless(transport: &Transport, hello: Option<&[&str]>) 
 /// Sends `EVALSHA` with a digest that no script has. This serves as a ping: it changes nothing, and
 /// every server or proxy that supports locks answers it.
 async fn call_unknown_script(transport: &Transport) -> Result<Value, StoreError> {
-    // The key is random, because a proxy chooses the server by the key. With a fixed key, every
-    // handshake would fail while that one server is down.
+    // Use a random key, because a sharding proxy routes by key. A fixed key would always reach the
+    // same shard, and an outage of that shard would fail every handshake.
     let key = format!("tower-redis-lock:{}", fastrand::u32(..));
     let reply = send(transport, &["EVALSHA", &"0".repeat(40), "1", &key]).await?;
     match refusal(&reply) {

@@ -1,8 +1,8 @@
 //! Compares a new connection with the one that it replaces, to find a [sign](FailoverSign) that
 //! the server was restarted or replaced in between.
 //!
-//! A connection is compared only with its own predecessor. The ids of two arbitrary connections can
-//! be unrelated, because each proxy of a hosting provider numbers its connections on its own.
+//! A connection is compared only with the one it replaces. Arbitrary connections may go through
+//! different proxies, each of which assigns connection ids independently.
 
 use crate::clock::{Clock, Moment};
 use crate::store::redis::connection::failover::replacement::FailoverSign;
@@ -17,8 +17,8 @@ pub(crate) struct Predecessor {
     /// connection that was opened since then may lead to the new server.
     noted_at: Option<Moment>,
     /// A snapshot of the old connection's reply count, taken if a reply was pending when the
-    /// reconnect began. Always taken for an open connection of the `redis` crate, which does not
-    /// expose whether replies are pending.
+    /// reconnect began. The `redis` crate does not expose pending replies, so its open connections
+    /// are always assumed to have one.
     silence: Option<ReplySnapshot>,
     /// The id that the server had given the old connection, set only if the server closed it. If
     /// the new connection does not have a higher id, the server restarted.
@@ -31,9 +31,9 @@ impl Predecessor {
     pub(crate) fn note(&mut self, link: &Link) {
         let noted_at = *self.noted_at.get_or_insert_with(|| Clock::system().now());
         if link.is_closed() {
-            // Do not set `silence` for a closed connection. The server may have closed it for being
-            // idle, just before a command was sent. That unanswered command would then count as a
-            // sign of a restart, and delay new work without a reason.
+            // Do not set `silence` for a closed connection. A command sent just after the server's
+            // idle timeout never gets a reply. Treating that missing reply as a sign of a restart
+            // would delay new work needlessly.
             self.closed_id = link.connection_id;
             // A connection that was closed while in use suggests a restart. Record that now instead
             // of in `compare`: while a restart is suspected, `Node::keep_open` retries a failed
@@ -41,9 +41,9 @@ impl Predecessor {
             if link.is_in_use() {
                 link.server.suspect(noted_at, FailoverSign::Closed);
             } else if self.silence.as_ref().is_some_and(ReplySnapshot::lasts) {
-                // The connection stopped answering and was then closed, so no reply can arrive any
-                // more. Record this sign of a failover now: a command may borrow another new
-                // connection before this one's replacement is open.
+                // The connection stalled and was then closed, which suggests a failover. Record
+                // that now instead of in `compare`: while we reconnect, a command could reach the
+                // new server over a borrowed connection.
                 link.server.suspect(noted_at, FailoverSign::Silent);
             }
         } else if !self.silence.as_ref().is_some_and(ReplySnapshot::lasts) {
@@ -51,9 +51,10 @@ impl Predecessor {
         }
     }
 
-    /// Marks the server as possibly replaced if the old connection still has no reply, or if
-    /// `successor` does not have a higher id. Call this before any command is sent on `successor`,
-    /// or a lock acquired on that connection would skip the post-failover start delay.
+    /// Marks the server as possibly replaced if the old connection is still unresponsive, or if
+    /// connection ids have been reset (`successor`'s id is no higher than the old one). Call this
+    /// before sending any command on `successor`, or a lock acquired there would skip the
+    /// post-failover start delay.
     pub(crate) fn compare(self, successor: &Link) {
         // Ignore an old id of 0. Envoy gives every connection that id, so each reconnect would look
         // like a restart.

@@ -1,10 +1,9 @@
 //! Tests and closes connections that have stopped answering.
 //!
-//! A connection that is replaced while it has unanswered commands stays open until it has answered
-//! them. One of them may be an attempt to acquire a lock. The cleanup of that attempt sends its
-//! release on the same connection, so that Redis executes the release after the attempt. If the
-//! connection were closed, the kernel could still deliver the attempt but drop the release, and the
-//! key would stay locked.
+//! A replaced connection stays open until its pending commands are answered, because one of them
+//! may be an acquire attempt. To undo such an attempt, the store sends a release behind it on the
+//! same connection. If the connection were closed early, the kernel could deliver the attempt but
+//! drop the release, leaving the key locked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +14,8 @@ use crate::store::redis::connection::link::{Link, Order};
 use crate::store::redis::connection::open::hello::ask_harmless;
 use crate::store::redis::connection::transport::task::detach;
 
-/// How long a replaced connection stays open to answer its remaining commands. In this time TCP
-/// resends a lost packet several times, so a working server would have answered.
+/// How long a replaced connection stays open for pending replies. This allows several TCP
+/// retransmissions, so a working server has enough time to reply despite packet loss.
 const LINGER: Duration = Duration::from_secs(5);
 
 /// Whether `link` answers a harmless command within `limit`.
@@ -31,9 +30,9 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
 /// connections stay open. The permit is returned when the wait ends.
 pub(crate) fn close_when_answered(link: Arc<Link>, spare: Arc<()>) {
     link.retire();
-    // Wait for the remaining replies only if a command still uses the connection, or if an attempt
-    // on it got no reply, so that a cleanup may have to send a release on it. Otherwise dropping
-    // `link` closes the connection immediately.
+    // Drain the connection only if it is still needed, either by a command in flight or to send the
+    // release for an unanswered acquire attempt. If it is not needed, dropping `link` closes it
+    // immediately.
     if Arc::strong_count(&link) > 1 || link.order.receiver_count() > 0 {
         detach(async move {
             // Send one more command. Replies arrive in order, so its reply proves that all earlier

@@ -1,9 +1,10 @@
 //! One connection that many tasks share. A dedicated task, the *driver*, writes their commands in
 //! order and in batches, and passes each reply to the task that waits for it.
 //!
-//! The `redis` crate has the same kind of connection, but hides the replies to cancelled commands and
-//! whether the connection is closed. The store needs both to tell a slow server from a failover. This
-//! connection also bounds the size of replies, and saves about a quarter of a request's instructions.
+//! The `redis` crate also has a multiplexed connection, but it exposes neither replies to cancelled
+//! commands nor whether the socket is closed. The store needs both to tell a slow server from a
+//! failover. This implementation also limits reply sizes, and cuts CPU instructions per request by
+//! about a quarter.
 
 #[cfg(test)]
 mod tests;
@@ -46,9 +47,9 @@ const MAX_PENDING: usize = 1 << 18;
 /// then yields once before it writes, so that it can send several commands in one system call.
 const BUSY: usize = 4;
 
-/// The duration of the timer that `keep_ticking` keeps running. This timer must expire before any
-/// command's timer. A command's first timer is set to half of its timeout, which is 250 ms with the
-/// default timeout of 500 ms.
+/// The duration of the dummy timer in `keep_ticking`, which must expire before any command's timer
+/// to be effective. A command's earliest timer fires at half the command timeout, or 250 ms by
+/// default.
 const TICK: Duration = Duration::from_millis(200);
 
 const RUNTIME_ENDED: &str = "the runtime of the connection has ended";
@@ -205,8 +206,8 @@ struct Driver<S> {
     waiting: VecDeque<PendingReply>,
     read: BytesMut,
     parser: Parser,
-    /// The text of the last reply, if that was an error. A server that refuses a connection sends
-    /// its reason and then closes, so this text is added to the error for the closed connection.
+    /// The text of the last reply, if it was an error. A server that rejects a connection sends the
+    /// reason just before disconnecting, so the driver appends this text to the disconnect error.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
     /// The waker of the driver task. While it is set, a caller of `send` may write to the socket
@@ -215,8 +216,8 @@ struct Driver<S> {
     waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
-    /// The error from a direct socket write by a caller, stored for the driver task to report.
-    /// Nothing is written after a failed write, because TLS would send some bytes twice.
+    /// The error from a caller's direct socket write, saved for the driver task to report. A failed
+    /// write is never retried, because a TLS stream would send some bytes twice.
     write_error: Option<io::Error>,
 }
 
@@ -244,17 +245,17 @@ impl<S> Drop for Driver<S> {
 
 /// Hides the stream type of a `Driver`, so that `Pipe` can write through it without being generic.
 trait Writer: Send {
-    /// Writes the queued commands from the caller's task if no reply is outstanding, which saves
-    /// waking the connection's task. Returns `None` if the caller has to wake that task instead, so
-    /// that it batches commands under load or reports a write error.
+    /// If no reply is pending, writes the queued commands directly from the caller's task, which
+    /// avoids waking the driver. Returns `None` if the connection is busy or the write failed. The
+    /// caller must then wake the driver to send the commands or report the error.
     fn write_if_idle(&mut self) -> Option<()>;
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Writer for Driver<S> {
     fn write_if_idle(&mut self) -> Option<()> {
         let waker = self.waker.take_if(|_| self.waiting.is_empty())?;
-        // Poll with the waker of the connection's task. If the socket accepts only a part of the
-        // bytes, that task is then woken to write the rest.
+        // Poll with the driver's waker, so that after a partial write the driver is woken to send
+        // the remaining bytes.
         if let Poll::Ready(error) = self.poll_write(&mut Context::from_waker(&waker)) {
             self.write_error = Some(error);
             return None;
@@ -366,10 +367,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         }
     }
 
-    /// Keeps a timer running that expires before the timer of any usual command. This is only an
-    /// optimisation: whenever a new timer is the earliest one, tokio wakes the thread that waits
-    /// for timers. On a quiet connection, each request's timer would otherwise be the earliest, and
-    /// would cost one system call for the wakeup and one more `epoll_wait`.
+    /// Keeps a short dummy timer running, purely as an optimisation. Whenever a new timer expires
+    /// before all existing ones, tokio has to wake its timer thread, at the cost of one system call
+    /// and an extra `epoll_wait`. On a quiet connection, every request's timeout would incur that
+    /// cost. The dummy timer avoids this by expiring first.
     fn keep_ticking(&mut self, cx: &mut Context<'_>) {
         if self.tick.as_ref().is_none_or(|tick| tick.is_elapsed()) {
             let mut tick = Box::pin(sleep(TICK));

@@ -1,5 +1,6 @@
-//! The connection of the `redis` crate, for settings that only `redis` can read: those of a pool,
-//! the certificates of a `Client`, and TLS features that the application enables on `redis`.
+//! A transport backed by the `redis` crate. Used when connecting requires settings that only that
+//! crate can access: a pool's configuration, a `Client`'s certificates, or TLS features enabled on
+//! `redis` itself.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -101,9 +102,8 @@ impl Multiplexed {
         let mut connection = self.0.clone();
         let mut sending = std::pin::pin!(connection.send_packed_commands(&commands, 0, commands.len()));
         let replies = match sending.as_mut().now_or_never() {
-            // An error at the first poll means that the connection was already closed while it was
-            // idle, so the commands were not sent. The `redis` crate gives no other indication of
-            // that.
+            // Failure on the first poll means that the connection was already closed and nothing
+            // was sent. The `redis` crate offers no other way to detect unsent commands.
             Some(replies) => replies.map_err(|error| store_error(&error).never_sent())?,
             None => sending.await.map_err(|error| store_error(&error))?,
         };

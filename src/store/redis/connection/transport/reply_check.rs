@@ -20,10 +20,10 @@ pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         Value::ServerError(error) => return Err(classify::store_error(&error.clone().into())),
         Value::Array(replies) if request.is_pair() && !request.is_script(call) => {
             match replies.first().and_then(refusal) {
-                // A server that is out of memory refuses `SET NX` even if the key exists and
-                // nothing would be written. Report the error only if the `GET` that follows found
-                // no key. Otherwise replace it with nil, the usual reply of `SET NX` for a held
-                // lock.
+                // A server that is out of memory rejects `SET NX` even if the key exists and
+                // nothing would be written. If the accompanying `GET` found the key, the lock is
+                // simply held, so replace the error with nil, which `SET NX` normally returns in
+                // that case.
                 Some(error)
                     if error.kind() == StoreErrorKind::OutOfMemory && replies.get(1) != Some(&Value::Nil) =>
                 {
@@ -41,9 +41,9 @@ pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         Value::Int(answer) if *answer == i64::from(call.number) => *answer = 1,
         _ => return Err(unexpected("a reply")),
     }
-    // Reject a leading integer in the replies to a pair of plain commands. Callers would mistake
-    // the array for a script reply whose call number had been verified, although it may belong to
-    // another request.
+    // Callers treat any array that starts with an integer as a verified script reply. This request
+    // sent two plain commands, so a leading integer may belong to another request and must be
+    // rejected.
     if request.is_pair()
         && !request.is_script(call)
         && matches!(reply.as_sequence(), Some([Value::Int(_), ..]))

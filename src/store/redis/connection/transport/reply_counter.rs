@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReplyCount(Arc<AtomicU64>);
 
-/// A snapshot of how many requests a connection had answered at one moment. While that count stays
-/// the same, the connection is silent. The snapshot does not keep the connection open.
+/// A connection's reply count at one point in time, used to check later whether any more replies
+/// have arrived. The snapshot does not keep the connection open.
 #[derive(Debug)]
 pub(crate) struct ReplySnapshot {
     count: ReplyCount,

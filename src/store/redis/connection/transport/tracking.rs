@@ -12,9 +12,10 @@ use redis::{PushKind, Value};
 use crate::key::LockKey;
 use crate::store::{Change, ChangeSink};
 
-/// Forwards Redis's reports of changed keys from one connection to the watch. When the connection
-/// ends, this value is dropped and, if tracking was on, reports that every key may have changed,
-/// because Redis can no longer report changes of the keys that the connection has read.
+/// Forwards one connection's key invalidation messages to the watch.
+///
+/// Redis stops tracking keys when their connection closes, so later changes would be missed. If
+/// tracking was on, dropping this value therefore reports that every key may have changed.
 pub(crate) struct Tracking {
     changes: ChangeSink,
     is_on: AtomicBool,

@@ -1,10 +1,10 @@
 //! Routes commands in a Redis Cluster, where each key belongs to a slot, and each slot is owned by
 //! one master.
 //!
-//! The store asks one node for the owners of all slots, and each redirect corrects that map. While
-//! an owner does not answer or refuses commands, the store asks other nodes whether the slot has a
-//! new owner. A refusal, for example because a master is out of memory, counts as an outage of the
-//! store only if no other master grants locks.
+//! The store fetches the slot map from one node, and updates the map on each `MOVED` redirect.
+//! While a master is unresponsive or rejecting commands, the store polls other nodes to see whether
+//! the slot has a new owner. An error from one master, such as running out of memory, counts as a
+//! store outage only if no other master can grant locks.
 
 mod slot_map;
 
@@ -35,24 +35,25 @@ use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The base timeout for a slot map query. High-latency nodes get additional time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
-/// How long a query for the slot map that failed, or found the cluster down, counts as evidence of
-/// an outage. If a command starts within this time and fails, `classify_outage` reports an outage of the
-/// whole cluster, unless a node has reported a healthy cluster meanwhile.
+/// How long a slot map query remains evidence of an outage after it fails or finds the cluster
+/// down. `classify_outage` attributes the failure of any command started within this window to a
+/// cluster-wide outage, unless a node has since reported the cluster as healthy.
 const OUTAGE_WINDOW: Duration = Duration::from_secs(2);
 /// How many redirects one command follows immediately. Any more redirects indicate that the nodes
 /// disagree about the slot's owner, so the command pauses before each subsequent retry.
 const REDIRECTS: u32 = 2;
 
-/// The latest slot map, shared by all routers of a store: requests, renewals and the watch each
-/// have their own router. A renewal thus finds the master of its key without asking for the map
-/// itself, which could fail if the nodes accept no more connections.
+/// The latest slot map, shared by the store's separate routers for requests, renewals and the
+/// watch. Sharing lets a renewal find the right master without fetching the map, which could fail
+/// if the nodes have reached their connection limit.
 pub(crate) type SharedSlotMap = Arc<Mutex<Option<Arc<Vec<Shard>>>>>;
 
 pub(crate) struct Cluster {
     /// The connectors for the nodes that the URL lists.
     entries: Vec<Connector>,
-    /// The nodes in the URL, used only to ask for the slot map. Their connections are closed once a
-    /// map has arrived, so that the next query resolves their names again and finds replaced nodes.
+    /// The seed nodes from the URL, used only to fetch the slot map. Their connections are closed
+    /// after each successful fetch, so that the next fetch repeats the DNS lookup and picks up any
+    /// new addresses.
     by_name: Vec<Arc<Node>>,
     shared_slot_map: SharedSlotMap,
     state: Mutex<State>,
@@ -65,8 +66,8 @@ pub(crate) struct Cluster {
 
 struct State {
     slots: Slots,
-    /// The slot map that was last applied to `slots`. It is compared with the shared one to notice
-    /// that another part of the store has received a newer map.
+    /// The slot map last applied to `slots`. If `shared_slot_map` differs, another of the store's
+    /// routers has fetched a newer map.
     answer: Option<Arc<Vec<Shard>>>,
     ask_at: Moment,
     /// When a node last reported that the cluster is healthy.
@@ -119,8 +120,8 @@ impl Cluster {
         )
     }
 
-    /// Whether the server in the URL answered that it is not a cluster node. It never was one, or a
-    /// standalone server replaced it.
+    /// Whether the server in the URL reported that cluster support is disabled. Either the URL
+    /// never pointed to a cluster, or the cluster was replaced by a standalone server.
     pub(crate) fn is_standalone(&self) -> bool {
         self.is_standalone.load(Ordering::Relaxed)
     }
@@ -248,9 +249,8 @@ impl Cluster {
         false
     }
 
-    /// Reopens closed connections, with [`Node::keep_open`], to each master that the store has been
-    /// connected to before. This process cannot hold a lock on a master that it has never
-    /// contacted, so it opens no connection to those.
+    /// Calls [`Node::keep_open`] for each master that the store has connected to before. Other
+    /// masters are skipped, because this process cannot hold any locks on them.
     pub(super) fn keep_open(&self) {
         let state = self.state();
         let masters = state.answer.as_deref().map(|shards| masters(shards)).unwrap_or_default();
@@ -261,13 +261,13 @@ impl Cluster {
         masters.iter().filter(|node| node.connector().server().has_connected()).for_each(Node::keep_open);
     }
 
-    /// Closes the connections to nodes to which no command was routed since the last call.
+    /// Disconnects from nodes that have not been used since the previous call.
     pub(crate) fn close_idle(&self) {
         self.state.lock().slots.nodes.iter().for_each(|node| node.close_if_idle());
     }
 
-    /// Returns one key for each master, so that the caller can send a command to every master.
-    /// `make` generates the candidates.
+    /// Returns one key owned by each master, so that the caller can route a command to every
+    /// master. `make` generates random keys to choose from.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<LockKey> {
         self.state().slots.key_of_each_master(make).into_iter().map(|(_, key)| key).collect()
     }

@@ -32,8 +32,8 @@ impl Cluster {
         self.ask(nodes, limit).await
     }
 
-    /// Locks the state, and first updates it if another part of the store has received a newer slot
-    /// map.
+    /// Locks and returns the state, after applying any newer slot map that another of the store's
+    /// routers has fetched.
     pub(super) fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let last = self.shared_slot_map.lock().clone();
@@ -48,11 +48,11 @@ impl Cluster {
 
     pub(super) fn moved(self: &Arc<Self>, slot: usize, owner: Arc<Node>) {
         self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
-        // If the last slot map did not list the new owner as a master, it may be a promoted replica
-        // that lacks some locks. `promoted` then delays work under newly acquired locks, so that
-        // earlier holders can notice their loss. The redirected command is sent immediately, before
-        // a new map could confirm the failover. A master that was merely added to the cluster
-        // therefore causes this delay too, once.
+        // If the last slot map did not list the new owner as a master, assume that it is a promoted
+        // replica, which may be missing locks. `promoted` delays work under new locks, so that
+        // holders of the missing locks can stop first. The redirected command is resent
+        // immediately, so there is no time to confirm the failover with a fresh map. As a result,
+        // adding a master to the cluster can also trigger this delay once.
         let last = self.shared_slot_map.lock().clone();
         if last
             .zip(owner.connector().address())
@@ -111,8 +111,9 @@ impl Cluster {
 
     /// Queries the nodes in turn until one returns a slot map, and stores that map.
     async fn ask(&self, nodes: Vec<Arc<Node>>, limit: Duration) -> Result<(), StoreError> {
-        // Alternate between the known nodes and the names in the URL. If all nodes were replaced,
-        // the known addresses may not answer, and only the names lead to the new nodes.
+        // Alternate between the known node addresses and the host names in the URL. If every node
+        // has been replaced, the known addresses may be dead, and only DNS can locate the new
+        // nodes.
         let mut entries = self.by_name.clone();
         let limit = nodes.iter().chain(&entries).map(|node| node.patience(limit)).max().unwrap_or(limit);
         fastrand::shuffle(&mut entries);
