@@ -26,21 +26,23 @@ enum Source {
 }
 
 impl Clock {
-    /// The system's monotonic clock, the default. On Linux it includes suspended time (`CLOCK_BOOTTIME`). On other
-    /// systems it is the clock of [`std::time::Instant`], which may not.
+    /// The system's monotonic clock, which is the default. On Linux, this is `CLOCK_BOOTTIME`,
+    /// which keeps counting while the machine is suspended. Other platforms use
+    /// [`std::time::Instant`], which may stop during a suspend.
     pub fn system() -> Self {
         Self(Source::System)
     }
 
-    /// Tokio's clock, for tests that pause and advance time. A [`Schedule`](crate::Schedule) then follows
-    /// that time too. Do not use it in production: it stops while the machine is suspended.
+    /// Tokio's clock, for tests that pause and advance time. A [`Schedule`](crate::Schedule) also
+    /// follows the simulated time. Do not use this clock in production, because it stops while the
+    /// machine is suspended.
     pub fn tokio() -> Self {
         Self(Source::Tokio { origin: tokio::time::Instant::now(), date: None })
     }
 
-    /// Like [`tokio`](Self::tokio), but schedules take `now` as the current date and time. A test
-    /// of a job then does not depend on the hour at which it runs. Give clones of one clock to all
-    /// lockers of the test, so that they agree on the time.
+    /// Like [`tokio`](Self::tokio), but the date and time seen by schedules start at `now`. This
+    /// makes job tests independent of the real time of day. Give every locker in the test a clone
+    /// of the same clock, so that they agree on the time.
     pub fn tokio_at(now: std::time::SystemTime) -> Self {
         Self(Source::Tokio { origin: tokio::time::Instant::now(), date: Some(now) })
     }
@@ -53,7 +55,8 @@ impl Clock {
         }
     }
 
-    /// The date and time, for schedules. With tokio's clock, it advances as that clock does.
+    /// Returns the date and time that schedules use. With a tokio clock, the result follows tokio's
+    /// simulated time.
     pub(crate) fn wall_time(&self) -> WallTime {
         // Tokio's clock has no date, so add its elapsed time to one reading of the wall clock. The
         // whole process shares that reading, so that all lockers of a test agree on the time.
@@ -64,7 +67,8 @@ impl Clock {
             Source::Tokio { date: None, .. } => *ORIGIN,
         };
         let now = tokio::time::Instant::now().into_std();
-        // A paused clock can be earlier than that reading, so the difference can have either sign.
+        // A paused tokio clock can be behind `instant`, so handle both positive and negative
+        // offsets.
         wall + now.saturating_duration_since(instant) - instant.saturating_duration_since(now)
     }
 
@@ -81,8 +85,8 @@ fn uptime() -> Duration {
     Duration::new(now.tv_sec.cast_unsigned(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
-/// The time since the first call in this process, plus one day. The extra day keeps every reading
-/// well after [`Moment::ORIGIN`], which other code uses as a time long ago.
+/// The time since the first call in this process, plus one day. The extra day lets other code treat
+/// [`Moment::ORIGIN`] as the distant past, even just after startup.
 #[cfg(any(not(target_os = "linux"), tower_lock_portable_clock))]
 fn uptime() -> Duration {
     static FIRST_READING: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -106,8 +110,8 @@ pub(crate) fn from_1970(elapsed: Duration) -> Option<WallTime> {
     std::time::UNIX_EPOCH.checked_add(elapsed)
 }
 
-/// Whole milliseconds since 1970. Jobs store their ticks in this form, so it is limited to 15 digits,
-/// which is beyond the year 9999.
+/// Returns whole milliseconds since the Unix epoch. The result is capped at 15 digits so that it
+/// fits in a job's stored record. The cap is well beyond the year 9999.
 pub(crate) fn unix_millis(time: WallTime) -> u64 {
     const MOST: u64 = 999_999_999_999_999;
     u64::try_from(since_1970(time).as_millis()).map_or(MOST, |millis| millis.min(MOST))
@@ -118,7 +122,8 @@ pub(crate) fn from_unix_millis(millis: u64) -> WallTime {
     from_1970(Duration::from_millis(millis)).unwrap_or(std::time::UNIX_EPOCH)
 }
 
-/// Microseconds since 1970 by the wall clock, for numbers that should also increase across restarts of the process.
+/// Returns wall-clock microseconds since the Unix epoch. Used for numbers that should keep
+/// increasing across process restarts.
 pub(crate) fn unix_micros() -> u64 {
     u64::try_from(since_1970(wall_time()).as_micros()).unwrap_or(u64::MAX)
 }
@@ -131,7 +136,7 @@ pub(crate) struct OptionalMoment(Option<NonZeroU64>);
 impl OptionalMoment {
     pub(crate) const NONE: Self = Self(None);
 
-    /// [`Moment::ORIGIN`] is stored as the nanosecond after it.
+    /// Wraps `moment`. Zero is reserved for `NONE`, so [`Moment::ORIGIN`] is rounded up by 1 ns.
     pub(crate) fn of(moment: Moment) -> Self {
         Self(NonZeroU64::new(moment.0.max(1)))
     }
@@ -147,7 +152,7 @@ impl OptionalMoment {
 pub(crate) struct Moment(pub(crate) u64);
 
 impl Moment {
-    /// The start of the clock. No reading is earlier, so as a deadline it has always passed.
+    /// The earliest possible reading. A deadline set to this value has always expired.
     pub(crate) const ORIGIN: Self = Self(0);
     /// A time that is never reached. Used instead of `None` where an `Option` would make the state
     /// of each held lock larger.

@@ -1,8 +1,8 @@
 //! Isolates this crate from the application's log subscriber, which may block or panic.
 //!
-//! The thread that renews locks never calls the subscriber, because a blocked log would let its
-//! locks expire. That thread queues its lines for a writer thread, which exists only while there
-//! are lines to write.
+//! The lock renewal thread never calls the subscriber, because locks would expire if the call
+//! blocked. Its log lines are instead queued for a separate writer thread, which exists only while
+//! there are lines to write.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// The maximum number of lines that may wait for the writer thread. Additional lines are dropped,
-/// so that a blocked log costs at most some tens of MB.
+/// The maximum number of lines queued for the writer thread. Additional lines are dropped, which
+/// limits memory use to tens of megabytes if the subscriber blocks.
 const MAX_WAITING: usize = 100_000;
-/// How long the writer waits for more lines before it ends. A burst then needs only one thread.
+/// How long the writer thread waits for more lines before exiting. This avoids spawning a new
+/// thread for each line in a burst.
 const LINGER: Duration = Duration::from_millis(5);
 
 struct Lines {
@@ -28,7 +29,7 @@ thread_local! {
     static MUST_NOT_BLOCK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes [`write()`] queue the lines of the calling thread from now on, instead of writing them.
+/// Makes all later [`write()`] calls on this thread queue their lines for the writer thread.
 pub(crate) fn never_block_this_thread() {
     MUST_NOT_BLOCK.set(true);
 }

@@ -14,8 +14,8 @@ use crate::error::LostReason;
 use crate::lock::HeldLock;
 use crate::telemetry::Event;
 
-/// A cache fill is logged as slow once it exceeds both `max_wait` and this duration, which equals
-/// the default `max_wait`.
+/// A cache fill is logged as slow after this duration or `max_wait`, whichever is longer. The value
+/// matches the default `max_wait`.
 const SLOW: Duration = Duration::from_secs(1);
 
 /// A drop guard that logs if the cache fill panics or is cancelled before it returns.
@@ -35,8 +35,8 @@ fn log(held: &HeldLock, event: Event) {
     held.hold().context().metrics.log().of_key(event, held.key());
 }
 
-/// Runs `fill`, and logs if it is slow, fails or is dropped, because other callers are waiting for
-/// its value.
+/// Runs `fill`, and logs a warning if it is slow, fails or is cancelled. Each of these delays the
+/// other callers that are waiting for the value.
 pub(super) async fn reported<T, E>(
     held: &HeldLock,
     fill: impl Future<Output = Result<T, E>>,
@@ -51,13 +51,13 @@ pub(super) async fn reported<T, E>(
         }
     };
     running.0.take();
-    // The error is logged, because only the caller that started the fill gets it, and that caller
-    // may be gone.
+    // Log the failure here. The error is returned only to the caller that started the fill, and
+    // that caller may have been cancelled.
     result.inspect_err(|_| log(held, Event::FillFailed))
 }
 
-/// Spawns the function that fills the cache as a task, for up to `limit`. The task keeps the lock
-/// held, even if its caller is dropped.
+/// Runs `fill` in a spawned task, with `limit` as its timeout. The task keeps running and holding
+/// the lock even if the calling future is dropped.
 pub(super) async fn to_end<T, E, F>(
     held: HeldLock,
     limit: Duration,
@@ -68,8 +68,8 @@ where
     T: Send + 'static,
     E: Send + 'static,
 {
-    // The task gets its own reference to the lock, which keeps it held if the caller is dropped.
-    // This cannot fail, because the caller still has the guard.
+    // Give the task shared ownership of the lock, so that dropping the caller does not release it.
+    // `share` cannot fail here, because the caller still holds the guard.
     let share = held.hold().share().ok_or(LostReason::Expired)?;
     let fill = fill(held);
     let task = async move {
@@ -80,8 +80,8 @@ where
     match Handle::current().spawn(task.in_current_span()).await.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
-        // The task was cancelled, which happens only when the runtime shuts down. The caller gets
-        // the same error as for work that a drain has stopped.
+        // The task was cancelled, which happens only when the runtime shuts down. Report this as
+        // `Drained`, like other work that is stopped by a shutdown.
         Err(Err(_)) => Err(LostReason::Drained),
     }
 }

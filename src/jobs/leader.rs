@@ -21,14 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a store error. During an outage, acquisitions fail immediately, so a loop
 /// without a pause would spin.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// If a leader's work continues for this long after shutdown begins, that is logged: the work
-/// probably never checks for the shutdown.
+/// A warning is logged if the leader's work is still running this long after shutdown begins,
+/// because such work probably never checks for shutdown.
 const SLOW_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Leader election: runs `work` on one instance at a time. Call it on every instance: the
-    /// others stand by, even while the store is down, and one of them takes over when the leader
-    /// ends.
+    /// Leader election: runs `work` on one instance at a time. Call this method on every instance.
+    /// One becomes the leader, and the rest wait as standbys, even through store outages. When the
+    /// leader stops, a standby takes over.
     ///
     /// ```
     /// use std::time::Duration;
@@ -57,25 +57,26 @@ impl Locker {
     ///
     /// | event | effect |
     /// |---|---|
-    /// | the lock is lost | `work` is dropped, and called again when this instance leads again |
+    /// | the lock is lost | `work` is dropped, and restarted if this instance is re-elected |
     /// | `work` returns, even with an error | the lock is released; the result is `Some(output)` |
-    /// | `work` panics | the lock is released; the panic continues in the caller |
-    /// | [`drain`](Self::drain) or `shutdown` on the leader | [`Leadership`] reports it; `work` must return |
-    /// | `work` has not returned when `drain` times out | it is dropped; the result is `None` |
-    /// | `drain`, `shutdown` or the signal of [`serve_until`](Self::serve_until) on a standby | the result is `None` |
+    /// | `work` panics | the lock is released; the panic propagates to the caller |
+    /// | [`drain`](Self::drain) or `shutdown` is called on the leader | [`Leadership`] notifies `work`, which must then return |
+    /// | `work` has not returned when `drain` times out | `work` is dropped; the result is `None` |
+    /// | a standby is drained or shut down, or its [`serve_until`](Self::serve_until) receives the shutdown signal | the result is `None` |
     ///
-    /// Once `work` returns or panics, this instance leaves the election until you call this again.
-    /// If `work` returns after the lock was lost, its output is dropped, and the instance stands by
-    /// as after any loss.
+    /// Once `work` returns or panics, this instance leaves the election until you call this method
+    /// again. However, if the lock was already lost when `work` returned, the output is discarded
+    /// and the instance becomes a standby again.
     ///
     /// If the leader is killed, its lock expires after the TTL. The settings `max_wait`, `max_hold`
-    /// and `on_lost` do not apply. Use one [name](Self::with_name) for each key: the gauge
-    /// `tower_lock_leader` and its alert distinguish names, not keys.
+    /// and `on_lost` do not apply. Give each election key its own locker [name](Self::with_name),
+    /// because the `tower_lock_leader` gauge and its alert are labelled by name, not by key.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time: `work` is dropped and the lock is released. Tasks that `work`
-    /// has spawned continue, as they do after a loss; keep them in a `JoinSet` to stop them too.
+    /// Can be dropped at any time: `work` is dropped and the lock is released. Tasks spawned by
+    /// `work` keep running, as they also do when the lock is lost. To stop them together with
+    /// `work`, keep them in a `JoinSet`.
     #[doc(alias = "leader election")]
     pub async fn run_as_leader<F: Future>(
         &self,
@@ -103,9 +104,9 @@ impl Locker {
             };
             if let Ok(output) = ended {
                 if !self.context.engine.shutdown.begun.is_cancelled() {
-                    // The work may have returned because it noticed the loss of the lock itself,
-                    // for example as an error of `fencing_token`. Treat that as any other loss:
-                    // drop the output, and wait to become the leader again.
+                    // The work may have returned only because it noticed that the lock was lost,
+                    // for example when `fencing_token` failed. Handle this like any other lost
+                    // lock: discard the output and rejoin the election.
                     if held.lost_reason().is_some() {
                         continue;
                     }
@@ -119,9 +120,9 @@ impl Locker {
         }
     }
 
-    /// Whether this instance is the leader: a call of [`run_as_leader`](Self::run_as_leader) on
-    /// this locker or a clone is running its work for `key`, and the lock is held. This sends no
-    /// command.
+    /// Returns whether this instance is the leader for `key`, without contacting the store. This is
+    /// true while [`run_as_leader`](Self::run_as_leader), called on this locker or a clone, holds
+    /// the lock and is running its work.
     ///
     /// Use this for status reporting, such as a health endpoint. Leadership can change at any
     /// moment, so only work inside `run_as_leader` is protected by the lock.
@@ -130,15 +131,15 @@ impl Locker {
     }
 
     fn lock_of_leader(&self, key: &LockKey) -> Option<HeldLock> {
-        // The list is copied first. Checking a lock can report its loss, which runs application
-        // code, and that must not happen while the list is borrowed.
+        // Clone the list to end the borrow before checking the locks. A check that finds a lock
+        // lost can run application code, which must not happen while the list is borrowed.
         let leaders = self.context.engine.leaders.borrow().clone();
         leaders.iter().filter_map(Weak::upgrade).map(HeldLock::new).find(|held| self.holds(held, key))
     }
 
     /// Waits until [`is_leader`](Self::is_leader) differs from `was_leader`, and returns the new
-    /// state. A change between two calls is therefore detected, unless it has already been
-    /// reversed.
+    /// state. Pass in the previous result to also detect a change that happened between two calls.
+    /// If leadership changed and then changed back between calls, neither change is reported.
     ///
     /// ```
     /// # use tower_redis_lock::{LockKey, Locker};
@@ -172,8 +173,8 @@ impl Locker {
         }
     }
 
-    /// Returns a copy of this locker for a leader. It has no `max_hold`, because a leader keeps its
-    /// lock forever, and it reports the metrics of leaders.
+    /// Returns a copy of this locker configured for leader election. The copy reports leader
+    /// metrics and has no `max_hold`, because a leader holds its lock indefinitely.
     fn candidate(&self) -> Self {
         let mut context = LockContext::clone(&self.context);
         // Removing `max_hold` cannot make valid settings invalid, so the fallback is never used.
@@ -204,7 +205,8 @@ impl Locker {
     }
 }
 
-/// Keeps a lock in the engine's list of leaders, which `is_leader` reads, until this is dropped.
+/// A guard that keeps a lock registered in the engine's leader list, where `is_leader` looks for
+/// it.
 struct Term(Arc<Hold>);
 
 impl Term {
@@ -222,15 +224,16 @@ impl Drop for Term {
     }
 }
 
-/// Passed to the work of [`Locker::run_as_leader`]. Provides the leader's lock, and reports a
-/// shutdown.
+/// The argument that [`Locker::run_as_leader`] passes to its `work` closure. Gives access to the
+/// leader's lock and the shutdown state.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     held: HeldLock,
 }
 
 impl Leadership {
-    /// The leader's lock, for example for its [fencing token](HeldLock::fencing_token).
+    /// Returns the leader's lock, which you can use to get a [fencing
+    /// token](HeldLock::fencing_token).
     pub fn held(&self) -> &HeldLock {
         &self.held
     }
@@ -240,8 +243,8 @@ impl Leadership {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }
 
-    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or immediately if it was
-    /// called before.
+    /// Waits until [`Locker::drain`] or [`Locker::shutdown`] is called. Returns immediately if
+    /// either has already been called.
     ///
     /// # Cancel safety
     ///

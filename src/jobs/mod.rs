@@ -1,19 +1,19 @@
 //! Work outside of requests: scheduled jobs, leader election, and protection from cache stampedes.
 //! The glossary is in `lock/mod.rs`.
 //!
-//! All of them hold ordinary locks, so renewal, loss and cleanup are the same as for a request.
-//! They differ in how they wait. They only need some instance to do the work, so they do not queue
-//! behind each other:
+//! These features use ordinary locks, so renewal, loss and cleanup work as they do for requests.
+//! Only waiting is different. The work needs to run on just one instance, so the other instances do
+//! not queue for a turn:
 //!
 //! | | if the lock is held |
 //! |---|---|
 //! | [`run_once`] | the job is skipped |
 //! | [`scheduled`] | the instance waits until the lock is free, and reads the job's record. It queues only if a request or a manual run holds the key |
 //! | [`leader`] | the instance waits until the lock is free, and tries again |
-//! | [`single_flight`] | the same, but it first looks the value up |
+//! | [`single_flight`] | the caller waits until the lock is free, and checks the cache before trying again |
 //!
-//! All waiting instances therefore wake up together, and `max_waiters` does not apply. Leader
-//! election records no wait or hold times, because both can last for days.
+//! Because there is no queue, all waiting instances wake up together and `max_waiters` does not
+//! apply. Leader election records no wait or hold times, because both can last for days.
 
 // Rustdoc lists the methods of `Locker` in the order in which these modules are declared.
 mod scheduled;

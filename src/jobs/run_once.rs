@@ -1,4 +1,4 @@
-//! A job that runs on one instance for each period: [`Locker::run_once`].
+//! Runs a job once per period across all instances: [`Locker::run_once`].
 
 use std::future::Future;
 use std::time::Duration;
@@ -12,11 +12,13 @@ use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 impl Locker {
     /// Runs `work` unless another instance is running it or ran it less than `at_least` ago. Call
-    /// it on every instance. For a periodic job, prefer [`run_on_schedule`](Self::run_on_schedule).
+    /// this method on every instance. For a periodic job, prefer
+    /// [`run_on_schedule`](Self::run_on_schedule).
     ///
-    /// **Use a key that nothing else locks.** If a request holds the lock, the job is skipped too,
-    /// and the result is `None`. A job that must not run concurrently with the requests for an
-    /// order locks the order in `work`, with [`with_lock`](Self::with_lock).
+    /// **Use a key that nothing else locks.** The job is skipped, with the result `None`, whenever
+    /// the key is locked, even by an unrelated request. If the job must not overlap with requests
+    /// for some resource, lock that resource separately inside `work`, using
+    /// [`with_lock`](Self::with_lock).
     ///
     /// ```
     /// use std::time::Duration;
@@ -38,34 +40,38 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// If `work` returns an error, panics or is dropped, the lock is released immediately. An error
-    /// is logged, without its text. If the process is killed, the lock expires after its TTL. Then
-    /// the next call on any instance runs the job. After a success, the lock stays held until
-    /// `at_least` has passed since it was acquired, see [`HeldLock::hold_at_least`]. An error
-    /// inside `Ok`, such as the `Ok(Err(_))` from `timeout(limit, job())`, counts as a success.
+    /// If `work` returns an error, panics or is dropped, the lock is released immediately. If the
+    /// process is killed, the lock expires after its TTL. In all these cases, the next call on any
+    /// instance runs the job again. When `work` returns an error, the failure is logged but the
+    /// error message is not.
+    ///
+    /// After a success, the lock stays held for `at_least`, measured from when it was acquired. See
+    /// [`HeldLock::hold_at_least`]. An error nested inside `Ok`, such as the `Ok(Err(_))` from
+    /// `timeout(limit, job())`, counts as a success.
     ///
     /// # How long is `at_least`?
     ///
-    /// Choose a duration longer than the job takes. Otherwise every instance can run the job, one
-    /// after the other, and an error is logged.
+    /// Choose a duration longer than the job takes. If the job outlasts `at_least`, an error is
+    /// logged and the lock is released as soon as the job ends, so another instance can repeat it.
     ///
-    /// For a job that another scheduler starts on all instances at the same time, use half the period: 12 hours for
-    /// a nightly job. Clocks may then differ by up to 12 hours. With the whole period, the lock could expire just
-    /// after the next run was skipped.
+    /// If an external scheduler starts the job on all instances at the same time, use half the
+    /// period: 12 hours for a nightly job. This tolerates up to 12 hours of clock skew. With a full
+    /// period, the lock could still be held when the next run is due, and that run would be
+    /// skipped.
     ///
     /// If the instances start the job at different times, make the scheduled time a part of the
     /// key, such as `["invoices", "2026-12"]`, and set `at_least` to more than the period. Runs
     /// with different keys can overlap.
     ///
     /// The job can run again if Redis loses its data, or if this instance cannot reach Redis
-    /// between the end of the work and the lock's expiry. If a duplicate run is costly, also record
-    /// in the database that the job has run.
+    /// between the end of the work and the lock's expiry. If duplicate runs are costly, record each
+    /// completed run in your database, and check for that record before doing the work.
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), but a lock that is held is not an error. If the store
-    /// cannot be used, this retries for up to `max_wait`. [`AcquireError::Lost`] if the lock was
-    /// lost and `work` was stopped.
+    /// Same as [`acquire`](Self::acquire), except that finding the lock held is not an error. If
+    /// the store is unavailable, the call retries for up to `max_wait`. Returns
+    /// [`AcquireError::Lost`] if `work` was stopped because the lock was lost.
     ///
     /// # Cancel safety
     ///

@@ -10,12 +10,12 @@ use crate::store::ConfigError;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
-/// The longest period of a schedule. It allows a yearly job, and stays below the 400 days for which
-/// Redis can be told to remember a run.
+/// The maximum period of a schedule. Long enough for a yearly job, but below the 400-day limit on
+/// the TTL of a job's stored record.
 const LONGEST_PERIOD: Duration = DAY.saturating_mul(366);
 const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
-/// The shortest time that `start_within` allows. A timer is always a little late, so with less time
-/// even a punctual run would count as missed.
+/// The minimum value of `start_within`. Timers always fire slightly late, so with a smaller value
+/// even on-time runs would count as missed.
 const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
 pub(super) const DEFAULT_MAX_TRIES: u32 = 10;
 /// The maximum number of ticks that one search iterates over. After a long pause, a schedule with a
@@ -24,8 +24,8 @@ const MAX_STEPS: usize = 10_000;
 
 type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 
-/// The times at which a job of [`Locker::run_on_schedule`](crate::Locker::run_on_schedule) is due. Each
-/// such time is called a *tick*.
+/// The times at which [`Locker::run_on_schedule`](crate::Locker::run_on_schedule) runs a job. Each
+/// of these times is called a *tick*.
 ///
 /// ```
 /// use std::time::Duration;
@@ -43,8 +43,8 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 #[doc(alias = "cron")]
 pub struct Schedule {
     next_after: Arc<NextAfter>,
-    /// Whether the schedule was made by [`Schedule::every`]. Its function is our own, and needs
-    /// none of the precautions for a user's cron function.
+    /// Whether the schedule was created by [`Schedule::every`]. If so, `next_after` is built in,
+    /// and does not need the workarounds for user-supplied cron functions.
     is_periodic: bool,
     offset: Duration,
     pub(super) start_within: Duration,
@@ -66,23 +66,23 @@ pub(super) enum NoTick {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tick {
     pub(super) due: WallTime,
-    /// For how long after `due` a run may start.
+    /// The start window: how long after `due` a run may still start.
     pub(super) window: Duration,
     /// The time from `due` to the next tick, if the schedule returns one.
     pub(super) period: Option<Duration>,
 }
 
 impl Tick {
-    /// How much time is left at `now` to start a run of this tick. If the tick is not due yet, this
-    /// is all of `window`.
+    /// Returns how much of the start window remains at `now`. If the tick is not due yet, the whole
+    /// window remains.
     pub(super) fn time_left(&self, now: WallTime) -> Duration {
         self.window.saturating_sub(now.duration_since(self.due).unwrap_or_default())
     }
 }
 
 impl Schedule {
-    /// A tick at each multiple of `period`, counted from the Unix epoch. For example, an hourly job
-    /// is due on the hour, and a daily job at midnight UTC.
+    /// Creates a schedule that ticks at every multiple of `period` since the Unix epoch. For
+    /// example, an hourly job is due on the hour, and a daily job at midnight UTC.
     ///
     /// # Errors
     ///
@@ -108,10 +108,11 @@ impl Schedule {
     /// `None` if there are no more ticks. Use it for cron expressions and time zones, as in the
     /// [guide](crate::guide::jobs#cron-and-time-zones).
     ///
-    /// The function is called often, including with times in the past. The function must return the
-    /// same ticks on all instances, regardless of the time passed in: `|time| Some(time + HOUR)`
-    /// does not, and is logged as an error. An error is also logged if the function reads the clock
-    /// instead of its argument, panics, or returns no later time.
+    /// The function is called often, sometimes with times in the past. It must describe a fixed
+    /// sequence of ticks that is the same on all instances. For example, `|time| Some(time + HOUR)`
+    /// is logged as an error, because its ticks shift with the argument. An error is also logged if
+    /// the function uses the current time instead of its argument, panics, or returns a time that
+    /// is not after its argument.
     pub fn from_fn(next_after: impl Fn(WallTime) -> Option<WallTime> + Send + Sync + 'static) -> Self {
         Self {
             next_after: Arc::new(next_after),
@@ -130,19 +131,18 @@ impl Schedule {
         Self { offset, ..self }
     }
 
-    /// For how long after its tick a run may start, or be retried after a failure. Default: an
-    /// hour.
+    /// Sets how long after its tick a run may still start or be retried. Default: one hour.
     ///
-    /// This *window* always ends at the next tick at the latest. A value below 0.1 s counts as
-    /// 0.1 s. If the window is shorter than a second, a slow store can delay the start of a run
-    /// until 1 s after its tick.
+    /// This *window* never extends past the next tick. Values below 0.1 s are raised to 0.1 s. Even
+    /// if the window is shorter than a second, a run delayed by a slow store may start up to 1 s
+    /// late.
     ///
-    /// The locks of a run use half of the window as their TTL, if that is less than the configured
-    /// TTL, so that a run can be retried after its process is killed. With a value below a minute,
-    /// a long run therefore loses its lock sooner during an outage of the store.
+    /// A run's lock TTL is capped at half of the window, to leave time for a retry if the process
+    /// is killed. A window under a minute therefore shortens the default TTL, so a long run loses
+    /// its lock sooner during a store outage.
     ///
-    /// A killed run is repeated only if its locks expire within the window. The job does not
-    /// shorten the TTL below 3 s, so a window of a few seconds is often too short for that.
+    /// A killed run is retried only if its locks expire within the window. The job never reduces
+    /// the TTL below 3 s, so a window of a few seconds often leaves no time for a retry.
     #[must_use]
     pub fn start_within(self, start_within: Duration) -> Self {
         Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
@@ -150,34 +150,35 @@ impl Schedule {
 
     /// The maximum number of tries per tick, across all instances. Default: 10.
     ///
-    /// Every start counts, even if the run crashes or is stopped by a deployment. With 1, a run
-    /// that has sent half of its emails is not repeated. Zero is logged as an error, and counts
-    /// as 1.
+    /// Every try counts, even one that crashes or is stopped by a deployment. Set this to 1 if a
+    /// partial run must not be repeated, such as one that has sent half of its emails. Zero is
+    /// logged as an error and treated as 1.
     ///
-    /// The store counts the tries of only one tick. If an instance whose clock is ahead has begun
-    /// the next tick, the others assume that their own tick has had one try. A limit above 1 can
-    /// then be exceeded.
+    /// Clock skew can cause a limit above 1 to be exceeded, because the store keeps the try count
+    /// for only one tick. If an instance whose clock is ahead starts the next tick, the current
+    /// tick's count is lost, and the other instances assume that it was 1.
     ///
-    /// After a failure, the job pauses for a tenth of the [window](Self::start_within). If that
-    /// leaves no time for `max_tries` tries, the pause is shorter.
+    /// After a failure, the job pauses for a tenth of the [window](Self::start_within). If
+    /// `max_tries` is above 10, the pause is shortened to make room for the additional tries.
     #[must_use]
     pub fn max_tries(self, max_tries: u32) -> Self {
         Self { max_tries, ..self }
     }
 
-    /// Starts a run only while fewer than `max_concurrent` runs of the job's
-    /// [name](crate::Locker::with_name) are in progress in this process. Default: no limit.
+    /// Limits how many jobs with the same [name](crate::Locker::with_name) run concurrently in this
+    /// process. Default: no limit.
     ///
-    /// Use it if [many jobs](crate::guide::jobs#a-job-for-each-tenant) share a tick and a resource,
-    /// such as a connection pool. A waiting job holds no lock and uses none of its `max_tries`, so
-    /// another instance can run it.
+    /// Use this when [many jobs](crate::guide::jobs#a-job-for-each-tenant) are due at the same time
+    /// and share a resource, such as a connection pool. A waiting job holds no lock and uses none
+    /// of its `max_tries`, so another instance can run it.
     ///
-    /// A tick that is still waiting at the end of [`start_within`](Self::start_within) is missed,
-    /// and the log names this limit. The least recently tried jobs start first.
+    /// If a job is still waiting when [`start_within`](Self::start_within) runs out, it misses the
+    /// tick, and the log gives `max_concurrent` as the reason. The least recently tried jobs start
+    /// first.
     ///
-    /// Give all jobs that share a name the same limit, or the jobs with a higher limit start first.
-    /// Lockers share the count if they derive from one `Locker::new`. Zero is logged as an error,
-    /// and counts as 1.
+    /// Use the same limit for all jobs that share a name. Otherwise the jobs with a higher limit
+    /// start first. The limit applies across all lockers derived from the same `Locker::new` call.
+    /// Zero is logged as an error and treated as 1.
     #[must_use]
     pub fn max_concurrent(self, max_concurrent: u32) -> Self {
         Self { max_concurrent: Some(max_concurrent), ..self }
@@ -185,19 +186,21 @@ impl Schedule {
 
     /// Skips the ticks before `time`: they neither run nor count as missed. Default: none.
     ///
-    /// Without this option, a new job runs immediately if its last tick was less than
-    /// [`start_within`](Self::start_within) ago. Give all instances the same time, such as the time
-    /// when a tenant was last activated. With `SystemTime::now()`, a restart would drop a tick that
-    /// is due.
+    /// Without this option, a new job runs immediately if its most recent tick was less than
+    /// [`start_within`](Self::start_within) ago. Pass the same time on all instances, such as when
+    /// the tenant was last activated. Avoid `SystemTime::now()`: a restarted process would skip a
+    /// tick that is due but has not run yet.
     ///
-    /// A second call replaces the time. To [change the schedule](crate::guide::jobs#change-a-schedule)
-    /// of a tenant's job, pass the later of the two times, as in `activated_at.max(midnight)`.
+    /// Calling this method again overwrites the previous value. If you need both a tenant's
+    /// activation time and a cutoff for a [schedule change](crate::guide::jobs#change-a-schedule),
+    /// pass whichever is later, as in `activated_at.max(midnight)`.
     #[must_use]
     pub fn not_before(self, time: WallTime) -> Self {
         Self { not_before: Some(time), ..self }
     }
 
-    /// A process that starts `now` is responsible for the ticks after the returned time.
+    /// Returns the cutoff for late starts: at `now`, only ticks after the returned time can still
+    /// run.
     pub(super) fn earliest(&self, now: WallTime) -> WallTime {
         now.checked_sub(self.start_within).unwrap_or(now)
     }
@@ -207,9 +210,9 @@ impl Schedule {
         let out_of_range = NoTick::Broken("its offset or its ticks are out of range");
         let time = self.not_before.map_or(time, |first| time.max(just_before(first)));
         let time = time.checked_sub(self.offset).ok_or(out_of_range)?;
-        // Some cron functions copy the fraction of a second from their argument into their result,
-        // so each instance would get slightly different ticks. Therefore the function only gets
-        // whole seconds, or times that it has returned itself.
+        // Some cron functions copy their argument's fractional seconds into the result, which would
+        // give each instance slightly different ticks. To avoid that, pass the function only whole
+        // seconds or its own earlier results.
         let whole_second = from_1970(Duration::from_secs(since_1970(time).as_secs()));
         let mut tick = whole_second.filter(|_| !self.is_periodic).unwrap_or(time);
         for _ in 0..MAX_STEPS {
@@ -223,7 +226,8 @@ impl Schedule {
 
     /// Calls the user's schedule function for the first tick after `time`. The offset is not added.
     fn ask(&self, time: WallTime) -> Result<WallTime, NoTick> {
-        // Some cron functions return the given time if that is a tick, so a later time is tried too.
+        // Some cron functions return their argument unchanged if it falls exactly on a tick. In
+        // that case, retry with a slightly later time.
         for nudge in [Duration::ZERO, MILLISECOND, Duration::from_secs(1)] {
             let Some(asked) = time.checked_add(nudge) else { break };
             let answer = catch_unwind(AssertUnwindSafe(|| (self.next_after)(asked)));
@@ -239,9 +243,8 @@ impl Schedule {
         ))
     }
 
-    /// The tick that the job runs next. Only ticks after `handled` count. Returns the newest tick
-    /// that is due at `now`, if it became due less than `start_within` ago. If there is no such
-    /// tick, returns the first one in the future.
+    /// Returns the tick to run next, ignoring ticks up to and including `handled`. This is the most
+    /// recent due tick if it is less than `start_within` old, and otherwise the first future tick.
     pub(super) fn current(&self, handled: WallTime, now: WallTime) -> Result<Tick, NoTick> {
         let earliest = handled.max(self.earliest(now));
         // Search backwards in growing steps, because the start window can contain millions of
@@ -281,13 +284,14 @@ impl Schedule {
     /// Checks the user's schedule function for common mistakes, and describes the first one found.
     /// `tick` is what the function returned for `now`.
     pub(super) fn fault(&self, now: WallTime, tick: WallTime) -> Option<&'static str> {
-        // A function that reads the clock returns this tick whichever time it is given. When the
-        // tick is due, the function returns the next one, so the job would never run.
+        // Detect a function that uses the current time instead of its argument: asked for the tick
+        // after `tick`, it returns `tick` again. Such a function only ever returns future ticks, so
+        // the job would never run.
         if let Err(NoTick::Broken(reason)) = self.after(tick) {
             return Some(reason);
         }
-        // A function such as "now plus an hour" returns a different tick when called with a
-        // slightly later time.
+        // Detect a function such as `|time| time + HOUR`. A correct function returns the same
+        // `tick` for any argument between `now` and `tick`.
         let half = tick.duration_since(now).unwrap_or_default() / 2;
         let is_stable = half.is_zero() || self.after(now + half) == Ok(tick);
         (!is_stable).then_some("its ticks depend on the time that is given, so each instance runs its own")

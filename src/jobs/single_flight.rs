@@ -20,9 +20,9 @@ use crate::telemetry::{AcquisitionOutcome, Details, Event};
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 impl Locker {
-    /// Returns a value from your cache, and prevents a cache stampede. If the value is missing,
-    /// only one caller across all instances runs `fill`, and the others wait and then look it up,
-    /// all at the same time. A hit takes no lock.
+    /// Reads a value from your cache, with protection against cache stampedes. On a miss, only one
+    /// caller across all instances runs `fill`. The other callers wait for it to finish, and then
+    /// read the cache concurrently. A cache hit takes no lock.
     ///
     /// - `look_up` reads the cache, and returns `None` for a miss. It is called several times.
     /// - `fill` computes the value, **stores it where `look_up` finds it**, and returns it.
@@ -47,8 +47,9 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// **`fill` is dropped with its caller,** for example when a client disconnects. That suits a quick fill that borrows
-    /// its data and can be repeated. Otherwise use [`single_flight_to_end`](Self::single_flight_to_end).
+    /// **Cancelling the caller also cancels `fill`,** for example when a client disconnects. This
+    /// is fine if `fill` is quick and safe to repeat, and it lets `fill` borrow data. To keep
+    /// `fill` running instead, use [`single_flight_to_end`](Self::single_flight_to_end).
     ///
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
@@ -66,7 +67,8 @@ impl Locker {
     ///   key, or 50,000 are waiting across all keys; `max_waiters` does not apply,
     /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
     ///
-    /// A caller that has waited looks the value up once more before it returns an outer error.
+    /// A caller that had to wait checks the cache one last time before returning one of these
+    /// errors.
     ///
     /// # Cancel safety
     ///
@@ -85,14 +87,17 @@ impl Locker {
         self.fly(key, look_up, |held| async move { Ok(reported(&held, fill(held.clone())).await) }).await
     }
 
-    /// [`single_flight`](Self::single_flight) with a fill that continues when its caller is dropped, for up to `limit`.
+    /// Like [`single_flight`](Self::single_flight), but `fill` keeps running even if the caller is
+    /// cancelled. `limit` is the timeout for `fill`.
     ///
     /// Use this in handlers, where one client's disconnect would otherwise cancel the fill for all
     /// waiting callers. The fill runs as a task, so it must own its data. [`drain`](Self::drain)
     /// waits for it.
     ///
-    /// A lost lock still stops the fill. To refresh a token that is valid only once, also set
-    /// [`OnLost::Notify`](crate::OnLost::Notify), as in the [guide](crate::guide::jobs#a-token-that-can-be-refreshed-only-once).
+    /// Losing the lock still cancels the fill. If the fill must not be interrupted, for example
+    /// because it uses a one-time refresh token, also set
+    /// [`OnLost::Notify`](crate::OnLost::Notify). See the
+    /// [guide](crate::guide::jobs#a-token-that-can-be-refreshed-only-once).
     ///
     /// ```
     /// use std::sync::{Arc, OnceLock};
@@ -159,9 +164,9 @@ impl Locker {
             // The future for a cache miss is boxed, so that it does not enlarge the future of every
             // call. Most calls find the value in the cache.
             None => match Box::pin(self.after_miss(key, &mut look_up, fill)).await {
-                // After an error such as a store failure, the value may be in the cache anyway, so
-                // read the cache once more. That is not needed if the lock was busy: the caller has
-                // then just read the cache.
+                // The value may have been cached despite the error (a store failure, for example),
+                // so check once more. Skip this if the lock was merely busy, because in that case
+                // the cache has only just been checked.
                 Err(error) if !error.is_busy() => look_up().await.ok().flatten().map(Ok).ok_or(error),
                 result => result,
             },
@@ -190,15 +195,15 @@ impl Locker {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull, started);
             return Err(AcquireError::QueueFull.into());
         };
-        // Whether this call has been recorded in the acquisition metrics. Trying to acquire the
-        // lock records it automatically. A call that finds the value without trying is recorded
-        // below, as skipped.
+        // Whether this call already appears in the acquisition metrics. `run_acquisition` records
+        // its own outcome. If the value turns up before any acquisition is attempted, the code
+        // below records the call as skipped.
         let mut is_counted = false;
         let mut has_waited = false;
         let (guard, _permit) = loop {
             if engine.clock.now() >= give_up {
-                // The time is up. One last attempt either gets the lock, or returns an error that
-                // names the holder.
+                // `max_wait` has elapsed. Make one last attempt, which either acquires the lock or
+                // returns an error that identifies the holder.
                 match self.run_acquisition(key, self.context.options(Duration::ZERO)).await {
                     Err(error) if error.is_busy() => {
                         let max_wait = Some(self.settings().max_wait());
@@ -212,7 +217,8 @@ impl Locker {
             match self.wait_until(give_up, caller.wait(engine, has_waited)).await? {
                 Some(Woken::Filled(announced)) => filled = announced,
                 Some(woken) => {
-                    // During an outage, the attempt fails immediately, and reports the error.
+                    // A caller that was woken by a store outage has no permit. Let it try the lock
+                    // anyway: the attempt fails immediately with the store's error.
                     let permit = if let Woken::Permit(permit) = woken { Some(permit) } else { None };
                     let options = self.context.skipping(give_up.since(engine.clock.now()));
                     match self.run_acquisition(key, options).await {
@@ -222,9 +228,9 @@ impl Locker {
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
                     match self.wait_until(until, until_vacant(&self.context, key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
-                        // The wait ended only because this caller's permit to try the lock expired.
-                        // Another caller still holds the lock and runs the fill, so wait again
-                        // without reading the cache.
+                        // This caller's turn to watch the lock has ended, but `max_wait` has not
+                        // elapsed. The lock holder is still computing the value, so go back to
+                        // waiting without checking the cache.
                         None if until < give_up => continue,
                         None => {}
                     }
@@ -261,7 +267,8 @@ impl Locker {
         Ok(result)
     }
 
-    /// Awaits `event`. Returns `None` at the deadline `give_up`, and an error at shutdown.
+    /// Awaits `event`. Returns `None` if the `give_up` deadline passes first, or an error if the
+    /// locker is shutting down.
     async fn wait_until<F: Future>(
         &self,
         give_up: Moment,

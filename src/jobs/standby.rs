@@ -1,10 +1,13 @@
 //! A standby: a leader candidate or scheduled job that waits for another process to release a lock.
 //!
-//! A standby sends commands so rarely that its connection counts as idle, and the store does not
-//! treat a closed idle connection as a sign of a failover. After a failover, the standby could thus
-//! acquire the lost lock while the old holder is still working. To prevent that, **a standby that
-//! acquires the lock on a connection first used after it began waiting always waits for the start
-//! delay.** Other calls are not delayed.
+//! A failover can lose a lock while its holder is still working. The store normally suspects a
+//! failover when a connection closes, and applies a *start delay* to new holders so that the old
+//! holder has time to stop. However, it ignores idle connections that close, and a standby sends so
+//! few commands that its connection counts as idle.
+//!
+//! To close this gap, **a standby always waits out the start delay if it acquired the lock on a new
+//! connection,** meaning one first used after the standby began waiting. Other callers are not
+//! affected.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -17,8 +20,8 @@ use crate::lock::{AcquireOptions, LockGuard, Locker, ProvisionalLocks, until_vac
 pub(super) struct Standby {
     locker: Locker,
     key: LockKey,
-    /// When this call first waited for the lock. The store compares this timestamp with the age of
-    /// its connections, so it is read from the system clock, not the locker's.
+    /// When this standby first found the lock held. Read from the system clock instead of the
+    /// locker's clock, because the store compares the value with its own connection timestamps.
     found_held_at: OnceLock<Moment>,
 }
 
@@ -27,7 +30,7 @@ impl Standby {
         Self { locker: locker.clone(), key: key.clone(), found_held_at: OnceLock::new() }
     }
 
-    /// Acquires the lock, and returns when its work may start.
+    /// Acquires the lock, then waits out the start delay if a failover may have happened.
     pub(super) async fn acquire(&self, mut options: AcquireOptions) -> Result<LockGuard, AcquireError> {
         let context = &self.locker.context;
         loop {
@@ -50,7 +53,7 @@ impl Standby {
         until_vacant(&self.locker.context, &self.key, pause).await;
     }
 
-    /// Notes that another process holds the lock now.
+    /// Records when the lock was first found held by another process. Later calls have no effect.
     pub(super) fn found_held(&self) {
         self.found_held_at.get_or_init(|| Clock::system().now());
     }

@@ -3,7 +3,8 @@
 /// Sets this crate's histogram buckets on a `PrometheusBuilder` of any version, and returns
 /// `Result<PrometheusBuilder, BuildError>`. Other histograms are not changed.
 ///
-/// The macro needs no feature. It uses the crate that your code names `metrics_exporter_prometheus`.
+/// The macro does not require a Cargo feature. It expands to code that uses your own
+/// `metrics_exporter_prometheus` dependency, which must be available under that name.
 ///
 /// ```
 /// use metrics_exporter_prometheus::PrometheusBuilder;

@@ -1,9 +1,9 @@
-//! Acquires what a job needs before it can run: a `max_concurrent` permit, a permit to send
-//! commands, and the lock on its key.
+//! Acquires the three things that a job needs in order to run: a `max_concurrent` permit, a permit
+//! to send store commands, and the lock on the job's key.
 //!
-//! The job takes them in this order, so it holds no lock while it waits for `max_concurrent`.
-//! However, if a request is holding the key, the job queues for the key first, so that other jobs
-//! can run.
+//! They are normally acquired in that order, so that a job waiting for a `max_concurrent` permit
+//! holds no lock. If a request is holding the key, the job queues for the key first instead, which
+//! leaves the permit available to other jobs.
 
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
@@ -19,20 +19,22 @@ use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
 use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
 
-/// The status when it is too late to start the run. The job then reads its stored record once more,
-/// and counts the tick as missed unless another instance ran it.
+/// The status returned when it is too late to start the run. The zero-length pause makes the job
+/// re-read its stored record immediately. The tick then counts as missed, unless the record shows
+/// that another instance ran it.
 const TOO_LATE: Status = Status::Paused(Duration::ZERO);
-/// A job waiting for a `max_concurrent` permit reads its record this often, to learn of runs on
-/// other instances: if Redis lost its data, the job would repeat a run that it has not seen. With
-/// many jobs the interval grows, so that all of them together send at most 200 reads a second.
+/// How often a job re-reads its record while waiting for a `max_concurrent` permit. An instance
+/// remembers the successful runs that it reads about, so it will not repeat them even if Redis
+/// later loses its data. The interval grows with the number of jobs, to cap the total at 200 reads
+/// per second.
 const READ_AT_LIMIT_EVERY: Duration = Duration::from_secs(10);
 const READ_INTERVAL_PER_JOB: Duration = Duration::from_millis(5);
 
 pub(super) struct Admitted {
     pub(super) key: LockGuard,
     pub(super) run_permit: Permit,
-    /// The permit to send commands. `None` if the job queued for its key behind requests, which
-    /// needs no permit.
+    /// The permit to send store commands. `None` if the job acquired its key by queueing alongside
+    /// requests, because that path does not take a permit.
     pub(super) store_permit: Option<Permit>,
 }
 
@@ -41,15 +43,15 @@ impl Job {
         self.max_concurrent.map_or(usize::MAX, |limit| limit.max(1) as usize)
     }
 
-    /// Whether more jobs share this job's name than `max_concurrent` allows to run concurrently.
+    /// Whether the number of jobs with this name exceeds `max_concurrent`.
     pub(super) fn competes_to_run(&self) -> bool {
         self.group.size() > self.run_limit()
     }
 
     pub(super) fn priority_for(&self, tick: &Tick) -> Priority {
         let tiebreak = order_of(&self.key, tick);
-        // A job that could not read its record gets the lowest priority, because its Redis Cluster
-        // node may be down.
+        // The least recently tried job goes first. A job whose record could not be read goes last,
+        // because the Redis Cluster node that stores the record may be down.
         Priority::Due { last_tried: self.record.last_tried().unwrap_or(u64::MAX), tiebreak }
     }
 
@@ -101,29 +103,29 @@ impl Job {
         if let Some(run_permit) = self.group.runs.try_acquire(self.run_limit()) {
             return Continue(Admitted { key, run_permit, store_permit: None });
         }
-        // Release the key, so that requests can use it while the job waits for a `max_concurrent`
-        // permit. The job then holds that permit for a short time while it queues for the key
-        // again, or it would never hold the permit and the key together.
+        // No `max_concurrent` permit is free. Release the key while waiting for one, so that
+        // requests are not blocked. Then queue for the key again, keeping the permit for up to
+        // `READ_EVERY`. A job that always gave up one to wait for the other might never get both.
         drop(key);
         let run_permit = self.run_permit(followed).await?;
         let key = self.queue_for_key(followed, READ_EVERY).await?;
         Continue(Admitted { key, run_permit, store_permit: None })
     }
 
-    /// Queues for the job's key like a request. Requests pass a busy lock directly to the next
-    /// waiter, so a job that only polled would never find it free.
+    /// Joins the wait queue for the job's key, as a request would. A contended lock is handed
+    /// directly from one waiter to the next, so a job that only polled would never find it free.
     async fn queue_for_key(
         &mut self,
         followed: &Followed,
         max_wait: Duration,
     ) -> ControlFlow<Status, LockGuard> {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
-        // The job adds only one waiter, so exempt it from `max_waiters`, which requests may have
-        // exhausted.
+        // Ignore `max_waiters`, because requests may have filled the queue already. The job adds
+        // only one extra waiter.
         let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
-        // Only a few jobs may queue for their keys at a time, so this job leaves its queue after a
-        // while if that limit is reached. A few keys that are held for hours would otherwise keep
-        // all other jobs from queueing.
+        // The `queueing` semaphore lets only a few jobs queue for their keys at a time. Check it
+        // periodically, and stop waiting if it has no permits left. Otherwise a few jobs stuck on
+        // long-held keys could prevent all the others from queueing.
         let queueing = Arc::clone(&self.group.queueing);
         let turn_ends = async {
             sleep(READ_EVERY).await;

@@ -1,15 +1,14 @@
-//! The text with which a failed run is logged.
+//! Formats a failed run's error or panic for the log.
 
 use std::any::Any;
 use std::iter::successors;
 
 use tower::BoxError;
 
-/// The text of an error and of its causes.
+/// Formats an error, followed by its chain of causes.
 pub(super) fn describe(error: &BoxError) -> String {
     let mut text = error.to_string();
-    // At most 16 causes are read, because an error that returns itself as its source would make
-    // this loop endless.
+    // Stop after 16 causes, in case the `source` chain contains a cycle.
     for cause in successors(error.source(), |cause| cause.source()).take(16).map(ToString::to_string) {
         if !text.contains(&cause) {
             text = format!("{text}: {cause}");

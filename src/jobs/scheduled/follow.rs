@@ -1,5 +1,5 @@
-//! Tracks one tick (a time at which the job is due) until it succeeds on some instance, or it is
-//! too late to start.
+//! Tracks one tick (a time at which the job is due) until some instance has run it successfully, or
+//! until the deadline for starting a run has passed.
 //!
 //! Thousands of jobs can wait here. To save memory, the large futures that send store commands are
 //! boxed, and are created only once the job has a permit to send commands.
@@ -27,9 +27,9 @@ use crate::lock::{Locker, Permit, Priority};
 use crate::store::StoreError;
 use crate::telemetry::{Details, Event};
 
-/// A job with a short start window gets a shorter TTL than its locker, but not less than this. With
-/// the default `command_timeout`, two renewals can time out in each third of this TTL. With a
-/// shorter TTL, a brief stall of Redis would make runs lose their lock.
+/// The lower bound when a job shortens its lock TTL to fit a short start window. Any lower, and a
+/// brief Redis stall would make runs lose their locks. A third of this TTL is long enough for two
+/// renewal attempts to hit the default `command_timeout`.
 const SHORTEST_TTL: Duration = Duration::from_secs(3);
 const AT_LIMIT: &str = "the job waited for max_concurrent until start_within had passed: raise one of them";
 
@@ -49,9 +49,9 @@ impl Job {
         let priority = self.priority_for(&tick);
         let mut followed =
             Followed { tick, standby, locker, retries, priority, retry_after, was_at_limit: false };
-        // A job competing for a `max_concurrent` permit reads its record first. If its Redis
-        // Cluster node is down, the job would otherwise hold a permit and block other jobs while
-        // its commands time out.
+        // If `max_concurrent` permits are scarce, read the job's record first to check that its
+        // Redis Cluster node is reachable. Otherwise the job could occupy a permit, and block other
+        // jobs, while its commands time out.
         let mut status = if self.competes_to_run() { Status::Unread } else { Status::Open };
         if self.has_failed {
             let time_left = self.time_left(&tick).unwrap_or_default();
@@ -62,7 +62,8 @@ impl Job {
             if self.ticker.now() < tick.due {
                 return self.ticker.put_back(&tick);
             }
-            // The work's destructor or a metrics recorder can panic too, and must not end the job.
+            // Catch panics from the work's destructor or the metrics recorder, so that they do not
+            // terminate the job's loop.
             let step = AssertUnwindSafe(self.step(&mut followed, status, work)).catch_unwind().await;
             let next = step.unwrap_or_else(|panic| {
                 let reason = describe_panic(&*panic);
@@ -71,8 +72,9 @@ impl Job {
                 self.time_left(&tick).map(|_| Status::Paused(followed.retries.pause))
             });
             let Some(next) = next else { return };
-            // A job keeps its priority only until it has tried once and knows the result. Jobs that
-            // poll would otherwise keep overtaking jobs that have not tried yet.
+            // Drop to routine priority once the outcome of the first attempt is known. Otherwise
+            // jobs that are merely polling would keep overtaking jobs that have yet to make an
+            // attempt.
             if !matches!(
                 (status, next),
                 (Status::Unread, Status::Open) | (Status::Open, Status::HolderUnknown)
@@ -83,8 +85,8 @@ impl Job {
         }
     }
 
-    /// Tries to run the job for this tick, or waits and then reads its status. Returns `None` if
-    /// the job has done all that it can for the tick.
+    /// Advances the tick's state machine: either tries to run the job, or waits and re-reads the
+    /// status. Returns the new status, or `None` if the job should stop tracking this tick.
     async fn step<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
@@ -132,8 +134,8 @@ impl Job {
             return timeout(limit.min(time_left), vacant).await.is_ok();
         }
         followed.standby.found_held();
-        // Wake up while there is still time to start the job, so that this instance can retry a run
-        // that failed on another one.
+        // Limit the sleep so that, if the run fails on another instance, this instance still has
+        // time to retry it.
         sleep(limit.min(followed.retries.pause.max(followed.retry_after)).min(time_left)).await;
         false
     }
@@ -145,8 +147,9 @@ impl Job {
             _ => self.group.store_permit(followed.priority).await,
         };
         match Box::pin(self.read_status(followed, permit)).await {
-            // No run is in progress, so assume that a request held the key, and queue for it. Even
-            // if the key is free now, another request could take it before the job does.
+            // The key was locked, but not by a scheduled run, so assume that requests are using it.
+            // Queue for the key even if it is free now, because another request could get there
+            // first.
             Ok(Status::Open) if status == Status::HolderUnknown => Status::HeldByNonJob,
             // The job's key is free, but the run still appears active: its process was killed, and
             // its per-tick lock (the mark) expires slightly after the key. Pause, or the job would
@@ -159,13 +162,14 @@ impl Job {
                 next
             }
             Ok(next) => next,
-            // The store is failing and it is too late to start a run. Do not count the tick as
-            // missed yet, because the run on the other instance can still succeed.
+            // The read failed and the start window has closed, but another instance was last seen
+            // running this tick. That run may still succeed, so do not count the tick as missed
+            // yet.
             Err(_) if status == Status::ThisTickRunning && self.time_left(&followed.tick).is_none() => status,
-            // Other jobs are waiting for a `max_concurrent` permit. Retry later instead of taking
-            // one, because this job's cluster node may be down.
+            // The read failed, so this job's cluster node may be down. Retry later instead of
+            // taking a `max_concurrent` permit that other jobs are waiting for.
             Err(_) if self.group.runs.has_waiters() => followed.later(),
-            // The next attempt to acquire the key finds out whether the store is down, and logs it.
+            // Try to acquire the key anyway. If the store is down, that attempt logs the error.
             Err(_) => Status::Open,
         }
     }
@@ -181,8 +185,8 @@ impl Job {
         if !matches!(status, Status::Open | Status::Paused(_)) {
             return Ok(status);
         }
-        // Also check the per-tick lock (the mark), because instances of version 0.1.3 do not write
-        // the job's record.
+        // Also check the per-tick lock (the mark). Instances still running version 0.1.3 of this
+        // crate take that lock, but do not write the job's record.
         Ok(match self.record.mark(unix_millis(due)).await? {
             MarkState::Free => status,
             MarkState::Held => Status::ThisTickRunning,
@@ -219,16 +223,16 @@ impl Job {
     fn locker_for(&self, tick: &Tick) -> Locker {
         let settings = self.locker.settings();
         let shortest = SHORTEST_TTL.max(settings.command_timeout() * 3);
-        // If even the shortest TTL is longer than the start window, a killed run cannot be retried
-        // anyway. Its locks then only have to expire before they block later ticks.
+        // If the start window is too short for even the minimum TTL, a killed run cannot be retried
+        // in time. Base the TTL on the period instead, so that stale locks do not block later
+        // ticks.
         let span = if tick.window > shortest { tick.window } else { tick.period.unwrap_or(Duration::MAX) };
         let ttl = (span / 2).max(shortest);
         if ttl >= settings.ttl() {
             return self.locker.clone();
         }
-        // The builder rounds the TTL down to whole milliseconds. The TTL can then be less than
-        // three `command_timeout`s, which the builder refuses. In that case the job uses the
-        // locker's settings unchanged.
+        // The builder rounds the TTL down to whole milliseconds, which can put it just below the
+        // required three `command_timeout`s. If `build` fails, keep the original settings.
         self.locker.with_settings(settings.to_builder().ttl(ttl).build().unwrap_or_else(|_| settings.clone()))
     }
 }

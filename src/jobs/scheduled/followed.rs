@@ -14,7 +14,7 @@ pub(super) struct Followed {
     pub(super) locker: Locker,
     pub(super) standby: Standby,
     pub(super) retries: RetryPolicy,
-    /// The priority of the job's next commands.
+    /// The job's priority when it queues for a permit to send store commands.
     pub(super) priority: Priority,
     /// The pause after a store error, or between two polls of a held key.
     pub(super) retry_after: Duration,

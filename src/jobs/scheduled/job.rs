@@ -1,4 +1,5 @@
-//! The loop of one job on one instance: it waits for each tick, and [follows](super::follow) it.
+//! A job's main loop on one instance: sleeps until each tick is due, then [tracks](super::follow)
+//! that tick until its outcome is known.
 
 use std::future::{Future, pending};
 use std::panic::AssertUnwindSafe;
@@ -20,8 +21,8 @@ use crate::key::LockKey;
 use crate::lock::{Engine, JobGroup, Locker, Priority};
 use crate::telemetry::{Details, Event, JobMetrics};
 
-/// How long an aborted task may take to be dropped. A job that replaces another one with the same
-/// key is reported as a duplicate only if the other one still exists after this time.
+/// How long to wait before reporting two jobs with the same key as duplicates. When an application
+/// aborts a job and spawns a replacement, both exist briefly until the aborted task is dropped.
 const ABORT_GRACE: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
@@ -121,11 +122,14 @@ impl Job {
     }
 }
 
-/// Polls the job's record until it shows the result of every earlier tick. This is needed when the
-/// job starts, after an outage, and while a run continues after its window. Without this, the
-/// gauges would be outdated until the next tick, and a run that is killed meanwhile would go
-/// unnoticed. If no tick is `awaited`, the job is about to end, and stops polling at the first
-/// error.
+/// Polls the job's record until the outcome of every past tick is known.
+///
+/// Outcomes can be unknown at startup, after an outage, or while a run outlasts its start window.
+/// Without polling, the gauges would be stale and a crashed run would go unnoticed until the next
+/// tick.
+///
+/// `awaited` is the next tick. `None` means that the schedule has ended, in which case polling
+/// stops at the first error.
 async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) {
     let mut pause = POLL_INTERVAL;
     while record.settled().is_none() {
@@ -141,7 +145,7 @@ async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<Wal
     }
 }
 
-/// Counts a job in [`Engine::jobs`] until this is dropped.
+/// A guard that keeps a job registered in [`Engine::jobs`], so that duplicate keys can be detected.
 struct Registered {
     engine: Arc<Engine>,
     key: LockKey,

@@ -1,16 +1,16 @@
 //! A job that runs on one instance at each tick of a schedule: [`Locker::run_on_schedule`].
 //!
-//! A job has three keys in the store. `key/job.rs` has their names.
+//! Each job uses three kinds of key in the store. Their names are defined in `key/job.rs`.
 //!
 //! | key | is | afterwards |
 //! |---|---|---|
-//! | the job's *key* | a lock during each run, so that runs do not overlap | free |
-//! | the *mark* of a tick | a lock during each try of that tick, which shows that its process is alive | after a success, kept as finished |
-//! | the *record* | the newest success, and the tries of the newest tick | kept for a week after the next tick |
+//! | the job's *key* | a lock held during each run, so that runs do not overlap | released |
+//! | a tick's *mark* | a lock held during each try, which shows that the process running the try is alive | kept after a success, and flagged as finished |
+//! | the *record* | the last successful tick, and the latest tick's try count | kept for a week after the next tick |
 //!
-//! **A try is counted in the record before its work begins,** so a run that kills its process counts
-//! too. **A tick does not run if the job has succeeded for it, or for a later one,** so a changed
-//! schedule repeats nothing.
+//! **Each try is counted in the record before its work begins,** so even a try that crashes the
+//! process counts towards `max_tries`. **A tick is skipped if it or a later tick has already
+//! succeeded,** so changing the schedule does not repeat past runs.
 //!
 //! Every instance tracks a tick until it knows the result. All instances therefore export the same
 //! gauges, and any of them can retry a run that was killed. Version 0.1.3 uses only the job's key
@@ -34,17 +34,19 @@
 //!                                     └─ otherwise ────────────────────────────► Open
 //! ```
 //!
-//! When the window closes, the job reads the record once more. The tick is missed unless it succeeded,
-//! or a try that is still running succeeds. The other enums are inputs: `NextTick` comes from the clock,
-//! `TryState` from the record, and `MarkState` from the mark. `RunOutcome` is a label of the metrics.
+//! When the tick's start window closes, the job reads the record one last time. The tick counts as
+//! missed unless a try has succeeded, or is still running and goes on to succeed.
+//!
+//! Three other enums drive these transitions: `NextTick` is derived from the clock, `TryState` from
+//! the record, and `MarkState` from the mark. `RunOutcome` is a metric label.
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `job`, `ticker` | the loop over the ticks, and the sleep between them |
 //! | `follow`, `followed` | the transitions above, and their state |
 //! | `admission` | the permits and the key that a try needs |
-//! | `order` | the order of jobs with the same tick |
-//! | `run`, `failure` | one try, and the text of its error |
+//! | `order` | the start order of jobs that are due at the same time |
+//! | `run`, `failure` | runs one try, and formats its error |
 //! | `retry_policy` | when the next try may start |
 //! | `record` | the job's state in the store |
 
@@ -72,13 +74,14 @@ use crate::clock::WallTime;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, Locker};
 
-/// The maximum clock skew between instances. The per-tick lock (the mark) of a successful tick is
-/// kept this long after the tick's window, so that an instance whose clock is behind does not run
-/// it again. A record that is more than this far in the future was written with a wrong clock.
+/// The maximum tolerated clock skew between instances. After a success, the per-tick lock (the
+/// mark) outlives the start window by this long, so that an instance whose clock is behind does not
+/// repeat the run. A record dated more than this far ahead is assumed to come from a faulty clock.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
 impl Locker {
-    /// Runs `work` at each tick of `schedule`, on one instance. Spawn it on every instance.
+    /// Runs `work` at each tick of `schedule`, on one instance. Spawn the returned future on every
+    /// instance.
     ///
     /// ```
     /// use std::time::{Duration, SystemTime};
@@ -108,20 +111,20 @@ impl Locker {
     /// |---|---|
     /// | no instance can start at the tick | the run starts late, but only within [`start_within`](Schedule::start_within) |
     /// | several ticks were missed | only the newest one runs |
-    /// | the schedule is changed | no tick runs that is older than the last success |
-    /// | `work` returns an error or panics | that is logged; after [a pause](Schedule::max_tries), it is tried again, on another instance if there is one |
-    /// | the process is killed | another instance logs it when the locks have expired, and tries again. After another crash, it pauses first |
+    /// | the schedule is changed | ticks older than the last successful one are skipped |
+    /// | `work` returns an error or panics | the failure is logged, and the run is retried after [a pause](Schedule::max_tries), on another instance if there is one |
+    /// | the process is killed | once the locks expire, another instance logs the crash and retries. From the second crash on, each retry follows a pause |
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
-    /// | [`max_tries`](Schedule::max_tries) tries have begun | the tick is given up, and counts as missed when `start_within` has passed |
-    /// | the signal of [`serve_until`](Self::serve_until) | no run starts; the future ends with the current run |
-    /// | [`drain`](Self::drain) or `shutdown` | the same, and [`Run`] reports it. `serve_until` drains within a tenth of its timeout after the signal |
+    /// | [`max_tries`](Schedule::max_tries) is reached | the tick is abandoned, and counts as missed once `start_within` has passed |
+    /// | [`serve_until`](Self::serve_until) receives its shutdown signal | no new run starts; the future completes when the current run ends |
+    /// | [`drain`](Self::drain) or `shutdown` is called | as above, and [`Run`] notifies `work` of the shutdown. After the signal, `serve_until` waits at most a tenth of its timeout before it starts draining |
     /// | the schedule has no more ticks | the future ends |
     ///
-    /// The *window* of a tick is `start_within`, or the time until the next tick if that is
-    /// shorter. The locks of a killed process expire after half of the window, or after the TTL if
-    /// that is shorter. The job never shortens the TTL below 3 s or three `command_timeout`s. If
-    /// the window is no longer than that, a killed run is not repeated, and its locks expire after
-    /// half of the period instead.
+    /// A run must start within its tick's *window*, which lasts for `start_within` or until the
+    /// next tick, whichever is shorter. To leave time for a retry if the process is killed, the job
+    /// caps its lock TTL at half of the window. However, it never reduces the TTL below 3 s or
+    /// three `command_timeout`s. If the window does not exceed that minimum, a killed run is not
+    /// retried, and the cap is half of the schedule's period instead.
     ///
     /// A run holds two locks: the job's key, and a lock for its tick. A drain or a lock loss
     /// therefore logs two lines for one run.
@@ -132,15 +135,16 @@ impl Locker {
     ///
     /// # When a tick can run twice
     ///
-    /// - A run is interrupted, by a crash, a loss of its lock or a drain that times out. It starts
-    ///   again, unless `max_tries` is 1.
-    /// - Redis loses its data during a run or at its end, or cannot be reached then.
+    /// - A run is interrupted by a crash, a lost lock or a drain timeout. The run is then retried,
+    ///   unless `max_tries` is 1.
+    /// - Redis loses its data or is unreachable while a run is in progress or finishing.
     /// - Redis loses its data after a run, and another instance then reaches the same tick within
     ///   `start_within`. That instance may be late because it has just started, was paused, had
     ///   other jobs to run first, or has a clock that is behind.
     /// - The clocks of two instances differ by more than 5 minutes.
     ///
-    /// If a duplicate run is costly, also record [`Run::due`] in the job's database transaction.
+    /// If duplicate runs are costly, save [`Run::due`] in the same database transaction as the
+    /// job's work, and skip any tick that is already saved.
     ///
     /// # Cancel safety
     ///
@@ -163,8 +167,9 @@ impl Locker {
         self.with_name(name).run_on_schedule_for(&LockKey::of_job(name), schedule, work)
     }
 
-    /// [`run_on_schedule`](Self::run_on_schedule) for a job that `key` identifies, such as the report of
-    /// one tenant. The future borrows neither the locker nor the key.
+    /// Like [`run_on_schedule`](Self::run_on_schedule), but identifies the job by `key`, for
+    /// example to run one report per tenant. The returned future borrows neither the locker nor the
+    /// key.
     ///
     /// ```
     /// use std::time::Duration;
@@ -184,18 +189,19 @@ impl Locker {
     /// ```
     ///
     /// Each run holds `key`, so a manual run or a request that locks the same key never overlaps
-    /// with a scheduled run. Such callers delay a tick, and the job waits its turn among them. A
-    /// [limit](LockKey::at_most) of the key is ignored: a run holds only the first semaphore
-    /// permit, so it does not exclude requests that hold the other permits.
+    /// with a scheduled run. If the key is busy when a tick is due, the job queues for it and
+    /// starts late. If the key is a [semaphore](LockKey::at_most), a run takes only the first
+    /// permit, so requests holding the other permits can still overlap with the run.
     ///
-    /// The label `lock` in metrics and logs is the [name](Self::with_name) of this locker. Choose a
-    /// name that no route uses. Jobs with the same name share their time series: the gauges show
-    /// the key with the earliest deadline, and log lines have the [digest](Self::shown_key) of the
-    /// key.
+    /// The `lock` label in metrics and logs is this locker's [name](Self::with_name). Choose a name
+    /// that no route uses. Jobs with the same name share their time series, and the gauges show
+    /// whichever job has the earliest deadline. Log lines identify each job by its [hashed
+    /// key](Self::shown_key).
     ///
-    /// Only a few dozen jobs with the same name send commands to the store concurrently. If
-    /// thousands are due together, they start slightly late instead of causing requests to be
-    /// rejected. [`Schedule::max_concurrent`] also limits how many of them run concurrently.
+    /// Only a few dozen jobs with the same name send store commands concurrently. If thousands are
+    /// due together, they start slightly late instead of overloading the store and causing requests
+    /// to be rejected. To also limit how many jobs run concurrently, set
+    /// [`Schedule::max_concurrent`].
     ///
     /// Two jobs with the same key count as one job, so a run of one can make the other skip its
     /// tick. If both use the same locker, an error is logged.
@@ -223,8 +229,8 @@ impl Locker {
     }
 }
 
-/// Passed to the work of [`Locker::run_on_schedule`]. Provides the run's due time and lock, and
-/// reports a shutdown.
+/// The argument that [`Locker::run_on_schedule`] passes to its `work` closure. Gives access to the
+/// run's due time, its lock and the shutdown state.
 #[derive(Clone, Debug)]
 pub struct Run {
     due: WallTime,
@@ -249,8 +255,8 @@ impl Run {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }
 
-    /// Resolves when [`Locker::drain`] or [`Locker::shutdown`] is called, or immediately if it was
-    /// called before.
+    /// Waits until [`Locker::drain`] or [`Locker::shutdown`] is called. Returns immediately if
+    /// either has already been called.
     ///
     /// # Cancel safety
     ///

@@ -7,16 +7,20 @@ use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
 use crate::key::LockKey;
 
-/// A pseudorandom number that orders jobs that are due at the same time. All instances compute the
-/// same order, so each soon sees the runs of the others. An instance that has not seen a success
-/// would repeat the run if Redis lost its data.
+/// Returns a pseudorandom sort key for jobs that are due at the same time.
+///
+/// All instances go through the jobs in the same order, so each instance learns of another's
+/// successful run soon after it happens. Once an instance knows of a success, it will not repeat
+/// that run even if Redis loses its data.
 pub(super) fn order_of(key: &LockKey, tick: &Tick) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((key.as_bytes(), unix_millis(tick.due)))
 }
 
-/// Returns this job's wakeup delay after its tick, given `jobs` jobs in total. If 30,000 tasks woke
-/// together, requests would wait behind them in tokio's run queue for most of a second. Jobs wake
-/// faster than the store can run them, so staggering does not delay the last run.
+/// Returns how long after its tick this job should wake up, given `jobs` jobs in total.
+///
+/// If 30,000 tasks woke together, requests would wait behind them in tokio's run queue for most of
+/// a second. Staggered jobs still wake faster than the store can process their commands, so the
+/// last job starts no later than it otherwise would.
 pub(super) fn stagger(key: &LockKey, tick: &Tick, jobs: usize) -> Duration {
     const WAKE_TOGETHER: usize = 1000;
     const PER_JOB: Duration = Duration::from_micros(100);

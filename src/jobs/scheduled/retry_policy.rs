@@ -8,16 +8,17 @@ use crate::jobs::schedule::{DEFAULT_MAX_TRIES, Tick};
 
 /// The upper limit of [`RetryPolicy::poll_interval`].
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest time between two reads of the record while another instance runs the job. The end of
-/// the run usually frees the job's key, but other users of the key can take it immediately.
+/// The maximum interval between record reads while another instance is running the job. Watching
+/// the job's key is not enough to detect the end of the run, because another caller may lock the
+/// key as soon as the run releases it.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
-/// The shortest pause between retries, however high `max_tries` is. If a tenth of the start window
-/// is shorter, that is the minimum instead.
+/// The minimum pause between retries, however high `max_tries` is. For start windows under a
+/// second, the minimum is a tenth of the window instead.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
-/// The instance whose try failed waits 10 % longer than the others, so that one of them gets the
-/// next try: the cause may be local, such as a full disk. The minimum extra delay covers a few
-/// round trips, and the maximum lets an instance that runs alone start its last try within the
-/// start window.
+/// Bounds on the extra retry delay for the instance whose try failed. That instance waits 10%
+/// longer so that another instance retries first, in case the cause is local, such as a full disk.
+/// The minimum gives the others a head start of a few round trips. The maximum ensures that a lone
+/// instance can still fit all its tries into the start window.
 const MIN_EXTRA_DELAY: Duration = Duration::from_millis(25);
 const MAX_EXTRA_DELAY: Duration = Duration::from_secs(2);
 
@@ -44,14 +45,14 @@ impl RetryPolicy {
         Self { tick: unix_millis(tick.due), max_tries: max_tries.max(1), pause, own: None }
     }
 
-    /// The polling interval while the store is failing, or if it does not report key changes.
+    /// The polling interval used when the store is failing or does not send change notifications.
     pub(super) fn poll_interval(&self) -> Duration {
         self.pause.clamp(MIN_EXTRA_DELAY, POLL_INTERVAL)
     }
 
-    /// [`poll_interval`](Self::poll_interval) for one of `jobs` jobs that share a name. The
-    /// interval grows by 1 ms for each job, because their retries would otherwise keep the CPU busy
-    /// for as long as an outage lasts.
+    /// Like [`poll_interval`](Self::poll_interval), but scaled to 1 ms per job when many `jobs`
+    /// share a name. At a fixed interval, their combined retries would keep the CPU busy throughout
+    /// an outage.
     pub(super) fn poll_interval_among(&self, jobs: usize) -> Duration {
         Duration::from_millis(jobs as u64).min(self.pause).clamp(self.poll_interval(), READ_EVERY)
     }
@@ -61,10 +62,10 @@ impl RetryPolicy {
         (self.pause / 10).clamp(MIN_EXTRA_DELAY, MAX_EXTRA_DELAY)
     }
 
-    /// The number of tries that have begun on all instances.
+    /// Returns how many tries have been started for this tick, across all instances.
     pub(super) fn count(&self, record: Option<Record>) -> u32 {
-        // The record counts only the tries of the newest tick. If that is a later tick, assume that
-        // ours was tried once.
+        // The record holds a try count for one tick only. If it has moved on to a later tick, the
+        // count for `self.tick` is lost, so assume one try.
         let recorded =
             record.map_or(0, |record| if record.tick > self.tick { 1 } else { record.tries_of(self.tick) });
         recorded.max(self.own.map_or(0, |own| own.number))
@@ -74,20 +75,23 @@ impl RetryPolicy {
         number >= self.max_tries
     }
 
-    /// Notes that the try `number` of this instance ended at `now`, without a success.
+    /// Records that this instance's try (numbered `number`) ended unsuccessfully at `now`.
     pub(super) fn ended(&mut self, number: u32, state: TryState, now: Moment) {
         let pause = if state == TryState::Stopped { self.poll_interval() } else { self.pause };
         self.own = Some(OwnTry { number, pauses_until: now + pause });
     }
 
-    /// How long this instance has to wait before the next try, if `record` was written `age` ago
-    /// and no try is running. `Duration::MAX` if the tick must not be tried again.
+    /// Returns how long this instance must wait before the next try, or `Duration::MAX` if the tick
+    /// must not be tried again. `age` is the time since `record` was written. Assumes that no try
+    /// is running.
     pub(super) fn wait(&self, record: Option<Record>, age: Duration, clock: &Clock) -> Duration {
         let count = self.count(record);
-        // Only the newest tick runs, because two ticks would keep resetting each other's try count.
-        // But a later tick that is not yet due by the local clock was recorded by an instance whose
-        // clock is ahead. If the work always fails on that instance, the job would never run, so
-        // this instance may try if it has not tried yet.
+        // Abandon this tick once a later tick has been tried. The record holds only one try count,
+        // which the two ticks would keep resetting.
+        //
+        // As an exception, allow one local try if the later tick is not yet due by the local clock.
+        // Otherwise a broken instance whose clock is ahead could start and fail every tick early,
+        // and the healthy instances would never run the job.
         let is_superseded = record.is_some_and(|record| {
             record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(clock.wall_time()))
         });
@@ -96,13 +100,15 @@ impl RetryPolicy {
         }
         let pause = match record.filter(|record| record.tick == self.tick) {
             Some(Record { state: TryState::Failed, .. }) => self.pause,
-            // One crash usually means that a machine failed. After a second crash, the work itself
-            // probably kills its process, and would kill one instance after the other.
+            // A single crash is usually a machine failure, so it is retried immediately. Repeated
+            // crashes suggest that the work itself kills the process, so pause to avoid taking down
+            // every instance in quick succession.
             Some(Record { state: TryState::Crashed, crashes: 2.., .. }) => self.pause,
             _ => Duration::ZERO,
         };
         let Some(own) = self.own else { return pause.saturating_sub(age) };
-        // The more recently an instance tried, the longer it waits, so all take turns.
+        // The instance that tried most recently waits longest, so retries rotate among the
+        // instances.
         let extra_delay = self.extra_delay() / (count - own.number + 1);
         let by_record =
             if record.is_some() { (pause + extra_delay).saturating_sub(age) } else { Duration::ZERO };

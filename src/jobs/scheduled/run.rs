@@ -30,15 +30,15 @@ use crate::telemetry::{Details, Event, RunOutcome};
 /// The indexes of the job's key and of the per-tick lock (the mark) in `ProvisionalLocks`.
 const KEY: usize = 0;
 const MARK: usize = 1;
-/// Even if the start window is shorter, a try that began in time may start its work up to this long
-/// after the tick. Otherwise the commands before a run could use up the window, and with a
-/// high-latency store the job would never run.
+/// The minimum time allowed between a tick and the start of its work, even if the configured start
+/// window is shorter. With a high-latency store, acquiring the locks could otherwise use up the
+/// whole window, and the job would never run.
 const MIN_START_WINDOW: Duration = Duration::from_secs(1);
-/// The runs of a job with a period shorter than this are logged at `debug`, because they would fill
-/// the log.
+/// Jobs with a period shorter than this log their successful runs at `debug` level, to avoid
+/// flooding the log.
 const FREQUENT: Duration = Duration::from_secs(60);
 
-/// When the work of a tick may start. The shutdown signal closes the window early.
+/// The time range in which a tick's work may start. The shutdown signal closes the window early.
 pub(super) struct StartWindow {
     times: Range<WallTime>,
     clock: Clock,
@@ -51,7 +51,8 @@ impl StartWindow {
     }
 }
 
-/// The result of work that ended by itself instead of being stopped. The text is for the log.
+/// The outcome of work that returned or panicked, as opposed to being cancelled. The strings are
+/// error messages for the log.
 enum WorkEnd {
     Success,
     Error(String),
@@ -108,8 +109,9 @@ impl Job {
         }
     }
 
-    /// Acquires the per-tick lock (the mark) and counts the try, while the job's `key` is held.
-    /// Returns `Continue` with the number of the try, or `Break` with the status that prevents it.
+    /// Acquires the per-tick lock (the mark) and increments the stored try count. The caller must
+    /// hold the job's `key`. Returns `Continue` with the try number, or `Break` with the tick's
+    /// status if the try cannot start.
     async fn begin(
         &mut self,
         followed: &Followed,
@@ -118,8 +120,9 @@ impl Job {
     ) -> ControlFlow<Status, u32> {
         let (due, window) = (followed.tick.due, self.start_window(&followed.tick));
         let tick = unix_millis(due);
-        // Use the cached record to save a read: it rarely changes between ticks. If it did change,
-        // the compare-and-swap in `count_try` fails, and the loop reads it again.
+        // The record rarely changes between ticks, so start with the cached copy to save a read. If
+        // the copy is stale, the compare-and-swap in `count_try` fails and the loop reads a fresh
+        // one.
         let is_open = |version: &_| self.status_by(version, followed) == Status::Open;
         let mut known = self.record.settled().cloned().filter(is_open);
         for _ in 0..2 {
@@ -171,7 +174,8 @@ impl Job {
     ) -> Status {
         let (tick, engine) = (followed.tick, &key.hold().context().engine);
         let began = engine.clock.now();
-        // The try counts as failed until it has another result, because the work's destructor can panic.
+        // Record a failure up front, and overwrite it with the real outcome below. If the work's
+        // destructor panics before then, the try still counts as failed.
         self.record.ended(tick.due, number, TryState::Failed);
         followed.retries.ended(number, TryState::Failed, began);
         self.metrics
@@ -239,9 +243,9 @@ impl Job {
         followed.later()
     }
 
-    /// Waits for a permit to send a run's final store commands, because thousands of runs can end
-    /// together. The wait is cancelled when a drain ends or times out, so that an unresponsive
-    /// store cannot keep the process alive for minutes.
+    /// Waits for a permit to store a run's result and release its locks. The permits limit the load
+    /// on the store when thousands of runs end together. The wait is cancelled when a drain ends or
+    /// times out, so that an unresponsive store cannot delay process exit by minutes.
     async fn permit_to_finish(&self) -> Option<Permit> {
         let closed = &self.locker.context.engine.shutdown.closed;
         closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
@@ -267,8 +271,9 @@ impl Job {
         locks.while_polled(finish).await.unwrap_or(false)
     }
 
-    /// Restores the lost mark (per-tick lock) of a successful tick. Instances of version 0.1.3
-    /// check only the mark, and would run the tick again.
+    /// Recreates the per-tick lock (the mark) if the store lost it during a successful run.
+    /// Instances running version 0.1.3 ignore the record, so without the mark they would repeat the
+    /// tick.
     async fn mark_again(&mut self, followed: &Followed) {
         let _permit = self.permit_to_finish().await;
         let context = &followed.locker.context;
@@ -282,9 +287,9 @@ impl Job {
     }
 }
 
-/// Keeps the per-tick lock (the mark) in the store as proof of success, until no instance can start
-/// that tick any more. If the job is dropped now or the store does not answer, the background task
-/// completes the write.
+/// Keeps the per-tick lock (the mark) in the store as proof of success, until it is too late for
+/// any instance to start that tick. The background task extends the lock's TTL if the job is
+/// dropped after this call or the store does not reply.
 fn keep_mark(mark: &HeldLock, time_left: Option<Duration>) {
     let held_for = mark.hold().context().engine.clock.now().since(mark.hold().starts_at());
     mark.hold_at_least(held_for + time_left.unwrap_or_default() + CLOCK_DIFFERENCE);

@@ -1,5 +1,5 @@
-//! Sleeps until the next tick of a [`Schedule`], by the wall clock, which can be adjusted at any
-//! time.
+//! Sleeps until a [`Schedule`]'s next tick. Ticks are wall-clock times, so this module also handles
+//! the system clock being adjusted.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 /// How often to re-read the wall clock while sleeping. Timers do not account for clock adjustments
 /// or for time that the machine spends suspended.
 const READ_EVERY: Duration = Duration::from_secs(1);
-/// The wall clock is assumed to have been adjusted if it moved this much more or less than the
-/// monotonic clock.
+/// If the wall clock and the monotonic clock diverge by at least this much between two readings,
+/// the wall clock is assumed to have been adjusted.
 const SET_BY: Duration = Duration::from_secs(1);
-/// After the wall clock was set back, the job pauses until the clock has passed the last handled
-/// tick, so that no tick runs twice. If that tick is more than this far in the future, we assume
-/// that the clock was wrong before, and the job continues from the current time.
+/// The longest that a job waits for the wall clock to catch up after being set back. Normally the
+/// job pauses until the clock passes the last handled tick, so that no tick runs twice. After a
+/// larger jump, the job assumes that the old time was wrong, and resumes from the new time.
 const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Copy)]
@@ -45,8 +45,7 @@ pub(super) struct Ticker {
     /// creation time, because other processes may have run the earlier ticks. The timestamp
     /// advances whenever missed ticks are counted, so that none is counted twice.
     started: WallTime,
-    /// The last reading of the wall clock and of the monotonic clock. If the two have advanced by
-    /// different amounts since, the wall clock was adjusted.
+    /// The previous wall-clock and monotonic readings, used to detect wall-clock adjustments.
     read: (WallTime, Moment),
 }
 
@@ -77,8 +76,9 @@ impl Ticker {
             self.metrics.log(Event::ClockSet, &format_args!("{direction} by {distance:.1?}"));
         }
         if self.handled.duration_since(wall).is_ok_and(|ahead| ahead > LONGEST_CATCH_UP) {
-            // The clock may have been corrected right after the previous reading, so treat the
-            // ticks since that reading as not yet handled.
+            // The clock was set back at some unknown point since the previous reading. Rewind
+            // `handled` by that whole interval, so that no tick due after the adjustment is
+            // skipped.
             self.handled = wall.checked_sub(unobserved).unwrap_or(wall);
             self.started = self.started.min(self.handled);
         }
@@ -114,13 +114,14 @@ impl Ticker {
         }
     }
 
-    /// Requeues a tick that is no longer due, because the clock was set back before the tick
-    /// succeeded. [`next`](Self::next) returns it again when its time comes.
+    /// Requeues an unfinished tick that is in the future again because the clock was set back.
+    /// [`next`](Self::next) will return the tick again once it is due.
     pub(super) fn put_back(&mut self, tick: &Tick) {
         self.handled = self.handled.min(just_before(tick.due));
     }
 
-    /// Counts as missed the ticks that passed while this process was running the job or was paused.
+    /// Reports unhandled ticks before `end` as missed. A long run, a paused process or a clock jump
+    /// can cause such gaps.
     fn count_missed_before(&mut self, end: WallTime) {
         let start = self.handled.max(self.started);
         let missed = self.schedule.count_between(start, end);
@@ -137,9 +138,9 @@ impl Ticker {
     /// tick may then be due first.
     pub(super) async fn sleep_until(&mut self, due: WallTime, stagger: impl Fn() -> Duration) {
         loop {
-            // On the first iteration, compare with the clock reading that `next` used to choose the
-            // tick. If a clock correction since then went unnoticed, the job could sleep until a
-            // tick in the wrong year.
+            // On the first iteration, `previous` is the reading that `next` used to choose the
+            // tick, so a backward jump just before this call is detected too. Missing a large jump
+            // could leave the job sleeping for years.
             let previous = self.read.0;
             let now = self.now();
             let wake_at = due.checked_add(stagger()).unwrap_or(due);
@@ -147,11 +148,12 @@ impl Ticker {
             if rest.is_zero() || now < previous {
                 return;
             }
-            // Set the job's gauges again before each sleep. A metrics recorder that was installed
-            // after they were last set would otherwise lack them until the next tick.
+            // Republish the job's gauges before each sleep, so that a newly installed metrics
+            // recorder does not have to wait for the next tick to receive them.
             self.metrics.publish();
-            // Read the clock a whole number of seconds before `wake_at`, so that these wakeups are
-            // staggered too.
+            // Sleep for the fractional second first, then in one-second steps. Each job has a
+            // different `wake_at`, so this keeps jobs from all checking the clock at the same
+            // instant.
             let slice = match rest.subsec_nanos() {
                 _ if !self.clock.can_be_set() => rest,
                 0 => READ_EVERY,

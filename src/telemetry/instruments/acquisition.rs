@@ -18,7 +18,7 @@ use crate::telemetry::{AcquisitionOutcome, Details, Event, LockMetrics, WakeCaus
 /// Users filter their logs by this target, so it stays the same even if the module moves.
 const LOG_TARGET: &str = "tower_redis_lock::telemetry::acquisition_metrics";
 
-/// Records one lock acquisition when dropped. It counts as cancelled unless an outcome was set.
+/// A guard that records a lock acquisition's metrics on drop. The outcome defaults to `Cancelled`.
 pub(crate) struct AcquisitionMetrics<'a> {
     metrics: &'a LockMetrics,
     attempts: u32,
@@ -61,8 +61,8 @@ impl<'a> AcquisitionMetrics<'a> {
         self.attempts += 1;
     }
 
-    /// Records that the acquisition is queued behind `ahead` requests of this process for the same
-    /// key.
+    /// Records the queue depth. `ahead` is the number of requests in this process that were already
+    /// queued for the same key.
     pub(crate) fn queued(&self, ahead: usize) {
         let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
         histogram(QUEUE_DEPTH, &[("lock", self.metrics.name())]).record(ahead);
@@ -81,8 +81,9 @@ impl<'a> AcquisitionMetrics<'a> {
         self.outcome = AcquisitionOutcome::Acquired;
     }
 
-    /// Sets the outcome for `error`, and logs who holds the lock or that the queue is full.
-    /// `is_own` means that the caller already holds the lock that it tried to acquire.
+    /// Derives the outcome from `error`. Also logs the current holder if the lock was contended, or
+    /// the rejection if the queue was full. `is_own` means that the caller itself already holds the
+    /// lock.
     #[cold]
     pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
         self.outcome = match error {
@@ -124,9 +125,10 @@ impl<'a> AcquisitionMetrics<'a> {
         self.outcome = AcquisitionOutcome::Skipped;
     }
 
-    /// Sets the outcome of a scheduled job's failed attempt to lock. The job retries until the
-    /// scheduled run is done, so a held lock is normal and is not logged. Errors are not counted:
-    /// they fail no request, and the retries for one run would use up a day's error budget.
+    /// Sets the outcome when a scheduled job fails to acquire its lock. Finding the lock held is
+    /// normal for a job, so nothing is logged. Store errors are left out of the acquisition
+    /// metrics: they affect no request, yet a single run's retries could use up a day's error
+    /// budget.
     #[cold]
     pub(crate) fn stood_by(&mut self, error: &AcquireError) {
         match error {

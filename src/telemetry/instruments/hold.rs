@@ -19,8 +19,8 @@ use crate::telemetry::recorder::versions::current_recorder;
 /// Users filter their logs by this target, so it stays the same even if the module moves.
 const LOG_TARGET: &str = "tower_redis_lock::telemetry::hold_metrics";
 
-/// The metrics and the span of one held lock. The gauge of held locks counts it until this is
-/// dropped.
+/// The metrics and span for one held lock. The lock is included in the held-locks gauge until this
+/// value is dropped.
 pub(crate) struct HoldMetrics {
     /// The span `lock.hold`, a child of the caller's span. If `lock.hold` is disabled, this is the
     /// caller's span instead, so that a lock loss detected by the background thread is still logged
@@ -37,11 +37,11 @@ struct HoldSpan {
 }
 
 enum Role {
-    /// A lock that is not used for leader election. The gauge of the longest-held lock includes it
-    /// only after its first renewal, so that short-lived locks avoid that overhead.
+    /// Any lock other than a leader's. The lock is added to the oldest-lock age gauge only at its
+    /// first renewal, so short-lived locks avoid the cost of that tracking.
     Ordinary(Age),
-    /// A leader's lock, with the leader gauge that it incremented in each recorder. There can be
-    /// several, because the application may install a recorder while this process leads.
+    /// A leader's lock. Holds one incremented leader gauge per recorder id, because the application
+    /// may install a new recorder while this process is the leader.
     Leader(Vec<(usize, RaisedGauge)>),
 }
 
@@ -77,8 +77,8 @@ impl HoldMetrics {
         Self { span, role: Role::Ordinary(Age::new(started)), _held: held }
     }
 
-    /// Updates the gauge of the longest-held lock, or for a leader the leader gauge. The engine
-    /// calls this after each renewal attempt.
+    /// Updates the oldest-lock age gauge, or the leader gauge if this is a leader's lock. The
+    /// engine calls this after each renewal attempt.
     pub(crate) fn still_held(&mut self, metrics: &LockMetrics) {
         contain_panic(|| match &mut self.role {
             Role::Ordinary(age) => age.publish(metrics),
@@ -104,8 +104,8 @@ impl HoldMetrics {
         let (span, is_own_span) =
             self.span.take().map_or((Span::none(), false), |hold| (hold.span, hold.is_own));
         if line.is_some() || !span.is_none() {
-            // Drop the span in `log::write` even if there is nothing to log. A subscriber can log
-            // that a span closes, and that must not block the thread that renews locks.
+            // Drop the span inside `log::write` even if there is no line to log. Closing a span
+            // calls the subscriber, which could otherwise block the lock renewal thread.
             log::write(move || {
                 if is_own_span {
                     span.record("outcome", outcome.as_str()).record("reason", reason.map(LostReason::as_str));

@@ -1,4 +1,4 @@
-//! The keys that requests compete for most, in a fixed amount of memory.
+//! Tracks the most contended keys, using a fixed amount of memory.
 //!
 //! Acquisitions that find their lock held are counted in a [frequent-items sketch](datasketches::frequencies) for
 //! each lock name. There are two sketches, for the current five minutes and the five minutes before, so the counts
@@ -19,8 +19,8 @@ use crate::key::LockKey;
 const SIZE: usize = 128;
 /// The maximum number of keys returned per lock name, chosen to fit on one screen.
 const MOST: usize = 32;
-/// The length of one counting window. It equals the window of the alerts, so that an operator still
-/// finds the key that has raised an alert.
+/// The length of one counting window. Matches the time range in the alert rules, so that the key
+/// that triggered an alert is still listed when an operator investigates.
 const WINDOW: Duration = Duration::from_secs(5 * 60);
 
 type Sketch = FrequentItemsSketch<LockKey>;
@@ -35,7 +35,8 @@ impl HotKeys {
         self.0.lock().entry(lock).or_insert_with(|| Windows::new(now)).count(key, now);
     }
 
-    /// The most contended keys of the lock name `of`, or of all names, the highest count first.
+    /// Returns the most contended keys, highest count first. If `of` is set, only keys with that
+    /// lock name are included.
     pub(crate) fn hottest(&self, of: Option<&str>, now: Moment) -> Vec<HotKeyCount> {
         let mut windows = self.0.lock();
         let asked_for = windows.iter_mut().filter(|(lock, _)| of.is_none_or(|of| of == **lock));
@@ -91,8 +92,8 @@ impl Windows {
         }
     }
 
-    /// The most contended keys of both windows, each with its count and by how much the count may
-    /// be too high.
+    /// Returns the most contended keys across both windows, as
+    /// `(key, count, maximum overestimate)`.
     fn hottest(&mut self, now: Moment) -> Vec<(LockKey, u64, u64)> {
         self.advance(now);
         let both = match (&self.current, &self.earlier) {
@@ -110,7 +111,7 @@ impl Windows {
     }
 }
 
-/// How many times a key was found held, and by how much that number may be too high.
+/// An estimate of how many times a key was found locked. `count` may be too high by up to `error`.
 #[derive(Clone, Debug)]
 pub(crate) struct HotKeyCount {
     pub(crate) lock: &'static str,
@@ -132,7 +133,7 @@ mod tests {
         hottest.iter().map(|hot| (hot.key.to_string(), hot.count)).collect()
     }
 
-    /// Counts the stream in two windows and compares the result with the exact counts.
+    /// Feeds half of `stream` into each window, and checks the estimates against the exact counts.
     fn check_bounds(what: &str, stream: &[u64]) {
         let hot_keys = HotKeys::default();
         let mut truth = HashMap::<_, u64>::new();

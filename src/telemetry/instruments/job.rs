@@ -17,8 +17,9 @@ use crate::telemetry::names::*;
 use crate::telemetry::recorder::series_key::counter;
 use crate::telemetry::{Details, Event, LockMetrics};
 
-/// Counts one run of a job, exactly once. If this is dropped before [`ended`](Self::ended) was
-/// called, the run counts as stopped, or as panicked during a panic.
+/// A guard that counts a job run exactly once. If the guard is dropped without a call to
+/// [`ended`](Self::ended), the outcome is `Panicked` if the thread is unwinding, and `Stopped`
+/// otherwise.
 pub(crate) struct CountedRun {
     lock: &'static str,
     is_counted: bool,
@@ -45,15 +46,16 @@ impl Drop for CountedRun {
     }
 }
 
-/// The metrics and the log of one job with a schedule. Cheap to clone. When the last clone is
-/// dropped, the job no longer contributes to the gauges for its lock name.
+/// Records metrics and logs for one scheduled job. Cheap to clone. When the last clone is dropped,
+/// the job no longer contributes to the gauges for its lock name.
 #[derive(Clone)]
 pub(crate) struct JobMetrics {
     metrics: LockMetrics,
     /// The key of the job, with its prefix.
     key: LockKey,
     gauges: Arc<Mutex<JobGauges>>,
-    /// The throttles of [`write_lost_tick`](Self::write_lost_tick). Most jobs never need one.
+    /// Per-event rate limiters for [`write_lost_tick`](Self::write_lost_tick). Created on demand,
+    /// because most jobs never miss a tick.
     throttles: Arc<Mutex<Vec<(Event, Throttle)>>>,
 }
 
@@ -74,8 +76,8 @@ impl JobMetrics {
         CountedRun::new(&self.metrics)
     }
 
-    /// Records the scheduled run that the job is tracking or waiting for. If an earlier run has not
-    /// succeeded, its deadline stays, so that the job remains overdue.
+    /// Records the job's current or upcoming run. If an earlier run has not succeeded, the gauge
+    /// keeps that earlier deadline, so the job still shows as overdue.
     pub(crate) fn awaits(&self, run: ExpectedRun) {
         self.change(|gauges| gauges.awaits(run));
     }
@@ -101,8 +103,8 @@ impl JobMetrics {
         });
     }
 
-    /// Forgets the last success if its time is later than `latest`. Such a time came from a clock
-    /// that was far ahead, and would hide all real successes.
+    /// Discards the last success if it is dated after `latest`. Such a timestamp comes from a clock
+    /// that was far ahead. If it were kept, new successes would look older and be ignored.
     pub(crate) fn forget_success_after(&self, latest: WallTime) {
         self.gauges.lock().forget_success_after(latest);
     }
@@ -122,13 +124,14 @@ impl JobMetrics {
         self.write(event, Details { reason: Some(reason), ..Details::default() });
     }
 
-    /// Logs an event with the key of the job, which tells apart the jobs that share a name.
+    /// Logs an event, adding the job's key so that jobs with the same name can be told apart.
     pub(crate) fn write(&self, event: Event, details: Details<'_>) {
         self.metrics.log().write(event, Details { key: Some(&self.key), ..details });
     }
 
     /// Logs an event that makes the job miss a scheduled run. These lines are rate-limited per job
-    /// instead of per lock name, because only the log shows which tenants need a manual run.
+    /// instead of per lock name, so one job's lines cannot suppress another's. Operators rely on
+    /// them to find out which jobs to rerun manually.
     pub(crate) fn write_lost_tick(&self, event: Event, details: Details<'_>) {
         let (log, mut throttles) = (self.metrics.log(), self.throttles.lock());
         let index = throttles.iter().position(|(known, _)| *known == event).unwrap_or(throttles.len());

@@ -1,8 +1,7 @@
 //! The gauges of scheduled jobs: the last success, the deadline and the period.
 //!
-//! All jobs of a process that have the same name share these series. Each job reports its values, and
-//! **the series show the job with the earliest deadline,** so one broken job among thousands raises
-//! the alert.
+//! Within a process, jobs with the same name share these gauges. **The gauges show the job with the
+//! earliest deadline,** so a single overdue job among thousands still triggers the alert.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,7 +16,8 @@ use crate::telemetry::names::{JOB_DEADLINE, JOB_LAST_SUCCESS, JOB_PERIOD};
 use crate::telemetry::recorder::series_key::gauge;
 use crate::telemetry::recorder::versions::current_recorder;
 
-/// For each recorder and name, the values that are reported now, and how many jobs report each.
+/// The current gauge values of all jobs, as a multiset: each entry counts the jobs that are
+/// reporting the same values for the same series.
 static REPORTS: Mutex<BTreeMap<(Series, Values), u32>> = Mutex::new(BTreeMap::new());
 
 /// The id of a recorder, and the name of the job.
@@ -45,8 +45,9 @@ pub(crate) struct ExpectedRun {
 pub(crate) struct JobGauges {
     name: &'static str,
     last_success: Option<WallTime>,
-    /// The oldest scheduled run that has not succeeded. Only a success advances it, so that an
-    /// alert fires if the job fails, hangs, crashes or cannot start.
+    /// The oldest scheduled run that has not succeeded, which determines the deadline. The deadline
+    /// moves forward only on success, so an alert fires if the job fails, hangs, crashes or cannot
+    /// start.
     owed: Option<ExpectedRun>,
     /// The scheduled run that this process is tracking or waiting for.
     awaited: Option<ExpectedRun>,
@@ -62,13 +63,14 @@ impl JobGauges {
 
     pub(crate) fn awaits(&mut self, run: ExpectedRun) {
         self.awaited = Some(run);
-        // The schedule returns run times again, so clear the deadline that was set when it failed.
+        // A zero period marks the placeholder deadline that is set when the schedule function
+        // fails. The function is working again, so clear the placeholder.
         self.owed.take_if(|owed| owed.period.is_zero());
         self.owes(run);
     }
 
-    /// Takes the deadline from `run`, unless that run already succeeded or an earlier run is
-    /// outstanding.
+    /// Makes `run` determine the job's deadline, unless `run` has already succeeded or an earlier
+    /// run is still outstanding.
     pub(crate) fn owes(&mut self, run: ExpectedRun) {
         if !self.has_succeeded(run.due) && self.owed.is_none_or(|owed| run.due < owed.due) {
             self.owed = Some(run);
@@ -108,8 +110,8 @@ impl JobGauges {
     fn report(&mut self, values: Option<Values>) {
         let series = (current_recorder(), self.name);
         let new = values.map(|values| (series, values));
-        // Hold the mutex until the gauges are set. Another job could otherwise set newer values in
-        // between, which this one would overwrite.
+        // Hold the mutex until the gauges are set, so that this call cannot overwrite another job's
+        // newer values with stale ones.
         let mut reports = REPORTS.lock();
         if let Some(old) = std::mem::replace(&mut self.reported, new)
             && let Entry::Occupied(mut count) = reports.entry(old)
@@ -121,8 +123,9 @@ impl JobGauges {
         }
         match new {
             Some(new) => *reports.entry(new).or_default() += 1,
-            // Keep the gauges during a shutdown, because the job is still expected to run. If the
-            // last scrapes showed no deadline, the job would look removed.
+            // Leave the gauges unchanged during shutdown: the process is exiting, but the job is
+            // still scheduled. Clearing the deadline would make the final scrapes look as if the
+            // job had been removed on purpose.
             None if self.shutdown.is_cancelled() => return,
             None => {}
         }

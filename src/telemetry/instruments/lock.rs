@@ -1,4 +1,4 @@
-//! The metrics of a lock name.
+//! The metrics that are recorded per lock name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,12 +109,12 @@ impl LockMetrics {
         }))
     }
 
-    /// Returns metrics for the lock name `lock`, with the same clock and the same display of keys.
+    /// Returns metrics for a different lock name, keeping the clock and the `KeyDisplay` setting.
     pub(crate) fn renamed(&self, lock: &'static str) -> Self {
         Self::new(lock, self.key_display(), self.0.clock.clone())
     }
 
-    /// Returns metrics with the same lock name, for the lock of a leader.
+    /// Returns the leader election variant of these metrics, with the same lock name.
     pub(crate) fn of_leader(&self) -> Self {
         Self::with_role(self.name(), self.key_display(), self.0.clock.clone(), true)
     }
@@ -163,14 +163,14 @@ impl LockMetrics {
         }
     }
 
-    /// Counts a caller of `single_flight` in the gauge of waiters, until the returned value is
-    /// dropped.
+    /// Increments the waiters gauge for a `single_flight` caller. Dropping the returned guard
+    /// decrements the gauge.
     pub(crate) fn waiting_for_fill(&self) -> RaisedGauge {
         RaisedGauge::new(&self.series(self.clock().now()).waiting)
     }
 
-    /// Counts an acquisition for a caller of `single_flight` that made no attempt of its own, for
-    /// example because another caller filled the cache.
+    /// Records acquisition metrics for a `single_flight` caller that never tried to take the lock,
+    /// for example because another caller filled the cache.
     pub(crate) fn waited_for_fill(&self, outcome: AcquisitionOutcome, since: Moment) {
         let now = self.clock().now();
         contain_panic(|| self.acquisition_ended(outcome, now, now.since(since)));
@@ -184,8 +184,8 @@ impl LockMetrics {
         }
     }
 
-    /// Reports that the store did not confirm a release, or the lock was not held any more. Returns
-    /// the log line.
+    /// Builds the log line for a failed release: either the store did not confirm the release, or
+    /// the lock was no longer held.
     pub(crate) fn release_failed(
         &self,
         key: &LockKey,
@@ -270,14 +270,14 @@ impl LockMetrics {
         counter(CLEANUPS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
-    /// Starts the report of a forced release. The returned value counts and logs the release when
-    /// it is dropped, so that a cancelled call is reported too.
+    /// Returns a guard that counts and logs a forced release on drop, so that the release is
+    /// reported even if the call is cancelled.
     pub(crate) fn forced_release<'a>(&'a self, key: &'a LockKey) -> ForcedRelease<'a> {
         ForcedRelease { metrics: self, key, result: None }
     }
 
-    /// Logs that no key can be derived from a request, so that its handler does not run. The level
-    /// is `INFO` if the key is missing or invalid in the request, and `ERROR` otherwise.
+    /// Logs that a request was rejected because no lock key could be derived from it. The level is
+    /// `INFO` if the client omitted the key or sent an invalid one, and `ERROR` otherwise.
     pub(crate) fn without_key(&self, error: &KeyError) {
         let event = match error {
             KeyError::Missing | KeyError::Invalid(_) => Event::KeyMissing,
@@ -294,8 +294,8 @@ impl LockMetrics {
         counter(REJECTIONS, &[("lock", self.name()), ("status", status.as_str())]).increment(1);
     }
 
-    /// Counts a cancelled handler. This runs in a `Drop`, where a panic of the recorder could abort
-    /// the process.
+    /// Counts a cancelled handler. Recorder panics are caught because this is called from a
+    /// destructor, where a panic could abort the process.
     pub(crate) fn handler_cancelled(&self) {
         contain_panic(|| counter(HANDLERS_CANCELLED, &[("lock", self.name())]).increment(1));
     }
@@ -305,7 +305,8 @@ impl LockMetrics {
     }
 }
 
-/// Reports one forced release. If it is dropped without a result, it counts as failed.
+/// A guard that reports a forced release on drop. If no result was set, the release counts as
+/// failed.
 pub(crate) struct ForcedRelease<'a> {
     metrics: &'a LockMetrics,
     key: &'a LockKey,

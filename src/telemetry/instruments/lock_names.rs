@@ -26,13 +26,14 @@ pub(crate) struct LockNames {
     names: Mutex<BTreeMap<&'static str, Name>>,
 }
 
-/// The settings and uses of one lock name, which decide what series it has.
+/// A lock name's settings, and the features that use the name. These determine which series are
+/// registered.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Name {
     ttl: Duration,
     max_wait: Duration,
-    /// Whether `ttl` and `max_wait` come from a locker that was used. If so, a locker that is
-    /// merely built does not replace them.
+    /// Whether `ttl` and `max_wait` come from a locker that has actually been used. If so, building
+    /// another locker with the same name does not overwrite them.
     is_used: bool,
     elects_leader: bool,
     runs_jobs: bool,
@@ -60,22 +61,23 @@ impl LockNames {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         process_wide::add_locker(Arc::<Self>::downgrade(&names));
-        // This must follow `add_locker`. If `prometheus::install` runs at the same time, either
-        // `install` finds this locker, or this call sees the flag that `install` sets. One of them
-        // then sets the recorder for `metrics` 0.25.
+        // Call this after `add_locker` to avoid a race with `prometheus::install`. In this order,
+        // either `install` sees the new locker or `collect_now` sees the flag set by `install`, so
+        // at least one of them installs the `metrics` 0.25 recorder.
         #[cfg(feature = "prometheus")]
         later::collect_now();
         names
     }
 
-    /// Records the settings of a new locker, unless a locker of this name was used already. The new
-    /// locker may be only a temporary in a chain of builder calls, whose settings never apply.
+    /// Records a new locker's settings, unless a locker with this name has already been used. The
+    /// used locker takes precedence because the new one may be just an intermediate value in a
+    /// builder chain.
     pub(crate) fn built(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
         self.change(lock, |name| if name.is_used { name } else { Name { ttl, max_wait, ..name } });
     }
 
-    /// Records the settings of a locker that is used for the first time with the current recorder,
-    /// and creates its series.
+    /// Records a locker's settings and registers its series. Called the first time that the locker
+    /// is used with each recorder.
     pub(crate) fn used(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
         let (_, after) = self.replace(lock, |name| Name { ttl, max_wait, is_used: true, ..name });
         after.register(lock);
@@ -110,16 +112,16 @@ impl LockNames {
         }
     }
 
-    /// Changes the entry of `lock`, and returns its old and new value. The caller can then call the
-    /// recorder, which is code of the application, without holding the mutex.
+    /// Applies `change` to the entry for `lock`, and returns the old and new values. Returning
+    /// copies lets the caller invoke the application's recorder without holding the mutex.
     fn replace(&self, lock: &'static str, change: impl FnOnce(Name) -> Name) -> (Name, Name) {
         let mut names = self.names.lock();
         let name = names.entry(lock).or_default();
         (std::mem::replace(name, change(*name)), *name)
     }
 
-    /// Creates the series of the store and of all names, once for each recorder. Every request
-    /// calls this, so that a recorder that is installed late gets them too.
+    /// Registers the series for the store and for every lock name, once per recorder. Called on
+    /// every request, in case a recorder has been installed since the last one.
     pub(crate) fn register(&self) {
         self.registered.run(|| {
             self.store.register();

@@ -5,7 +5,7 @@
 //! | `acquisition` | one acquisition |
 //! | `hold` | one held lock |
 //! | `job` | the runs and log lines of one job |
-//! | `job_gauges` | the last success and the deadline, over all jobs of a name |
+//! | `job_gauges` | the last-success and deadline gauges, shared by jobs with the same name |
 //! | `lock` | one lock name |
 //! | `store` | one store |
 //! | `hot_keys` | the most contended keys |

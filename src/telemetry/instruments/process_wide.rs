@@ -1,9 +1,9 @@
 //! Metric state that all lockers of this process share, because lockers with the same name write to
 //! the same series.
 //!
-//! Some gauges depend on several lockers or locks. Each of them reports a value through a
-//! [`Report`] or an [`Age`], and the gauge uses the lowest value. As a result, the longest-held
-//! lock sets the age, and the store counts as down if one locker finds it down.
+//! Some gauges combine values from several lockers or locks. Each source submits its value through
+//! a [`Report`] or an [`Age`], and the minimum wins. The age gauge therefore follows the lock with
+//! the earliest start time, and the store shows as down (0) if any locker reports it down.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,12 +22,12 @@ static REGISTRY: Mutex<Registry> = Mutex::new(Registry { lockers: Vec::new(), re
 
 struct Registry {
     lockers: Vec<Weak<dyn HasSeries>>,
-    /// For each series, the values that are reported now, and how many reports have each value.
+    /// For each series, maps each currently reported value to the number of sources reporting it.
     reports: BTreeMap<Series, BTreeMap<u64, u32>>,
 }
 
-/// A locker, as the registry sees it. `prometheus::install` uses this to create the series of
-/// lockers that were built before the recorder.
+/// The registry's interface to a locker. Lets `prometheus::install` register the series for lockers
+/// that were built before the recorder was installed.
 pub(crate) trait HasSeries: Send + Sync {
     #[cfg_attr(not(feature = "prometheus"), allow(dead_code))]
     fn register_series(&self);
@@ -39,8 +39,8 @@ pub(crate) fn add_locker(locker: Weak<dyn HasSeries>) {
     lockers.push(locker);
 }
 
-/// Returns the lockers that still exist. The list is a copy: registering a locker's series locks
-/// the registry, so the caller must not hold that mutex.
+/// Returns a snapshot of the live lockers. Registering a locker's series takes the registry mutex,
+/// so doing that while iterating over the registry itself would deadlock.
 #[cfg(feature = "prometheus")]
 pub(crate) fn lockers() -> Vec<std::sync::Arc<dyn HasSeries>> {
     REGISTRY.lock().lockers.iter().filter_map(Weak::upgrade).collect()
@@ -76,21 +76,20 @@ impl Series {
 
     /// Sets the gauge to the result of calling `show` with the lowest reported value.
     fn publish(self, show: impl FnOnce(Option<u64>) -> f64) {
-        // Hold the mutex until the gauge is set. Another thread could otherwise set a newer value
-        // in between, which this one would overwrite.
+        // Hold the mutex until the gauge is set, so that this call cannot overwrite another
+        // thread's newer value with a stale one.
         let registry = REGISTRY.lock();
         let lowest = registry.reports.get(&self).and_then(|values| values.keys().next().copied());
         gauge(self.gauge, &[self.label]).set(show(lowest));
     }
 }
 
-/// The value that one locker reports for a shared gauge. The value counts until it is replaced, or
-/// until the report is dropped.
+/// One locker's contribution to a shared gauge. Dropping the `Report` withdraws the contribution.
 #[derive(Debug)]
 pub(crate) struct Report {
     gauge: &'static str,
     label: Label,
-    /// The value of the gauge while there is no report.
+    /// The gauge's value when no locker is reporting one.
     unknown: f64,
     reported: Mutex<Option<(Series, u64)>>,
 }
@@ -107,8 +106,8 @@ impl Report {
         if *reported == new {
             return;
         }
-        // Add the new value before the old one is removed. Another locker could otherwise set the
-        // gauge in between, as if this one had reported nothing.
+        // Add the new value before removing the old one. Otherwise another locker could recompute
+        // the gauge between the two steps, and miss this locker's contribution.
         if let Some((series, value)) = new {
             series.add(value);
         }
@@ -118,7 +117,7 @@ impl Report {
         self.publish();
     }
 
-    /// Sets the gauge from all reports.
+    /// Sets the gauge to the lowest value that any locker is reporting.
     pub(crate) fn publish(&self) {
         Series::current(self.gauge, self.label)
             .publish(|lowest| lowest.map_or(self.unknown, |value| value as f64));
@@ -131,14 +130,14 @@ impl Drop for Report {
     }
 }
 
-/// Includes one lock in the age gauge of the longest-held lock, from the first `publish` until this
-/// is dropped.
+/// One lock's contribution to the gauge that shows the age of the oldest held lock. The lock is
+/// included from the first `publish` call until this value is dropped.
 ///
 /// Every held lock has an `Age`, so keep it small: a [`Report`] would add 150 bytes to each lock.
 pub(crate) struct Age {
     started: Moment,
-    /// Set while the lock is counted: the id of the recorder, and the metrics whose name and clock
-    /// `drop` needs to update the gauge.
+    /// `Some` while the lock is included in the gauge. Holds the recorder id and the lock's
+    /// metrics, which `drop` needs in order to update the gauge.
     counted: Option<(usize, LockMetrics)>,
 }
 

@@ -43,7 +43,8 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// The maximum number of "lock store restored" lines in one [`BURST_PERIOD`]. A store can fail and
 /// recover again and again, and five lines are enough to show that.
 const BURST: u32 = 5;
-/// The period of [`BURST`]. It is short, so that the recovery from a later outage is logged again.
+/// The period over which the [`BURST`] limit applies. Kept short, so that one burst does not
+/// suppress the recovery message for a later outage.
 const BURST_PERIOD: Duration = Duration::from_secs(10);
 
 impl StoreMetrics {
@@ -100,8 +101,8 @@ impl StoreMetrics {
         counter(STORE_RECONNECTS, &[("store", self.0.store)]).increment(times);
     }
 
-    /// Counts a lock whose work has to wait, because the server may have been restarted or
-    /// replaced.
+    /// Counts an acquisition whose work is delayed because Redis may have restarted or failed over,
+    /// in which case a previous holder could still be running.
     pub(crate) fn delayed(&self) {
         contain_panic(|| counter(STORE_DELAYED, &[("store", self.0.store)]).increment(1));
     }
@@ -132,8 +133,8 @@ impl StoreMetrics {
         counter(STORE_ERRORS, &[("store", store), ("operation", label), ("kind", kind.as_str())])
             .increment(1);
         if operation == Operation::Watch {
-            // Log no error here: locks work without change notifications, and the connection that
-            // receives them logs when it closes.
+            // Do not log a failed watch. Locks still work without change notifications, and the
+            // notification connection logs its own disconnects.
             return;
         }
         self.0.failures[kind as usize].log(|suppressed| {

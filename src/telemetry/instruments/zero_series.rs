@@ -1,7 +1,8 @@
 //! Registers every series at zero.
 //!
-//! A counter that first appears with the value 1 has no rate and no increase, so an alert on the first lost lock would
-//! not fire. A recorder that is installed later gets its series with the next event.
+//! Prometheus sees no increase in a counter whose first sample is already 1, so without an initial
+//! zero the first lost lock would trigger no alert. If a recorder is installed later, the series
+//! are registered with it at the next event.
 
 use std::time::Duration;
 
@@ -23,8 +24,8 @@ fn describe() {
     }
 }
 
-/// Creates all series of the metrics that `is_wanted` accepts and whose first label is `subject`.
-/// That label gets `value`, and the other labels get every combination of their values.
+/// Registers each metric that passes `is_wanted` and has `subject` as its first label. That label
+/// is set to `value`, and one series is created for every combination of the other labels' values.
 fn register(subject: &'static str, value: &'static str, is_wanted: impl Fn(&str) -> bool) {
     describe();
     for metric in CATALOGUE.iter().filter(|metric| metric.subject == subject && is_wanted(metric.name)) {
@@ -43,7 +44,7 @@ fn register(subject: &'static str, value: &'static str, is_wanted: impl Fn(&str)
     }
 }
 
-/// Creates every series of a lock name except those of leaders and jobs.
+/// Registers all series for a lock name, except the leader and job metrics.
 pub(crate) fn register_lock(lock: &'static str, ttl: Duration, max_wait: Duration) {
     let special = [LEADER, JOB_RUNS, JOB_MISSED_TICKS, JOB_LAST_SUCCESS, JOB_DEADLINE, JOB_PERIOD];
     register("lock", lock, |name| !special.contains(&name));
@@ -52,8 +53,8 @@ pub(crate) fn register_lock(lock: &'static str, ttl: Duration, max_wait: Duratio
     gauge(ACQUIRE_TIMEOUT, &[("lock", lock)]).set(max_wait.as_secs_f64());
 }
 
-/// Creates the leader gauge of this name. Once the gauge exists, an alert fires if no instance
-/// leads, so other lock names must not have it.
+/// Registers the leader gauge. Call this only for lock names used in leader election: for any other
+/// name, the gauge would stay at zero and trigger the alert for a missing leader.
 pub(crate) fn register_leader(lock: &'static str) {
     gauge(LEADER, &[("lock", lock)]).increment(0);
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tracing::Level;
 
-/// How many lines are logged for one event and lock name. Additional lines are suppressed, and the
-/// next line that is logged reports their number.
+/// The log rate limit, applied per event and lock name. Lines over the limit are suppressed, and
+/// the next logged line reports how many were skipped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rate {
     /// For faults: enough lines to show whether one key is affected, or many.
@@ -52,7 +52,7 @@ macro_rules! events {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum Event { $($name),+ }
 
-        /// In the order of the variants of [`Event`].
+        /// The log settings for each [`Event`], in variant order.
         pub(crate) const EVENTS: &[Row] = &[$(Row { level: Level::$level, rate: Rate::$rate, text: $text }),+];
     };
 }

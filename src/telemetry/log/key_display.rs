@@ -21,7 +21,7 @@ impl KeyDisplay {
     }
 }
 
-/// A key as logs show it. The digest is computed only when the value is formatted, because most
+/// Formats a key for logs and spans. The key is hashed lazily, during formatting, because most
 /// spans are never recorded.
 pub(crate) struct ShownKey<'a> {
     display: KeyDisplay,

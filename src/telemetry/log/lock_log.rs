@@ -1,4 +1,5 @@
-//! Writes the log lines about a lock. Each begins with its [`Event`]; the details are fields.
+//! Writes log lines about locks. The [`Event`] supplies the message, and the details are attached
+//! as structured fields.
 //!
 //! Text that a client or another program can choose is logged as a string, which the formatter
 //! quotes. This prevents a client from injecting log fields or lines.
@@ -27,11 +28,11 @@ const LOG_TARGET: &str = "tower_redis_lock::telemetry::lock_log";
 pub(crate) struct LockLog {
     pub(crate) lock: &'static str,
     pub(crate) keys: KeyDisplay,
-    /// One for each of [`EVENTS`].
+    /// One rate limiter per event, in the same order as [`EVENTS`].
     throttles: Vec<Throttle>,
 }
 
-/// The fields of a line. Those that are `None` are left out.
+/// A log line's structured fields. Fields set to `None` are omitted.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Details<'a> {
     pub(crate) key: Option<&'a LockKey>,
@@ -63,7 +64,7 @@ impl<'a> Details<'a> {
     }
 }
 
-/// A time in UTC, as in `2026-12-27T02:00:00Z`, with milliseconds if it has any.
+/// Formats `time` in UTC, as in `2026-12-27T02:00:00Z`. Milliseconds are included if nonzero.
 fn date(time: WallTime) -> impl Display {
     // `humantime` fails for times before 1970 and after the year 9999.
     const LAST: u64 = 253_402_300_799_999;
@@ -87,9 +88,9 @@ impl LockLog {
         self.write(event, Details::of(key));
     }
 
-    /// Logs a rare step in the life of a lock, such as a handover, at the level `debug`. The line
-    /// shows the fingerprint of the key, never the key. Do not call this while the lock table's
-    /// mutex is held, because logging can run the application's subscriber.
+    /// Logs an infrequent lock lifecycle event, such as a handover, at `debug` level. The key is
+    /// always shown hashed. Do not call this while holding the lock table's mutex, because logging
+    /// can run the application's subscriber.
     #[inline]
     pub(crate) fn debug(&self, key: &LockKey, text: Arguments<'_>) {
         if LevelFilter::current() >= LevelFilter::DEBUG {
@@ -113,7 +114,7 @@ impl LockLog {
         self.write_with(self.throttle(event), event, details);
     }
 
-    /// The throttle that all keys of this name share for `event`.
+    /// Returns the rate limiter for `event`, which is shared by all keys under this lock name.
     pub(crate) fn throttle(&self, event: Event) -> &Throttle {
         &self.throttles[event as usize]
     }

@@ -34,15 +34,15 @@ impl Throttle {
         Self::new(self.burst, self.period, &self.clock)
     }
 
-    /// Calls `log` unless this period has had too many events, and returns whether it did. `log`
-    /// gets the number of events that were suppressed since the last line, or `None` if none were.
+    /// Calls `log` and returns `true`, unless the rate limit has been reached. `log` receives the
+    /// number of events suppressed since the last logged line, or `None` if there were none.
     pub(crate) fn log(&self, log: impl FnOnce(Option<u64>)) -> bool {
         let Some(suppressed) = self.admit() else { return false };
         contain_panic(|| log((suppressed > 0).then_some(suppressed)));
         true
     }
 
-    /// Starts a new period with the next event.
+    /// Ends the current period early, so that the next event is logged.
     pub(crate) fn restart(&self) {
         self.window.lock().end = Moment::ORIGIN;
     }
@@ -64,8 +64,9 @@ impl Throttle {
     }
 }
 
-/// Runs code that calls the application's subscriber or recorder. Both can panic, for instance when the disk of the log
-/// file is full; a lock must still be renewed and released then.
+/// Runs `call` and ignores any panic. Use this around calls to the application's subscriber or
+/// recorder: if either panics, for example on a full disk, locks must still be renewed and
+/// released.
 pub(crate) fn contain_panic(call: impl FnOnce()) {
     let _ = catch_unwind(AssertUnwindSafe(call));
 }

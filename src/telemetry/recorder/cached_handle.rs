@@ -1,8 +1,9 @@
 //! A cache for metric handles.
 //!
-//! Looking up a series builds a list of labels, hashes it and takes a lock. Updating its handle is one atomic
-//! operation. A cached handle is looked up again if another recorder was installed, and from time to time: an exporter
-//! can drop idle series, and updates through the handle of a dropped series are never exported.
+//! Looking up a series means building a label list, hashing it and taking a lock, whereas updating
+//! a cached handle is one atomic operation. The cache is refreshed when the recorder changes.
+//! Entries also expire, because an exporter can drop an idle series, after which updates through
+//! the old handle are lost.
 
 use std::fmt;
 use std::ops::Deref;
@@ -18,7 +19,7 @@ use crate::clock::Moment;
 /// series, and long enough to make the cost of a lookup negligible.
 const LIFETIME: Duration = Duration::from_millis(20);
 
-/// The handle of a series, or of several series.
+/// Caches one metric handle, or a struct containing several.
 pub(crate) struct CachedHandle<H>(RwLock<Option<Arc<Entry<H>>>>);
 
 pub(crate) struct Entry<H> {

@@ -1,12 +1,12 @@
 //! Supports both `metrics` 0.24 and 0.25. Each version has a global recorder of its own.
 //!
-//! The crate records with the types of 0.24. Each event goes to exactly one recorder: to the 0.24
-//! recorder if one is installed, and otherwise to the 0.25 recorder.
+//! Internally, this crate uses the 0.24 API. Each event goes to exactly one recorder: the 0.24
+//! recorder if one is installed, and otherwise the 0.25 recorder.
 //!
-//! `prometheus::install` also collects what the application records with 0.25. A global recorder
-//! cannot be replaced, and the application may be about to install its own. The 0.25 recorder is
-//! therefore installed as late as possible: when a locker is built, a scrape arrives, or the thread
-//! that called `install` records a metric.
+//! `prometheus::install` also exports the application's 0.25 metrics, by installing a 0.25 recorder
+//! that forwards to 0.24. A global recorder cannot be replaced, and the application may be about to
+//! install its own. The forwarding recorder is therefore installed as late as possible: when a
+//! locker is built, a scrape arrives, or the thread that called `install` records a metric.
 
 use std::sync::Arc;
 
@@ -15,16 +15,16 @@ use metrics::Recorder;
 /// Returns the address of `recorder`, or `None` if it is the no-op recorder that `metrics` uses
 /// until one is installed.
 ///
-/// `metrics` has no function that tells whether a recorder is installed. Its no-op recorder is a
-/// zero-sized static. An installed global recorder can be zero-sized too, but it is boxed, and the
-/// address of a zero-sized box equals its alignment.
+/// `metrics` has no API for this check, so we rely on memory layout. The no-op recorder is a
+/// zero-sized static with a real address. An installed global recorder is boxed, so it either has a
+/// nonzero size or is a dangling pointer whose address equals its alignment.
 fn address_if_installed<R: ?Sized>(recorder: &R) -> Option<usize> {
     let address = std::ptr::from_ref(recorder).cast::<()>().addr();
     (size_of_val(recorder) > 0 || address == align_of_val(recorder)).then_some(address)
 }
 
-/// Implements the `describe_*` and `register_*` methods of one kind of metric, for a recorder of
-/// the version `$from` that forwards every call to the recorder of the version `$to`.
+/// Implements the `describe_*` and `register_*` methods for one metric kind, forwarding each call
+/// from the `$from` version of `metrics` to the `$to` version's recorder.
 macro_rules! forward_metric {
     ($from:ident => $to:ident, $describe:ident, $register:ident, $handle:ident) => {
         fn $describe(&self, name: $from::KeyName, unit: Option<$from::Unit>, help: $from::SharedString) {
@@ -38,18 +38,20 @@ macro_rules! forward_metric {
             let labels =
                 key.labels().map(|label| $to::Label::new(label.key().to_owned(), label.value().to_owned()));
             let key = $to::Key::from_parts(key.name().to_owned(), labels.collect::<Vec<_>>());
-            // The level is not converted. This crate records everything at `INFO`, and the
-            // Prometheus recorder, which gets the application's metrics, ignores levels.
+            // Hardcoding `INFO` is safe in both directions. This crate's metrics all use `INFO`,
+            // and the application's metrics are forwarded to the Prometheus recorder, which ignores
+            // levels.
             let origin = $to::Metadata::new(origin.target(), $to::Level::INFO, origin.module_path());
             Arc::new(Handle($to::with_recorder(|to| to.$register(&key, &origin)))).into()
         }
     };
 }
 
-/// Wraps a counter, gauge or histogram of one version, so that the other version can update it.
+/// Wraps a counter, gauge or histogram from one `metrics` version for use with the other version.
 struct Handle<H>(H);
 
-/// Implements an update trait of one version, such as `CounterFn`, for a [`Handle`] of the other.
+/// Implements a trait such as `CounterFn` from one `metrics` version by delegating to a [`Handle`]
+/// from the other version.
 macro_rules! forward_updates {
     ($updates:path => $handle:ty, $value:ty, $($update:ident)+) => {
         impl $updates for Handle<$handle> {
@@ -77,8 +79,8 @@ fn address_of_0_25() -> Option<usize> {
     metrics_0_25::with_recorder(|recorder| address_if_installed(recorder))
 }
 
-/// Calls `f` with the recorder for this crate's metrics, and with the id of that recorder. The id
-/// is its address, so it is unique only among recorders that exist at the same time.
+/// Calls `f` with the active recorder and its id. The id is the recorder's address, so it may be
+/// reused after that recorder is dropped.
 pub(crate) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
     metrics::with_recorder(|of_0_24| {
         if let Some(address) = address_if_installed(of_0_24) {
@@ -122,8 +124,9 @@ pub(crate) mod later {
         static UNTIL_FIRST_EVENT: RefCell<Option<LocalRecorderGuard<'static>>> = RefCell::default();
     }
 
-    /// A temporary 0.25 recorder for the thread that called [`collect_soon`]. At the thread's first
-    /// event, it installs the global recorder, so that the event is not lost.
+    /// A temporary thread-local 0.25 recorder, set by [`collect_soon`]. When the thread records its
+    /// first metric, this recorder installs the global one and forwards the call, so nothing is
+    /// lost.
     struct FirstEvent;
 
     impl FirstEvent {
@@ -157,14 +160,14 @@ pub(crate) mod later {
         address_of_0_25().is_some()
     }
 
-    /// Installs [`To0_24`] as the global recorder of 0.25. Returns `false`, and changes nothing, if
-    /// 0.25 has a recorder already.
+    /// Installs [`To0_24`] as the global `metrics` 0.25 recorder. Returns `false` if one is already
+    /// installed.
     pub(crate) fn collect() -> bool {
         metrics_0_25::set_global_recorder(To0_24).is_ok()
     }
 
-    /// Arranges for [`collect`] to run later: at the next [`collect_now`], or at the first 0.25
-    /// event of this thread. Until then, the application can still install its own recorder.
+    /// Defers [`collect`] until [`collect_now`] is called or this thread first records a 0.25
+    /// metric. Until then, the application can still install its own recorder.
     pub(crate) fn collect_soon() {
         IS_WANTED.store(true, Ordering::SeqCst);
         if !has_recorder() {
@@ -180,8 +183,8 @@ pub(crate) mod later {
     }
 }
 
-/// Returns the id of the current recorder, as [`with_recorder`] passes it. Every event calls this,
-/// so the usual case, a `metrics` 0.24 recorder, has a fast path.
+/// Returns the current recorder's id (see [`with_recorder`]). This is called for every event, so
+/// there is a fast path for the common case of a `metrics` 0.24 recorder.
 #[inline(never)]
 pub(crate) fn current_recorder() -> usize {
     #[inline(never)]

@@ -15,7 +15,7 @@ use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, Sto
 pub(crate) struct Version {
     /// `None` if the key does not exist.
     pub(crate) token: Option<OwnerToken>,
-    /// `None` if the key contains no record that may be used.
+    /// `None` if the record is missing, cannot be parsed, or is dated too far in the future.
     pub(crate) record: Option<Record>,
     /// The age of this version at the time it was read.
     pub(crate) age: Duration,
@@ -63,11 +63,11 @@ pub(crate) async fn replace(
     if let Some(old) = &old.token {
         return Ok(store.hand_over(Owned::new(key, old, timeout), token, ttl).await? == Release::Released);
     }
-    // A write that reaches the store late needs no cleanup, because it can only create the record
-    // if none exists.
+    // Unlike a lock acquisition, this write needs no cleanup if it gets no reply. Even if it
+    // arrives late, it cannot overwrite an existing record.
     let unanswered = Unanswered::new();
-    // `next` makes the attempt a retry, so it also succeeds if an earlier call already stored this
-    // token.
+    // `next()` flags the attempt as a retry. The store then reports success if an earlier call has
+    // already stored this token.
     let attempt = Attempt::new(key, token, ttl, timeout, &unanswered).next();
     Ok(store.acquire(attempt).await? == Acquire::Acquired)
 }

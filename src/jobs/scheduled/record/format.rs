@@ -1,17 +1,17 @@
 //! The record of a job, and its serialization (format 3). This module does no I/O.
 //!
-//! The record is stored like a long-lived lock, with the job's state as the owner's label. Every
-//! store can therefore keep it, and `hand_over` replaces it only if no other instance has changed
-//! it meanwhile:
+//! The record is stored like a long-lived lock, with the job's state in place of the owner label.
+//! This works with every store, and lets `hand_over` serve as a compare-and-swap. The layout, with
+//! an example:
 //!
 //! ```text
 //! 3,STATE,TICK,TRIES,CRASHES,SUCCESS,OWED,DAYS
 //! 3,failed,1798336800000,2,0,1798250400000,1798336800000,9
 //! ```
 //!
-//! Times are milliseconds since 1970, or `-`. [`Record`] explains the fields. `DAYS` is the TTL
-//! with which the record was written. Subtracting the remaining TTL gives the record's age by the
-//! store's clock, so the retry delay does not depend on the clocks of the instances.
+//! Times are Unix timestamps in milliseconds, or `-` if absent. [`Record`] explains the fields.
+//! `DAYS` is the record's original TTL. Subtracting the remaining TTL from it gives the record's
+//! age as measured by the store, so clock skew between instances does not affect retry delays.
 
 use crate::store::labelled;
 
@@ -28,10 +28,10 @@ labelled! {
         Succeeded = "succeeded",
         /// The work returned an error, panicked, or reached `max_hold`.
         Failed = "failed",
-        /// A shutdown or the loss of the lock ended the try.
+        /// The try was interrupted by a shutdown or a lost lock.
         Stopped = "stopped",
-        /// The try's process presumably died: an instance found the state `Running` after the try's
-        /// lock was gone.
+        /// The process running the try presumably died: its lock was gone while the record still
+        /// said `Running`.
         Crashed = "crashed",
     }
 }
@@ -46,14 +46,15 @@ pub(crate) struct Record {
     pub(crate) crashes: u8,
     /// The newest tick that has succeeded.
     pub(crate) success: Option<u64>,
-    /// The oldest tick that has been due since the last success, or will be due next. A new process
-    /// computes the job's deadline from it, so a restart does not hide that the job is overdue.
-    /// This tick cannot be derived from `success`, because the schedule may have changed.
+    /// The first tick after the last success, whether overdue or still in the future. A new process
+    /// computes the job's deadline from this field, so an overdue job stays overdue across
+    /// restarts. The value cannot be derived from `success`, because the schedule may have changed.
     pub(crate) owed: Option<u64>,
 }
 
 impl Record {
-    /// Returns the record `earlier`, updated to show that try `number` of `tick` is in `state`.
+    /// Returns a copy of `earlier` in which the latest try has the given `tick`, `number` and
+    /// `state`.
     pub(crate) fn of_try(earlier: Option<Self>, tick: u64, number: u32, state: TryState) -> Self {
         Self {
             state,
@@ -82,8 +83,8 @@ impl Record {
         }
     }
 
-    /// Returns the record with its current try subtracted, for a try that was counted but whose
-    /// work never started.
+    /// Returns the record with its try count decremented. Used when a try was counted but its work
+    /// never started.
     pub(crate) fn uncounted(self) -> Self {
         Self { state: TryState::Stopped, tries: self.tries.saturating_sub(1), ..self }
     }
@@ -108,8 +109,8 @@ impl Record {
         format!("{FORMAT},{},{tick},{tries},{crashes},{success},{owed},{days}", state.as_str())
     }
 
-    /// Returns the record and its `DAYS`. Extra fields are ignored, so that a later version can add
-    /// some.
+    /// Parses a label into the record and its original TTL in days. Trailing fields are ignored, so
+    /// that future versions can extend the format.
     pub(crate) fn from_label(label: &str) -> Option<(Self, u32)> {
         let fields: Vec<_> = label.split(',').collect();
         let [FORMAT, state, tick, tries, crashes, success, owed, days, ..] = fields[..] else { return None };

@@ -1,10 +1,11 @@
-//! The record of a job: its newest success, and the tries of its newest tick.
+//! A job's persistent record: the last successful tick, and how many times the latest tick was
+//! tried.
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `format` | the fields, and their form in the store |
+//! | `format` | the record's fields and their serialization |
 //! | `cas` | reads the record, and replaces it by compare-and-swap |
-//! | `reconcile` | corrects the record with what this instance and the marks show |
+//! | `reconcile` | corrects the record using local state and the per-tick locks (marks) |
 
 pub(super) mod format;
 pub(super) mod cas;

@@ -18,13 +18,14 @@ use crate::lock::{LockContext, Locker, ProvisionalLocks};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
 use crate::telemetry::{Details, Event, JobMetrics};
 
-/// The record is kept for this many days after the window of the next tick, so that it outlasts a
-/// long outage of all instances.
+/// How many extra days the record is kept after the next tick's start window closes. The margin
+/// lets the record survive even if all instances are down for days.
 const SPARE_DAYS: u32 = 7;
-/// The longest time for which a store has to keep a key, as for `HeldLock::hold_at_least`.
+/// The longest TTL that a store must support. `HeldLock::hold_at_least` has the same limit.
 const MAX_DAYS: u32 = 400;
-/// How many times one call reads the record again after another instance has changed it. Each
-/// change means that the job made progress, so this limit matters only if the store misbehaves.
+/// The maximum number of read-and-update rounds per call. A round is repeated only when the record
+/// changes, which means that the job made progress, so only a misbehaving store should hit this
+/// limit.
 const MAX_READS: usize = 8;
 
 /// The state of a tick's *mark*: the lock that is held while the tick runs, and kept after it
@@ -42,7 +43,7 @@ pub(crate) enum MarkState {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Checked {
     UpToDate,
-    /// The step corrected the record or noted a correction, so the record has to be read again.
+    /// The step wrote or queued a correction, so the record must be read again.
     Outdated,
 }
 
@@ -50,8 +51,9 @@ enum Checked {
 /// confirms the write.
 #[derive(Clone)]
 enum PendingWrite {
-    /// This instance may have counted a try in the record version with this token, but has not
-    /// started the work. Unless the work starts, the count must be undone.
+    /// This instance may have incremented the try count, but has not started the work. If the work
+    /// never starts, the increment must be undone. The token identifies the record version that
+    /// contains the increment.
     NotBegun(OwnerToken),
     Ended {
         tick: u64,
@@ -78,7 +80,7 @@ pub(crate) struct Reconciler {
     /// A tick that was still running when its start window closed. It counts as missed unless that
     /// run succeeds.
     overrun: Option<u64>,
-    /// The last tick that this instance counted as missed, so that it counts none twice.
+    /// The last tick that this instance counted as missed. Prevents counting the same tick twice.
     missed: Option<u64>,
     /// The last future-dated success that this instance warned about, so that the warning is not
     /// repeated.
@@ -109,8 +111,8 @@ impl Reconciler {
         self.context().engine.clock.wall_time()
     }
 
-    /// The cached version of the record, unless a write is pending or the result of a run is still
-    /// unknown. Another instance may have replaced that version since.
+    /// Returns the cached record, or `None` if a write is pending or a run's outcome is still
+    /// unknown. The cached copy may be stale, because other instances also write the record.
     pub(crate) fn settled(&self) -> Option<&Version> {
         let known = self.known.as_ref().filter(|_| self.pending.is_none() && self.overrun.is_none())?;
         known.record.is_none_or(|record| record.state != TryState::Running).then_some(known)
@@ -121,10 +123,11 @@ impl Reconciler {
         Some(self.known.as_ref()?.record.map_or(0, |record| record.tick))
     }
 
-    /// Warns if an instance whose clock was ahead has run a tick early. No earlier tick runs after that.
+    /// Warns if the last successful tick is in the future, which means that an instance whose clock
+    /// was ahead ran it early. The job will skip all ticks up to that one.
     pub(crate) fn warn_of_future_success(&mut self) {
-        // Tolerate 1 s of clock skew. A success later than `latest` needs no warning here: the job
-        // ignores it, so no tick is skipped.
+        // Tolerate 1 s of clock skew. Successes dated after `latest()` need no warning here,
+        // because the job ignores them and therefore skips no ticks.
         let future = unix_millis(self.now() + Duration::from_secs(1))..=self.latest();
         if let Some(success) = self.success
             && future.contains(&success)
@@ -207,8 +210,8 @@ impl Reconciler {
         Ok(version)
     }
 
-    /// Prepares to write a success again if this instance saw it but the record lacks it, for
-    /// example after Redis restarted from a snapshot.
+    /// Queues a write to restore a success that this instance has seen but that is missing from the
+    /// record, for example because Redis restarted from an older snapshot.
     fn restore_success(&mut self, version: &Version) -> Checked {
         let (stored, latest) = (version.record.and_then(|record| record.success), self.latest());
         self.success = self.success.filter(|success| *success <= latest).max(stored);
@@ -217,8 +220,8 @@ impl Reconciler {
         Checked::Outdated
     }
 
-    /// Checks whether a try that the record shows as running is still running, succeeded or
-    /// crashed.
+    /// If the record says that a try is running, checks the per-tick lock to find out whether the
+    /// try is still in progress, has succeeded or has crashed.
     async fn resolve_running_try(
         &mut self,
         version: &Version,
@@ -228,8 +231,8 @@ impl Reconciler {
             return Ok(Checked::UpToDate);
         };
         let is_past = awaited.is_none_or(|awaited| record.tick < unix_millis(awaited));
-        // Only ticks of this instance's own schedule can count as missed. The record may name a
-        // tick of another schedule, or one before `not_before`.
+        // Only ticks in this instance's schedule can count as missed. The recorded tick may come
+        // from an instance with a different schedule, or may be earlier than `not_before`.
         let own = self.schedule.first_from(from_unix_millis(record.tick));
         if is_past && own.is_some_and(|own| unix_millis(own.due) == record.tick) {
             self.overrun.get_or_insert(record.tick);
@@ -237,9 +240,9 @@ impl Reconciler {
         match self.mark(record.tick).await? {
             MarkState::Held => return Ok(Checked::UpToDate),
             MarkState::Finished => self.succeeded(from_unix_millis(record.tick)),
-            // A run writes its result before it releases its per-tick lock (the mark). If this
-            // compare-and-swap succeeds, the run therefore crashed without a result, and only this
-            // instance logs the crash.
+            // A run writes its result before releasing its per-tick lock (the mark). The lock is
+            // gone, so if the record is still unchanged, the run crashed. The compare-and-swap
+            // checks this, and also ensures that only one instance logs the crash.
             MarkState::Free => {
                 if self.replace(version, &self.new_version(record.crashed())).await? {
                     self.log_crash(record);
@@ -288,10 +291,12 @@ impl Reconciler {
         })
     }
 
-    /// Counts the try `number` of `tick` in the store, unless the record has changed since
-    /// `version`. A write whose reply was lost is retried as long as `may_wait` returns true.
-    /// Unless [`ended`](Self::ended) or [`succeeded`](Self::succeeded) is called afterwards, the
-    /// count is undone.
+    /// Sets the stored try count for `tick` to `number`. Returns `false` if the record has changed
+    /// since `version` was read. If the reply is lost, retries the write for as long as `may_wait`
+    /// returns true.
+    ///
+    /// The increment is rolled back later unless the caller reports an outcome with
+    /// [`ended`](Self::ended) or [`succeeded`](Self::succeeded).
     pub(crate) async fn count_try(
         &mut self,
         version: &Version,
@@ -313,8 +318,9 @@ impl Reconciler {
         self.known = None;
         self.pending = new.token.clone().map(PendingWrite::NotBegun);
         let mut result = self.replace(version, &new).await;
-        // A write without a reply may have counted the try, so retry it. If this instance released
-        // its locks now, the others would mistake the try for a crash.
+        // A write that got no reply may still have been applied, so retry until the result is
+        // known. Giving up could leave a `Running` record without a lock, which other instances
+        // would mistake for a crash.
         let may_be_counted = result.as_ref().is_err_and(StoreError::is_unresolved);
         while may_be_counted && result.is_err() && may_wait() {
             tokio::time::sleep(PAUSE).await;
@@ -326,12 +332,13 @@ impl Reconciler {
         result
     }
 
-    /// Notes that a try of this instance ended without a success.
+    /// Queues a record update to say that this instance's try ended unsuccessfully.
     pub(crate) fn ended(&mut self, due: WallTime, number: u32, state: TryState) {
         self.pending = Some(PendingWrite::Ended { tick: unix_millis(due), number, state });
     }
 
-    /// Notes that the tick at `due` succeeded, here or on another instance.
+    /// Queues a record update to say that the tick at `due` succeeded on some instance, and updates
+    /// the gauges.
     pub(crate) fn succeeded(&mut self, due: WallTime) {
         self.success = self.success.max(Some(unix_millis(due)));
         let next = self.schedule.current(due, self.now()).ok();
@@ -342,12 +349,13 @@ impl Reconciler {
         self.metrics.progress(Some(due), next.map(Into::into));
     }
 
-    /// Notes that the window of the tick at `due` closed while a try was running.
+    /// Remembers that the tick at `due` was still running when its start window closed.
     pub(crate) fn overruns(&mut self, due: WallTime) {
         self.overrun = Some(unix_millis(due));
     }
 
-    /// Counts and logs the tick at `due` as missed, unless that was done already.
+    /// Counts and logs the tick at `due` as missed. Repeated calls for the same tick have no
+    /// effect.
     pub(crate) fn miss(&mut self, due: WallTime, reason: &str) {
         if self.missed.replace(unix_millis(due)) != Some(unix_millis(due)) {
             self.metrics.missed(due, 1, reason);
