@@ -10,7 +10,7 @@ pub struct Check<'a> {
     pub prefix: &'a [u8],
     /// The locker's timeout for one command.
     pub command_timeout: Duration,
-    /// Whether the check fails if the store has no fencing tokens.
+    /// Whether the check should fail if the store cannot issue fencing tokens.
     pub needs_fencing: bool,
 }
 
@@ -21,8 +21,9 @@ impl<'a> Check<'a> {
     }
 }
 
-/// Describes what is suspicious about a key prefix: it is empty, or contains a character such as a
-/// quote or a line break that a file or a shell probably left in it. `None` if it looks right.
+/// Describes a likely mistake in a key prefix, or returns `None` if there is none. Flags empty
+/// prefixes and stray characters, such as quotes or line breaks left over from a config file or
+/// shell.
 pub(crate) fn prefix_problem(prefix: &[u8]) -> Option<String> {
     if prefix.is_empty() {
         return Some("is empty".to_owned());

@@ -24,7 +24,7 @@ impl ConfigError {
         Self { source: Some(Arc::new(source)), ..self }
     }
 
-    /// The name of the invalid setting, which is the name of its method or argument.
+    /// The name of the builder method or argument that received the invalid value.
     pub fn field(&self) -> &str {
         &self.field
     }

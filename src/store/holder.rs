@@ -8,10 +8,9 @@ use crate::key::LockKey;
 
 /// The holder of a lock, as the store reports it. For logs and operators, not for clients.
 ///
-/// `Display` is safe to log. It shows the first eight digits of a token and its label
-/// (`3f9a1c22… orders-7f9c/req-81`). If another program stored other text in the key, it shows the
-/// first half, up to 20 characters (`"cron o"…`), because the text may be that program's secret
-/// token.
+/// The `Display` output is safe to log: it contains only the token's first eight digits and label
+/// (`3f9a1c22… orders-7f9c/req-81`). A value written by another program may be a secret token too,
+/// so only its first half is shown, up to 20 characters (`"cron o"…`).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Holder {
     token: Option<OwnerToken>,
@@ -34,8 +33,8 @@ impl Holder {
         Self { token: Some(token), remaining, in_this_process: false, key: None, position: 0 }
     }
 
-    /// Reads the value that is stored for a lock. The token stays unknown if the value is empty, longer than 128 bytes or
-    /// not UTF-8.
+    /// Creates a holder from a lock's raw stored value. The holder has no token if the value is
+    /// empty, longer than 128 bytes or not UTF-8.
     pub fn from_value(value: &[u8], remaining: Option<Duration>) -> Self {
         let token = std::str::from_utf8(value).ok().and_then(OwnerToken::stored);
         Self { token, remaining, in_this_process: false, key: None, position: 0 }
@@ -74,22 +73,25 @@ impl Holder {
     /// Whether the holder's work has ended, and the lock is only kept by
     /// [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least).
     ///
-    /// False positives are possible if another program's tokens are 32 random hexadecimal digits
-    /// instead of UUIDs: one in 64 of its locks looks finished. A request rejected because of such
-    /// a lock gets a longer `Retry-After`.
+    /// This state is encoded in the token's UUID version and variant bits. If another program uses
+    /// 32 random hexadecimal digits as tokens, one in 64 of its locks will look finished by chance.
+    /// Requests rejected by such a lock get a longer `Retry-After`.
     pub fn is_finished(&self) -> bool {
         self.token.as_ref().is_some_and(OwnerToken::is_finished)
     }
 
-    /// Whether this process holds the lock. A `Locker` that was built separately counts as another process.
+    /// Whether this process holds the lock. Only the queried `Locker` and its clones count: a
+    /// separately built `Locker` is treated as another process.
     ///
-    /// An [`AcquireError::LimitReached`](crate::AcquireError::LimitReached) may report `false` for
-    /// a holder in this process. Call [`Locker::holder`](crate::Locker::holder) instead.
+    /// The holder in an [`AcquireError::LimitReached`](crate::AcquireError::LimitReached) may
+    /// report `false` even if it is in this process. Use [`Locker::holder`](crate::Locker::holder)
+    /// for an accurate result.
     pub fn is_in_this_process(&self) -> bool {
         self.in_this_process
     }
 
-    /// What `Display` shows, without the quotes around another program's text: log formatters quote the whole field.
+    /// Like `Display`, but does not quote values written by other programs, because log formatters
+    /// already quote the whole field.
     pub(crate) fn log_text(&self) -> String {
         match &self.token {
             Some(token) if !token.is_random() => format!("{}…", beginning(token.as_str())),

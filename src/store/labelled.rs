@@ -1,6 +1,7 @@
-//! Enums whose values are labels of metrics and fields of log lines.
+//! Enums used as metric labels and log fields.
 
-/// Defines an enum, the list of its values, and the text of each.
+/// Defines an enum with an `ALL` constant listing its variants and an `as_str` method returning
+/// each variant's label.
 macro_rules! labelled {
     (
         $(#[$attribute:meta])*

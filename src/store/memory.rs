@@ -14,10 +14,11 @@ use super::{
 use crate::clock::{Clock, Moment, unix_micros};
 use crate::key::LockKey;
 
-/// A store in memory. Clones share their locks; two stores from [`new`](Self::new) do not.
+/// An in-memory lock store. Clones share the same locks, whereas each call to [`new`](Self::new)
+/// creates an independent store.
 ///
-/// Other processes do not see these locks, so use it only for a service that runs as one instance. Expired locks are
-/// removed from time to time, so the memory depends on the number of held locks.
+/// Other processes cannot see these locks, so use this store only for single-instance services.
+/// Expired locks are removed periodically, so memory usage depends on the number of held locks.
 #[derive(Clone)]
 pub struct MemoryStore {
     shared: Arc<Mutex<Locks>>,
@@ -55,7 +56,7 @@ impl MemoryStore {
         Self::with_clock(Clock::system())
     }
 
-    /// An empty store whose locks expire by the given clock.
+    /// Creates an empty store that uses `clock` to expire locks.
     pub fn with_clock(clock: Clock) -> Self {
         Self { shared: Arc::default(), clock }
     }
@@ -97,7 +98,7 @@ impl Locks {
     }
 }
 
-/// Leaves out the keys of the locks, which must not get into logs.
+/// Omits the lock keys, which must not appear in logs.
 impl fmt::Debug for MemoryStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MemoryStore").finish_non_exhaustive()

@@ -45,10 +45,10 @@ impl ServerMonitor {
         self.server.start_delay()
     }
 
-    /// Returns how long a standby must wait before starting work, in case its lock only became free
-    /// through a failover. A standby is a caller that found the lock held at `found_held_at`
-    /// (system clock) and has now acquired it. `attempts` identifies the connection that granted
-    /// the lock.
+    /// Returns how long a standby must wait before starting work. A standby is a caller that found
+    /// the lock held at `found_held_at` (system clock) and has since acquired it. If a failover
+    /// erased the lock in between, the previous holder needs time to stop. `attempts` identifies
+    /// the connection on which the lock was acquired.
     pub(crate) fn standby_start_delay(&self, found_held_at: Moment, attempts: &Unanswered) -> Duration {
         attempts.answered_by().map_or(Duration::ZERO, |by| self.server.standby_start_delay(found_held_at, by))
     }

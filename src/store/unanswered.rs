@@ -9,12 +9,12 @@ use crate::clock::Moment;
 
 type Connection = Arc<dyn Any + Send + Sync>;
 
-/// The connections that may still deliver an acquisition's unanswered attempts to the server.
+/// Tracks connections on which an acquire attempt got no reply and may still reach the server.
 ///
-/// The acquisition owns this list and passes it to each attempt. If a command can still be executed
-/// after its timeout, the store adds the connection on which it was sent.
-/// [`clean_up`](super::LockStore::clean_up) then uses that connection again, so that it cannot
-/// overtake the attempt. Dropping the list drops the connections. An empty list allocates nothing.
+/// All attempts of one acquisition share this list. If an attempt could still execute after timing
+/// out, the store adds the attempt's connection. [`clean_up`](super::LockStore::clean_up) then
+/// sends the release on that same connection, so the release cannot overtake the attempt. Dropping
+/// the list drops the connections. An empty list does not allocate.
 pub struct Unanswered {
     #[expect(clippy::box_collection, reason = "each held lock has a list, which is nearly always empty")]
     connections: Mutex<Option<Box<Vec<Connection>>>>,
@@ -58,14 +58,15 @@ impl Unanswered {
         Self { connections, answered_by: self.answered_by.load(Ordering::Relaxed).into() }
     }
 
-    /// Whether a `RedisStore` received the reply to an attempt. The caller may never have seen that
-    /// reply, if the future was dropped inside a store that wraps the `RedisStore`.
+    /// Whether a `RedisStore` received a reply to any of the attempts. This can be true even if the
+    /// caller saw no reply, because a wrapping store's future may be dropped before returning it.
     pub(crate) fn has_reached_redis(&self) -> bool {
         self.answered_by().is_some()
     }
 
-    /// Indicates the age of the connection that last replied to this acquisition: returns the time
-    /// of that connection's first reply to any acquire attempt.
+    /// Returns a timestamp for the connection that most recently replied to this acquisition. Each
+    /// connection is stamped once, when it completes its first acquire attempt for any lock, so a
+    /// recent timestamp indicates a new connection.
     pub(crate) fn answered_by(&self) -> Option<Moment> {
         Some(Moment(self.answered_by.load(Ordering::Relaxed))).filter(|moment| *moment != Moment::NEVER)
     }

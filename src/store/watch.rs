@@ -1,4 +1,4 @@
-//! Watches: the store pushes changes of a key, so that the key need not be polled.
+//! Watches: change notifications pushed by the store, which avoid polling a key.
 
 use std::fmt;
 use std::future::Future;
@@ -9,7 +9,8 @@ use super::StoreError;
 use super::owned::Owned;
 use crate::key::LockKey;
 
-/// A change that a watch noticed. It is a hint: changes may be reported late, twice or not at all.
+/// A change notification from a watch. Treat it as a hint: notifications may be delayed, duplicated
+/// or lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {

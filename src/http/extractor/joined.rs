@@ -11,12 +11,13 @@ use crate::key::{KeyError, LockKey, keeping_texts};
 /// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
-/// The result is the key that [`LockKey::from_parts`] builds from all their parts. If one extractor
-/// is a closure that returns `None`, the request runs without a lock. If one key is a semaphore
-/// (`at_most`), so is the result.
+/// The result equals calling [`LockKey::from_parts`] on the parts of all the keys. If any extractor
+/// returns `None`, the request runs without a lock. If any key is a semaphore (`at_most`), the
+/// joined key is too.
 ///
-/// Joining can fail for a key of over 1 KiB that was built elsewhere, such as in a middleware. The
-/// request then gets 500. Build such a key in the closure that returns it, or use [`LockKey::hashed`].
+/// Joining can fail with HTTP status 500 if a key is longer than 1 KiB and was built outside its
+/// extractor, for example in middleware. Build long keys inside the extractor closure, or shorten
+/// them with [`LockKey::hashed`].
 ///
 /// ```
 /// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, Locker, MemoryStore, RouteKey};

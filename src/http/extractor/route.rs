@@ -15,8 +15,8 @@ use crate::store::ConfigError;
 
 /// Derives the lock key from the path parameters that axum has captured.
 ///
-/// The key contains the values that the handler gets from [`Path`](::axum::extract::Path). Neither the spelling of
-/// the path nor the prefix of a nested router changes it.
+/// The key contains the same values that the handler gets from [`Path`](::axum::extract::Path),
+/// regardless of percent-encoding or a nested router's prefix.
 ///
 /// ```
 /// use axum::{Router, extract::Path, routing::post};
@@ -35,8 +35,8 @@ use crate::store::ConfigError;
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// The Redis key of order 42 is then `shop:prod:order:42`. A job locks the same order with
-/// `lock_key!("order", "42")`.
+/// In this example, order 42 uses the Redis key `shop:prod:order:42`. A background job can take the
+/// same lock with `lock_key!("order", "42")`.
 ///
 /// # One resource, one key
 ///
@@ -56,11 +56,11 @@ use crate::store::ConfigError;
 ///
 /// # Where to put the layer
 ///
-/// Use `route_layer`, on the handler as above or on the router: parameters exist only after axum
-/// has matched a route. If the route lacks a parameter of the key, the client gets 500, and the log
-/// names the route and the parameter. A layer on the whole router would therefore break routes such
-/// as `/health`, so add it to individual routes. With `Router::layer`, requests that match no route
-/// get 404 before the router's fallback runs.
+/// Add the layer with `route_layer`, because path parameters exist only after axum has matched a
+/// route. If a route lacks a parameter that the key template uses, the client gets 500, and the log
+/// names the route and the parameter. Prefer locking individual handlers as above, since a
+/// router-wide layer would break routes such as `/health`. With `Router::layer`, unmatched requests
+/// get 404 and never reach the router's fallback.
 #[derive(Clone, Debug)]
 pub struct RouteKey(KeyTemplate);
 
@@ -70,14 +70,15 @@ impl RouteKey {
     ///
     /// # Errors
     ///
-    /// A [`ConfigError`] for a template that is empty, has an empty part, unbalanced braces, no parameter, or two parameters
-    /// in one part.
+    /// Returns a [`ConfigError`] if the template is empty, has no parameter, or contains an empty
+    /// part, unbalanced braces, or two parameters in one part.
     pub fn new(template: &str) -> Result<Self, ConfigError> {
         KeyTemplate::new(template).map(Self)
     }
 
-    /// Parses the parameter as a `T` and writes the parsed value into the key, so that all spellings of one value give
-    /// the same key. A value that cannot be parsed is answered with 400. Use the type that the handler uses.
+    /// Normalizes the parameter by parsing it as a `T`, so that `42` and `042`, for example,
+    /// produce the same key. If parsing fails, the client gets 400. Use the same type as the
+    /// handler.
     ///
     /// # Errors
     ///
@@ -125,8 +126,8 @@ fn without_route(head: &Parts) -> KeyError {
     match head.extensions.get::<OriginalUri>() {
         // The request reached a fallback, or a service with its own router.
         Some(_) => KeyError::NoRoute,
-        // axum 0.8 has not routed this request. The layer is outside the router, or the router
-        // is of another axum version, whose extensions have other types.
+        // axum 0.8 has not routed this request. Either the layer is outside the router, or the
+        // application uses a different axum version, with incompatible extension types.
         None => {
             KeyError::Application("the lock is outside of an axum 0.8 router: add it with route_layer".into())
         }

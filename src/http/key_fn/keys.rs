@@ -34,7 +34,7 @@ pub trait IntoKeys {
     fn into_keys(self) -> Keys;
 }
 
-/// The keys of a request, and values for its handler.
+/// A request's lock keys, plus optional values to pass to its handler.
 ///
 /// A key function needs this type only for [`with`](Self::with) and [`unlocked`](Self::unlocked),
 /// or to `collect` keys from an iterator.
@@ -49,7 +49,7 @@ pub struct Keys {
 /// The deduplicated keys of a request.
 pub(crate) struct DistinctKeys {
     pub(crate) keys: SmallVec<[LockKey; 1]>,
-    /// Set if the keys come from a key function, and `None` for the one key of an extractor.
+    /// Details of the list returned by a key function. `None` if the key came from an extractor.
     pub(crate) listed: Option<Box<Listed>>,
 }
 
@@ -70,22 +70,23 @@ impl DistinctKeys {
 }
 
 impl Keys {
-    /// One key or several.
+    /// Creates `Keys` from a single key or a collection of keys.
     pub fn new(keys: impl IntoKeys) -> Self {
         keys.into_keys()
     }
 
-    /// The handler runs **without a lock**, counted as
+    /// Lets the handler run **without a lock**. Such requests are counted in
     /// `tower_lock_bypassed_total{reason="no_key"}`.
     pub fn unlocked() -> Self {
         Self { may_be_empty: true, ..Self::of(Ok(Vec::new())) }
     }
 
-    /// Puts `value` into the extensions of the request, such as the id of the authenticated user.
-    /// An axum handler takes it as `Extension<T>`.
+    /// Passes `value`, such as the authenticated user's ID, to the handler through the request
+    /// extensions. An axum handler extracts it with `Extension<T>`.
     ///
-    /// The value was read before the lock, so another request may have changed it since. Pass an
-    /// identity, and let the handler read what the lock protects, such as a balance.
+    /// The key function runs before the lock is acquired, so data that it reads may be stale when
+    /// the handler starts. Pass only identifiers, and load protected data, such as a balance, in
+    /// the handler.
     pub fn with<T: Clone + Send + Sync + 'static>(mut self, value: T) -> Self {
         self.values.insert(value);
         self
@@ -95,8 +96,8 @@ impl Keys {
         Self { keys, may_be_empty: false, values: Extensions::new() }
     }
 
-    /// Moves the values of [`with`](Self::with) into the extensions of the request, removes
-    /// repeated keys, and checks their number. Returns `None` if the request needs no lock.
+    /// Moves the values added by [`with`](Self::with) into the request extensions, deduplicates the
+    /// keys, and enforces `max_keys`. Returns `None` if the request needs no lock.
     pub(crate) fn apply(
         self,
         request: &mut Extensions,
@@ -129,8 +130,8 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
         let mut items = items.into_iter().map(T::into_keys);
         while let Some(item) = items.next() {
             let Ok(more) = item.keys else { return item };
-            // Hashing a long key is slow. After such a key, also count the remaining entries in the
-            // iterator's size hint, so that an oversized list fails before they are hashed.
+            // Long keys are hashed, which is slow. After seeing one, use the iterator's size hint
+            // to reject an oversized list early, before hashing the remaining keys.
             let expected = if more.iter().any(LockKey::is_shortened) { items.size_hint().0 } else { 0 };
             keys.extend(more);
             if keys.len().saturating_add(expected) > MAX_LISTED {

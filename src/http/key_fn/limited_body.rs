@@ -1,5 +1,5 @@
-//! Limits the size of a request body and the time of its upload. The same limits apply whether the
-//! layer reads the body before the lock, or streams it to the handler.
+//! Limits a request body's size and upload time. The same limits apply whether the layer buffers
+//! the body before locking or streams it to the handler.
 
 use std::error::Error;
 use std::future::Future;
@@ -27,8 +27,8 @@ pub(crate) struct SizeLimit {
     pub(crate) setting: &'static str,
 }
 
-/// Why a body could not be read to its end. A streamed body stores the cause here, and the layer
-/// sends it to the client if the handler then answers with an error.
+/// A shared slot recording why a streamed body could not be read. If the handler then returns an
+/// error response, the layer replaces that response with this rejection.
 pub(crate) type Failure = Arc<OnceLock<Rejection>>;
 
 /// A request body that fails with a [`Rejection`], and logs the cause, if it is too large, too slow
@@ -146,7 +146,8 @@ impl Body for LimitedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        // A discarded body is replaced by an empty one, but the upload must not look complete.
+        // After a failure, `self.body` may be an empty placeholder. Report an unknown size, because
+        // a size of zero would make the upload look complete.
         if self.failure.get().is_some() {
             return SizeHint::new();
         }

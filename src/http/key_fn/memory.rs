@@ -13,8 +13,9 @@ use tokio_util::sync::CancellationToken;
 /// A body up to this size is accepted even when the memory limit is reached. The HTTP server
 /// buffers about as much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
-/// Cancelling an upload below this size frees little memory, so larger stalled uploads are
-/// cancelled first. Growth by more than this size always counts as progress.
+/// Stalled uploads smaller than this are cancelled after larger ones, because they free little
+/// memory. Also used as a progress threshold: receiving more than this many bytes always counts as
+/// progress.
 const TINY_BODY: usize = 16 * 1024;
 
 /// The memory that the request bodies of one layer use together.
@@ -24,8 +25,8 @@ pub(crate) struct Memory(Arc<Mutex<Accounts>>);
 #[derive(Default)]
 struct Accounts {
     used: usize,
-    /// A logical clock, which advances when an upload starts or makes progress. Its value at the
-    /// start is the id of the upload, so a higher id means a newer upload.
+    /// A logical clock that ticks whenever an upload starts or makes progress. Each upload uses its
+    /// start time as its ID, so newer uploads have higher IDs.
     logical_time: u64,
     open: HashMap<u64, Account>,
 }
@@ -36,8 +37,8 @@ struct Account {
     /// The logical time and the body's size when the upload last made progress. `None` once the
     /// layer has stopped reading the body; other uploads then cannot cancel this one.
     progress: Option<(u64, usize)>,
-    /// The logical time of this upload's second-to-last progress. Another upload that has made no
-    /// progress since then counts as slower than this one.
+    /// The logical time of the progress update before the latest one. Any upload that has not
+    /// advanced since this time is considered slower than this upload.
     previous_step: u64,
     cancellation: CancellationToken,
 }
@@ -76,12 +77,12 @@ impl Accounts {
         self.open.remove(&id).inspect(|account| self.used -= account.bytes)
     }
 
-    /// Chooses the uploads to cancel, so that the upload `own` gets `missing` bytes. Returns `None`
-    /// if all candidates together would free too little.
+    /// Chooses which uploads to cancel to free `missing` bytes for the upload with ID `own`.
+    /// Returns `None` if cancelling every candidate would not free enough.
     ///
-    /// Stalled uploads, which have made no progress since the logical time `since`, are chosen
-    /// first. Then come large uploads that are newer than `own` and not faster, the newest first.
-    /// Among equally fast uploads, the oldest ones therefore finish.
+    /// Prefers stalled uploads, meaning those with no progress since the logical time `since`. If
+    /// more memory is needed, picks large uploads that started after `own` and are no faster,
+    /// newest first. This lets the oldest uploads finish when all are equally fast.
     fn uploads_to_cancel(&self, own: u64, since: u64, mut missing: usize) -> Option<Vec<u64>> {
         let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_step, .. })| {
             let (last_step, _) = progress?;
@@ -114,9 +115,9 @@ impl Reservation {
         bytes <= self.max.saturating_sub(self.memory.0.lock().used) as u64
     }
 
-    /// Reserves memory for `bytes` that have arrived, and returns whether that succeeded. With
-    /// `is_needed`, the request cannot continue without them, so slower uploads are cancelled to
-    /// make room.
+    /// Reserves memory for `bytes` newly received bytes, and returns whether it succeeded. If the
+    /// request cannot proceed without this memory (`is_needed`), cancels slower uploads to make
+    /// room.
     pub(super) fn grow(&self, bytes: usize, is_needed: bool) -> bool {
         let mut guard = self.memory.0.lock();
         let accounts = &mut *guard;
@@ -131,8 +132,8 @@ impl Reservation {
             (own.previous_step, own.progress) = (last_step, Some((accounts.logical_time, size)));
         }
         let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
-        // A new upload has no progress history to compare with other uploads. Let it exceed the
-        // memory limit by an eighth before cancelling any of them.
+        // A new upload's speed is not known yet, so it cannot be ranked fairly. Let it push the
+        // total an eighth over the memory limit before cancelling other uploads for it.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
         let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
         let mut evicted = Vec::new();

@@ -1,8 +1,8 @@
 //! Runs the key function of a layer, and reads the body, before the request is locked.
 //!
-//! Nothing here contacts the store, so a request that is not authenticated, has too many keys or
-//! uploads slowly holds no lock. Only a body that does not fit into memory, and that the key
-//! function does not need, is streamed to the handler.
+//! This module never contacts the store, so unauthenticated requests, oversized key lists and slow
+//! uploads do not tie up a lock. As an exception, a body is streamed to the handler under the lock
+//! if it does not fit into memory and the key function does not need it.
 //!
 //! ```text
 //! keys           what a key function returns
@@ -36,8 +36,8 @@ use crate::http::rejection::custom::Refusal;
 use crate::key::{MAX_HASHED, with_allowance};
 use crate::telemetry::{BypassReason, Event, LockMetrics};
 
-/// The default for `max_buffered`: 32 bodies at the default size limit, which fits in a small
-/// container.
+/// The default for `max_buffered`. Holds 32 bodies at the default size limit, yet is low enough for
+/// a container with little memory.
 const MAX_BUFFERED: usize = 64 * 1024 * 1024;
 
 pub(crate) type KeysFuture<'a> = BoxFuture<'a, Result<Keys, Refusal>>;
@@ -70,7 +70,7 @@ pub(crate) struct Limits {
     pub(crate) memory: Memory,
 }
 
-/// What a layer locks for a request.
+/// The keys to lock for a request, or the reason why the request runs unlocked.
 pub(crate) enum Derived {
     Keys(DistinctKeys),
     Unlocked(BypassReason),
@@ -95,8 +95,8 @@ impl<B> FromFn<B> {
 
     /// Runs the key function and reads the body, without contacting the store.
     ///
-    /// Returns the keys and the body for the handler. If the body is streamed, the third value
-    /// tells the caller later whether reading it failed.
+    /// Returns the keys, the body for the handler and, if the body is streamed, a shared slot that
+    /// records any later read error.
     pub(crate) async fn derive(
         &self,
         layer_state: &LayerState,

@@ -14,8 +14,8 @@ use super::limited_body::with_more;
 use super::memory::Reservation;
 use crate::http::BoxBody;
 
-/// The body of a request behind [`LockLayer::from_body_fn`](crate::LockLayer::from_body_fn): the
-/// bytes and trailers that the client has sent.
+/// The request body that [`LockLayer::from_body_fn`](crate::LockLayer::from_body_fn) passes to the
+/// inner service. Yields the bytes and trailers that the client sent.
 ///
 /// With hyper or tonic, you can also wrap a body in this type before it reaches
 /// [`LockLayer::new`](crate::LockLayer::new), so that the layer
@@ -68,8 +68,8 @@ impl Body for RequestBody {
     fn size_hint(&self) -> SizeHint {
         match (&self.unread, &self.trailers) {
             (Some(body), _) => with_more(&body.size_hint(), self.data.len()),
-            // Report no exact size. A handler that forwards the body over HTTP/1 would send it with
-            // a content length, and the trailers would be lost.
+            // Hide the exact size. Otherwise a handler forwarding this body over HTTP/1 would use
+            // `content-length` instead of chunked encoding, and lose the trailers.
             (None, Some(_trailers)) => SizeHint::new(),
             (None, None) => SizeHint::with_exact(self.data.len() as u64),
         }

@@ -24,7 +24,8 @@ pub struct Upload {
     is_pending: bool,
     limits: UploadLimits,
     reservation: Reservation,
-    /// Set if the body did not fit into memory, so that the handler reads the rest from the client.
+    /// Set if the body did not fit into memory and the rest is streamed to the handler. Records any
+    /// error that occurs while streaming.
     streamed: Option<Failure>,
     discarder: Option<Discarder>,
     metrics: LockMetrics,
@@ -89,8 +90,8 @@ impl Upload {
         if is_reserved { Ok(()) } else { Err(self.overloaded()) }
     }
 
-    /// Returns the body for the handler. If the body is streamed, the second value tells the caller
-    /// later whether reading it failed.
+    /// Returns the body for the handler and, if the body is streamed, a shared slot that records
+    /// any later read error.
     pub(super) fn into_body(self) -> (RequestBody, Option<Failure>) {
         (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
     }
@@ -121,8 +122,8 @@ impl Upload {
     /// Reads `body` into memory up to the memory limit, and returns whether the whole body was
     /// buffered. With `is_needed`, slower uploads are cancelled to make room.
     async fn buffer(&mut self, body: &mut LimitedBody, is_needed: bool) -> Result<bool, Rejection> {
-        // Copy the frames instead of keeping them. A short frame can point into a large buffer of
-        // the server, which would stay allocated without counting towards the memory limit.
+        // Copy the data out of each frame. Keeping even a short frame could keep one of the
+        // server's large read buffers alive, without that buffer counting towards the memory limit.
         let mut data = Vec::new();
         let is_whole = loop {
             let Some(frame) = self.reservation.cancellation.run_until_cancelled(body.frame()).await else {
@@ -132,8 +133,8 @@ impl Upload {
             let Some(frame) = frame.transpose()? else { break true };
             match frame.into_data() {
                 Ok(bytes) if self.reservation.grow(bytes.len(), is_needed) => {
-                    // Grow by an eighth, or by this chunk. `Vec` would double its capacity, and use
-                    // far more memory than the reservation counts.
+                    // Grow the capacity by an eighth or by the chunk's length, whichever is larger.
+                    // `Vec`'s default doubling would allocate far more than was reserved.
                     if data.capacity() - data.len() < bytes.len() {
                         data.reserve_exact(bytes.len().max(data.len() / 8));
                     }

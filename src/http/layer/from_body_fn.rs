@@ -17,11 +17,12 @@ use crate::lock::Locker;
 pub(super) const BODY_LIMIT: usize = 2 * 1024 * 1024;
 
 impl LockLayer<FromFn<RequestBody>> {
-    /// Locks the keys that an async function derives from the head and the bytes of the body. This
-    /// is [`from_fn`](LockLayer::from_fn) for hyper and tonic.
+    /// Locks the keys that an async function derives from the request head and the buffered body.
+    /// This is the hyper and tonic equivalent of [`from_fn`](LockLayer::from_fn).
     ///
-    /// `keys` returns any [`IntoKeys`]. The inner service gets the same bytes and trailers as a
-    /// [`RequestBody`]. Use the same parser in the key function and in the service.
+    /// `keys` may return any [`IntoKeys`] type. The inner service receives a [`RequestBody`]
+    /// containing the original bytes and trailers. Use the same parser in the key function and the
+    /// service, so that both agree on which resource is locked.
     ///
     /// ```
     /// use http::{Request, Response};

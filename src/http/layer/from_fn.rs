@@ -49,9 +49,10 @@ impl LockLayer<FromFn<Body>> {
     /// 2. The body is read after the head extractors have run, even if the key does not depend on
     ///    it, so that a slow upload holds no lock. See [`body_limit`](Self::body_limit),
     ///    [`max_buffered`](Self::max_buffered) and [`read_body_if`](Self::read_body_if).
-    /// 3. The keys are locked as by [`Locker::acquire_all`], within one `max_wait`.
-    /// 4. The handler gets the same body, its [`HeldLocks`](crate::HeldLocks), and the values of
-    ///    [`Keys::with`](crate::Keys::with). If one lock is lost, the handler is stopped.
+    /// 3. All keys are locked as with [`Locker::acquire_all`], sharing a single `max_wait`.
+    /// 4. The handler receives the original body, the [`HeldLocks`](crate::HeldLocks), and any
+    ///    values passed to [`Keys::with`](crate::Keys::with). If any lock is lost, the handler is
+    ///    stopped.
     ///
     /// The function does not run for [`methods`](Self::methods) that are not locked, so any
     /// authentication that it performs is skipped for those requests. The
@@ -64,8 +65,8 @@ impl LockLayer<FromFn<Body>> {
         Self::from_fn_with_state(locker, (), keys)
     }
 
-    /// As [`from_fn`](Self::from_fn), for extractors that need the state of the application, such
-    /// as `State`.
+    /// Like [`from_fn`](Self::from_fn), but provides application state to extractors such as
+    /// `State`.
     pub fn from_fn_with_state<F, T, S>(locker: Locker, state: S, keys: F) -> Self
     where
         F: KeyFn<T, S>,

@@ -14,8 +14,9 @@ impl<B> LockLayer<FromFn<B>> {
     /// The maximum number of distinct keys per request. A request with more keys gets 400. Default
     /// 100.
     ///
-    /// A key list with duplicates is also rejected with 400 if it has over 10,000 entries, or if
-    /// its long keys (over 256 bytes) both outnumber this limit and total over 16 MiB.
+    /// Two more limits apply before duplicates are removed, and also result in 400. The list may
+    /// have at most 10,000 entries. If it has more than `keys` long entries (over 256 bytes each),
+    /// they may total at most 16 MiB.
     ///
     /// # Panics
     ///
@@ -30,8 +31,8 @@ impl<B> LockLayer<FromFn<B>> {
     /// The maximum size of a request body. A larger body gets 413, and the remainder is
     /// [discarded](LockLayer#request-bodies). Default 2 MiB.
     ///
-    /// With [`from_fn`](LockLayer::from_fn), the default comes from a `DefaultBodyLimit` outside
-    /// this layer, and a limit that is set here also applies to axum's extractors.
+    /// With [`from_fn`](LockLayer::from_fn), the default is taken from any `DefaultBodyLimit`
+    /// outside this layer. Setting a limit here also sets it for axum's extractors.
     #[must_use]
     pub fn body_limit(self, bytes: usize) -> Self {
         self.change_keys(|source| source.limits.body_limit = Some(bytes))
@@ -49,13 +50,14 @@ impl<B> LockLayer<FromFn<B>> {
     /// across this layer and its clones. Default 64 MiB, or twice the
     /// [`body_limit`](Self::body_limit) if that is more.
     ///
-    /// If the memory is full and the key function needs the body, the slowest upload gets 503. A
-    /// body of up to 64 KiB is still accepted, and one that can never fit gets 413. If the key
-    /// function does not need the body, the body is streamed to the handler, under the lock.
+    /// When the limit is reached, a body that the key function does not need is streamed to the
+    /// handler under the lock. If the key function does need the body, the slowest upload is
+    /// rejected with 503. Bodies of up to 64 KiB are still accepted, and a body larger than the
+    /// entire limit gets 413.
     ///
-    /// The limit is approximate, and excludes the server's own buffers, so limit connections too.
-    /// With 1,000 waiting requests, the peak memory usage of `examples/orders` grows by 30 MiB for
-    /// bodies of 1 KiB, and by 130 MiB for 60 kB (HTTP/1, debug build, Linux).
+    /// The limit is approximate and excludes the server's own buffers, so also limit the number of
+    /// connections. With 1,000 waiting requests, `examples/orders` peaks at an extra 30 MiB with 1
+    /// KiB bodies, or 130 MiB with 60 kB bodies (HTTP/1, debug build, Linux).
     #[must_use]
     pub fn max_buffered(self, bytes: usize) -> Self {
         self.change_keys(|source| {
@@ -64,12 +66,14 @@ impl<B> LockLayer<FromFn<B>> {
         })
     }
 
-    /// Reads the body before the lock only if `condition` returns `true`. Default: always.
+    /// Buffers the body before locking only if `condition` returns `true`. By default, every body
+    /// is buffered.
     ///
-    /// Use it for large uploads and streams from gRPC clients, whose key is not in the body. The
-    /// key function then sees an empty body, and the handler reads the real one while it holds the
-    /// lock. The layer applies no limit of size or time to such a body, and does not read it while
-    /// the request waits, which can [delay other requests](LockLayer#request-bodies) over HTTP/2.
+    /// Return `false` for large uploads and gRPC client streams when the key does not depend on the
+    /// body. The key function then sees an empty body, and the handler reads the real one under the
+    /// lock. The layer applies no size or time limit to such a body. The body stays unread while
+    /// the request is waiting, which can [delay other requests](LockLayer#request-bodies) over
+    /// HTTP/2.
     #[must_use]
     pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
         self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))

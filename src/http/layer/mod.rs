@@ -1,7 +1,6 @@
 //! [`LockLayer`]. Its constructors and options have files of their own.
 
-// rustdoc lists methods in the order of these modules, so the ones that users need first come
-// first.
+// rustdoc lists methods in module order, so the most commonly used modules are declared first.
 mod from_head;
 #[cfg(feature = "axum")]
 mod from_fn;
@@ -42,8 +41,8 @@ use crate::lock::Locker;
 /// | run requests without a lock while Redis is down | [`on_store_error`](Self::on_store_error) |
 /// | change the limits of a key function | [`max_keys`](Self::max_keys), [`body_limit`](Self::body_limit), [`read_body_if`](Self::read_body_if) |
 ///
-/// `new` returns a `LockLayer`, `from_fn` a `LockLayer<FromFn<axum::body::Body>>`, and `from_body_fn`
-/// a `LockLayer<FromFn<RequestBody>>`.
+/// `new` returns a `LockLayer`, `from_fn` returns a `LockLayer<FromFn<axum::body::Body>>`, and
+/// `from_body_fn` returns a `LockLayer<FromFn<RequestBody>>`.
 ///
 /// # Where to put the layer
 ///
@@ -71,12 +70,12 @@ use crate::lock::Locker;
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 ///
-/// The layer also works as `route_layer` of a `Router`, in a
-/// [`ServiceBuilder`](tower::ServiceBuilder), and around any service of `http` requests. Then it
-/// locks all methods except `OPTIONS`, unless you list them with [`methods`](Self::methods).
+/// You can also pass the layer to `Router::route_layer`, add it to a
+/// [`ServiceBuilder`](tower::ServiceBuilder), or wrap any `http` service in it. The layer then
+/// locks every HTTP method except `OPTIONS`, unless restricted with [`methods`](Self::methods).
 ///
-/// If two layers around a handler have the same key, only the outer one acquires the lock. Its
-/// settings apply, including `on_lost`.
+/// If two nested layers use the same key, only the outer layer acquires the lock, and the outer
+/// layer's settings apply, including `on_lost`.
 ///
 /// # Request bodies
 ///
@@ -89,9 +88,10 @@ use crate::lock::Locker;
 /// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
 /// | is refused | discarded in the background | 64 MiB and 2 s | 1,024 bodies at a time |
 ///
-/// When a limit is reached, the rest of the body stays unread. This never rejects a request or
-/// delays a response. The handler gets the same frames, trailers and errors as without the layer.
-/// The server's own memory for each connection is not included, so limit connections too.
+/// When a limit is reached, the rest of the body stays unread. Reaching a limit never causes a
+/// rejection or delays a response. The handler gets the same frames, trailers and errors as without
+/// the layer. The limits exclude the server's per-connection memory, so also limit the number of
+/// connections.
 ///
 /// - A body whose declared length is at most 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not
 ///   buffered. A body over 8 MiB therefore blocks its HTTP/2 connection while the request is
@@ -99,7 +99,8 @@ use crate::lock::Locker;
 /// - If an HTTP/1.1 client sends `Expect: 100-continue`, the layer does not trigger `100 Continue`,
 ///   and does not discard a body that the client sends anyway.
 /// - The stream of a refused gRPC call is reset instead of discarded.
-/// - When the locker shuts down, discarding ends after 0.25 s. A drain does not wait for it.
+/// - Discarding stops 0.25 s after the locker begins shutting down, and does not delay
+///   `Locker::drain`.
 /// - The timer of a `RequestBodyTimeoutLayer` outside this layer starts when buffering begins.
 /// - A layer with a key function reads the body before waiting for the lock, within
 ///   [`max_buffered`](Self::max_buffered). Only the limits for discarding apply to such a layer.

@@ -1,4 +1,4 @@
-//! The options of every layer, in the order in which users need them.
+//! Options available on every layer, with the most commonly used first.
 
 use std::borrow::Cow;
 use std::num::NonZeroU8;
@@ -49,32 +49,33 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.set_settings(&settings))
     }
 
-    /// What happens to a running handler when its client disconnects. Default [`OnDisconnect::Stop`].
-    /// Choose [`OnDisconnect::RunToEnd`] if the handler writes.
+    /// What happens to a running handler when its client disconnects. Default
+    /// [`OnDisconnect::Stop`]. Choose [`OnDisconnect::RunToEnd`] if the handler modifies data.
     ///
-    /// If this option is not set, the layer warns once for each lock name when it drops the handler
-    /// of a method other than `GET` and `HEAD`.
+    /// If this option is not set, the layer logs a warning (once per lock name) when it cancels a
+    /// handler. `GET` and `HEAD` requests do not trigger the warning.
     #[must_use]
     pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
         self.change(|layer_state| layer_state.on_disconnect = Some(policy))
     }
 
     /// Makes the lock a semaphore: up to `limit` requests with the same key run concurrently across
-    /// all instances, as with [`LockKey::at_most`](crate::LockKey::at_most). An additional request
-    /// waits up to `max_wait` and then gets 429. A request counts until its response body ends. A
-    /// plain lock on the same key takes only one of the permits; to exclude all requests, follow
-    /// the [recipe for an import](crate::guide::layers#exclusive-imports).
+    /// all instances, as with [`LockKey::at_most`](crate::LockKey::at_most). Additional requests
+    /// wait up to `max_wait` and then get 429. Each request holds its permit until its response
+    /// body ends. Locking the same key without a limit takes only one permit; for exclusive access,
+    /// follow the [exclusive import recipe](crate::guide::layers#exclusive-imports).
     ///
-    /// The [guide](crate::guide::layers#semaphores) has an example. If tenants have
-    /// different limits, let the extractor return keys with a limit.
+    /// The [guide](crate::guide::layers#semaphores) has an example. For per-tenant limits, call
+    /// `LockKey::at_most` in the extractor instead.
     #[must_use]
     #[doc(alias = "semaphore")]
     pub fn at_most(self, limit: NonZeroU8) -> Self {
         self.change(|layer_state| layer_state.at_most = Some(limit))
     }
 
-    /// Answers rejections in the application's own format. `response` gets the head of the request
-    /// as it reached this layer, and returns any `IntoResponse` of axum, or an [`http::Response`].
+    /// Customizes rejection responses. The `response` callback receives the rejection and the
+    /// request head as it arrived at this layer, and returns an [`http::Response`] or any axum
+    /// `IntoResponse` type.
     ///
     /// ```
     /// use axum::Json;
@@ -104,11 +105,11 @@ impl<K: Clone> LockLayer<K> {
     /// # }
     /// ```
     ///
-    /// `reject_with` also covers a [`Rejection`] of the [`HeldLock`](crate::HeldLock) extractor, of
-    /// the handler, and of an inner layer that has no format of its own. `Retry-After` and
-    /// `Cache-Control` are kept unless the response sets them, and the rejection is stored in the
-    /// response extensions. A status of 200 is logged as a warning, except for gRPC, whose clients
-    /// get this response too.
+    /// The callback also handles any [`Rejection`] returned by the [`HeldLock`](crate::HeldLock)
+    /// extractor, by the handler, or by an inner lock layer that uses the default format. The
+    /// default `Retry-After` and `Cache-Control` headers are added unless your response sets them,
+    /// and the rejection is stored in the response extensions. gRPC clients receive your response
+    /// too. For non-gRPC requests, returning HTTP status 200 logs a warning.
     ///
     /// A key function's own errors and the rejections of its extractors are sent unchanged.
     /// [`on_rejection`](Self::on_rejection) is less flexible, but does not copy the head of each
@@ -127,8 +128,9 @@ impl<K: Clone> LockLayer<K> {
 
     /// Locks only requests with one of these methods; others run without a lock. Default: all but `OPTIONS`.
     ///
-    /// `OPTIONS` requests are CORS preflights, which must not wait. If a handler runs for every method, as with axum's `any`,
-    /// let it refuse the methods that are not locked. `GET` includes `HEAD`, because axum answers both with the same handler.
+    /// `OPTIONS` is excluded so that CORS preflights never wait for a lock. A handler that accepts
+    /// every method, as with axum's `any`, should itself reject the unlocked methods. Listing `GET`
+    /// also locks `HEAD`, because axum routes both to the same handler.
     #[must_use]
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.change(|layer_state| layer_state.methods = Some(methods.into_iter().collect()))
@@ -184,13 +186,14 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.client_timeout = ClientTimeout::new(timeout))
     }
 
-    /// Builds the response to a rejection, without access to the request head. Prefer
-    /// [`reject_with`](Self::reject_with), unless its copy of each request's head costs too much.
-    /// If both are set, the later call wins.
+    /// Customizes rejection responses without access to the request head. Prefer
+    /// [`reject_with`](Self::reject_with) unless cloning every request head is too expensive. If
+    /// both are set, the later call wins.
     ///
-    /// The response is sent as it is, even to gRPC clients, so set its status and `Retry-After`. A
-    /// status of 200 is logged as a warning. The rejection is put into its extensions. Default:
-    /// [`Rejection::to_response`], and [`Rejection::to_grpc_response`] for gRPC.
+    /// Your response is sent unchanged, even to gRPC clients, so set the HTTP status and
+    /// `Retry-After` yourself. Returning status 200 to a non-gRPC request logs a warning. The
+    /// rejection is stored in the response extensions. Defaults to [`Rejection::to_response`], or
+    /// [`Rejection::to_grpc_response`] for gRPC.
     #[must_use]
     pub fn on_rejection(
         self,

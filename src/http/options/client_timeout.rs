@@ -1,4 +1,4 @@
-//! The timeout of the client, which limits how long its request waits for a lock.
+//! Reads the client's timeout from a request, to cap how long the request waits for a lock.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! [`IntoErrorResponse`]: the application's own answers to requests that do not run.
+//! [`IntoErrorResponse`]: custom responses for rejected requests.
 
 use bytes::Bytes;
 use http::Response;
@@ -10,10 +10,11 @@ use super::Rejection;
 use crate::http::BoxBody;
 use crate::key::KeyError;
 
-/// An error of a key function, or the result of [`reject_with`](crate::LockLayer::reject_with).
+/// A value that can be sent as an error response, returned by a failing key function or by the
+/// [`reject_with`](crate::LockLayer::reject_with) callback.
 ///
-/// This is an [`http::Response`], a [`Rejection`] or a [`KeyError`]. With the feature `axum`, it is
-/// every type that implements `IntoResponse`. The trait cannot be implemented directly.
+/// Implemented for [`http::Response`], [`Rejection`] and [`KeyError`], and with the `axum` feature
+/// for every `IntoResponse` type. The trait cannot be implemented directly.
 ///
 /// `Bytes` is not a body, so convert a `Response<Bytes>` with `.map(http_body_util::Full::new)`.
 #[diagnostic::on_unimplemented(
@@ -31,7 +32,7 @@ pub trait IntoErrorResponse: 'static {
 #[derive(Debug)]
 #[allow(unreachable_pub, reason = "it seals the public traits whose methods name it")]
 pub enum Refusal {
-    /// A rejection of this crate. The layer counts it in the metrics, and makes the response.
+    /// A built-in rejection. The layer records it in the metrics and builds the response.
     Layer(Rejection),
     /// The client gets this response unchanged.
     Application(Box<Response<BoxBody>>),

@@ -20,15 +20,17 @@ use crate::telemetry::RejectionStatus;
 
 /// Why a request did not run, or did not finish, because of its lock.
 ///
-/// The layer turns it into a problem document (RFC 9457), or into a gRPC status for a `POST` with
-/// `content-type: application/grpc…`. The rejection is also stored in the response extensions, for
-/// outer layers. [`LockLayer::reject_with`](crate::LockLayer::reject_with) customizes the response.
+/// The layer converts a rejection into a problem document (RFC 9457), or into a gRPC status for a
+/// `POST` with `content-type: application/grpc…`. Outer layers can read the rejection from the
+/// response extensions. [`LockLayer::reject_with`](crate::LockLayer::reject_with) customizes the
+/// response.
 ///
-/// A rejection has a [`retry_after`](Self::retry_after) only if the locked work did not start. A
-/// handler that acquires another lock should therefore do so before it changes anything.
+/// A [`retry_after`](Self::retry_after) tells the client that no work was done and a retry is safe.
+/// A failed acquisition inside a handler also produces one, so handlers should acquire any
+/// additional locks before making changes.
 ///
-/// An axum handler can return it, and an error type of your own can store it and answer with its
-/// `into_response`. Every lock error converts into a `Rejection`:
+/// An axum handler can return a `Rejection` directly, or wrap it in a custom error type that
+/// delegates to its `into_response`. Every lock error converts into a `Rejection`:
 ///
 /// ```
 /// use tower_redis_lock::{HeldLock, Rejection};
@@ -43,9 +45,10 @@ pub enum Rejection {
     /// Another request, job or program holds the lock: 409. A lock set by code that does not use
     /// this crate can cause a longer `Retry-After` than necessary.
     Contended {
-        /// When to try again, in whole seconds: when this lock expires, or earlier if locks of this
-        /// name are usually released sooner. Until this process has held such a lock, it assumes a
-        /// hold time of one second. A lock that `hold_at_least` keeps is free only when it expires.
+        /// How long to wait before retrying, in whole seconds. This is the lock's remaining TTL or
+        /// the typical hold time for this lock name, whichever is shorter. The typical hold time
+        /// defaults to one second until this process has measured it. For a lock retained by
+        /// `hold_at_least`, the remaining TTL is always used.
         retry_after: Duration,
     },
     /// The lock is held, and too many requests are already waiting for it: 409.
@@ -64,12 +67,13 @@ pub enum Rejection {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,
     },
-    /// Too many handlers continue after their clients have disconnected, see
-    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd), or the bodies of other requests
-    /// fill [`max_buffered`](crate::LockLayer::max_buffered): 503.
+    /// The layer is overloaded: 503. Either too many handlers are still running after a disconnect
+    /// (see [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)), or buffered request bodies
+    /// have reached [`max_buffered`](crate::LockLayer::max_buffered).
     Overloaded,
-    /// The client disconnected before an inner layer had acquired its lock and called its service, see
-    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd): 499. Only a handler that forwards the request receives it.
+    /// The client disconnected before a nested lock layer could call its service: 499. This
+    /// response is seen only by an outer handler that forwarded the request and kept running under
+    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd).
     Disconnected,
     /// The service is shutting down: 503.
     ShuttingDown,
@@ -77,9 +81,9 @@ pub enum Rejection {
     NoKey(KeyError),
     /// The lock was lost and the handler stopped: 500.
     LockLost(LostReason),
-    /// The store failed after the handler had started, as in
-    /// [`fencing_token`](crate::HeldLock::fencing_token) or [`holder`](crate::Locker::holder): 503
-    /// without `Retry-After`, or `INTERNAL` in gRPC. A part of the work may be done.
+    /// A store call such as [`fencing_token`](crate::HeldLock::fencing_token) or
+    /// [`holder`](crate::Locker::holder) failed after the handler had started: 503 without
+    /// `Retry-After`, or `INTERNAL` in gRPC. The work may be partially done.
     Interrupted {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,
@@ -94,9 +98,9 @@ pub enum Rejection {
     BodyUnreadable,
 }
 
-/// The hold time that `Retry-After` assumes if the typical hold time is not yet known, as in a new
-/// process. The time until the lock expires would be too long: most requests release it far
-/// earlier.
+/// The hold time assumed for `Retry-After` until this process has measured one. Using the lock's
+/// remaining TTL would make clients wait too long, because most locks are released well before they
+/// expire.
 const TYPICAL_HOLD: Duration = Duration::from_secs(1);
 
 /// What a client sees of a rejection.
@@ -256,9 +260,10 @@ impl Rejection {
         self.answer().slug
     }
 
-    /// The default response: a problem document that names neither key nor holder nor store.
+    /// Builds the default response: a problem document that reveals nothing about the key, the
+    /// holder or the store.
     ///
-    /// For `LockLost` and `Interrupted`, it has the member `"work_may_be_done": true`.
+    /// For `LockLost` and `Interrupted`, the document includes `"work_may_be_done": true`.
     pub fn to_response(&self) -> Response<Bytes> {
         let Answer { status, slug, title, .. } = self.answer();
         if status == StatusCode::NOT_FOUND {
@@ -283,7 +288,7 @@ impl Rejection {
         response
     }
 
-    /// The default response to a gRPC request: the gRPC status of the same meaning, without a body.
+    /// Builds the default response for a gRPC request: the equivalent gRPC status, with no body.
     pub fn to_grpc_response(&self) -> Response<Bytes> {
         let mut response = Response::new(Bytes::new());
         let headers = response.headers_mut();

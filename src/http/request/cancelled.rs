@@ -1,6 +1,7 @@
-//! Counts the handlers that are dropped with their request, after a disconnect or an outer timeout.
+//! Counts handlers that are cancelled by a client disconnect or an outer timeout.
 //!
-//! The lock is then released, although a database may still execute what the handler has sent.
+//! Cancellation is risky because it releases the lock while a database may still be executing the
+//! handler's commands.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -17,8 +18,9 @@ thread_local! {
     static IS_SETTLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Keeps outer layers from counting the handler as cancelled. An inner layer calls this from its
-/// destructor, if it already counted the handler or lets it continue.
+/// Prevents outer layers from counting the handler as cancelled. An inner `RunToEnd` layer calls
+/// this when dropped, because it either keeps the handler running or counts the cancellation
+/// itself.
 pub(super) fn settle_for_outer_layers() {
     IS_SETTLED.set(true);
 }
@@ -37,7 +39,7 @@ pub(super) struct Cancellable<'a, F> {
 }
 
 impl<'a, F> Cancellable<'a, F> {
-    /// Boxes the handler, so that the size of the request's future does not depend on it.
+    /// Boxes the handler, so that a large handler does not enlarge the request's future.
     pub(super) fn new(handler: F, locks: &'a RequestLocks, report: Report) -> Self {
         Self { handler: Some(Box::pin(handler)), locks, report }
     }

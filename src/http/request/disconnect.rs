@@ -9,14 +9,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::rejection::Rejection;
 
-/// Tells inner layers whether the client has disconnected. A layer with `OnDisconnect::RunToEnd`
-/// puts it into the extensions of the request.
+/// A request extension that tells inner layers whether the client has disconnected. Added by layers
+/// with `OnDisconnect::RunToEnd`.
 #[derive(Clone, Default)]
 pub(crate) struct Client(CancellationToken);
 
 impl Client {
-    /// Puts a new `Client` into the extensions. If an outer layer has added one, the new one also
-    /// counts as disconnected as soon as the outer one does.
+    /// Adds a new `Client` to the extensions. If an outer layer already added one, its disconnect
+    /// signal propagates to the new `Client`.
     pub(crate) fn add(extensions: &mut Extensions) -> Self {
         let client = extensions.get().map(|Self(outer)| Self(outer.child_token())).unwrap_or_default();
         extensions.insert(client.clone());

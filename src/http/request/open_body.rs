@@ -1,8 +1,8 @@
 //! Decides when the body of a request is [read ahead or discarded](crate::http::unread).
 //!
-//! `LockService` accepts a body of any type, without a bound, and has to pass the same type on.
-//! Reading ahead and discarding therefore work only for body types that can wrap another body.
-//! These types are detected through `Any`.
+//! `LockService` accepts any body type and must pass the same type to the inner service. To read or
+//! discard a body, the layer has to replace it with another value of that type. This is possible
+//! only for `axum::body::Body` and `RequestBody`, which are detected by downcasting through `Any`.
 
 use std::any::Any;
 use std::future::Future;
@@ -30,11 +30,12 @@ use crate::http::unread::discard::Discarder;
 use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
 use crate::lock::is_being_stopped;
 
-/// Buffering of the body starts once the acquisition has taken this long. Acquiring a free lock
-/// takes one round trip to the store, and such a request should not pay for a copy of the body.
+/// How long a request waits for its lock before the layer starts buffering its body. The delay
+/// spares uncontended requests, which need only one round trip, the cost of copying the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
-/// A body up to this length is not read ahead or wrapped. Even on all 200 streams that hyper allows
-/// per HTTP/2 connection, such bodies fill only a fifth of the flow control window.
+/// Bodies up to this length are not buffered or wrapped, because they cannot stall an HTTP/2
+/// connection. Even 200 of them (hyper's stream limit) fill only a fifth of the flow control
+/// window.
 const SMALL_BODY: u64 = 1024;
 /// Like [`SMALL_BODY`], for HTTP/1: such a body fits into the socket's buffer and blocks no other
 /// request.
@@ -51,7 +52,7 @@ pub(crate) enum BodyAccess {
     None,
 }
 
-/// A body that has not ended, and whose type the layer can rebuild.
+/// An unfinished request body, of a type that the layer can replace with a wrapper.
 pub(crate) enum OpenBody<'a> {
     #[cfg(feature = "axum")]
     Axum(&'a mut ::axum::body::Body),
@@ -85,9 +86,9 @@ impl<'a> OpenBody<'a> {
 
     fn take(&mut self) -> BoxBody {
         match self {
-            // `put` wraps each error in an `axum::Error` again. axum's extractors unwrap only two
-            // levels, so remove one here. Otherwise a body that exceeds an outer size limit would
-            // get 400 instead of 413.
+            // Strip one `axum::Error` wrapper, because `put` adds another. axum's extractors look
+            // through only two wrappers, so with a third they would miss an outer layer's size
+            // limit error and return 400 instead of 413.
             #[cfg(feature = "axum")]
             Self::Axum(body) => take(*body).map_err(::axum::Error::into_inner).boxed_unsync(),
             Self::Own(body) => take(*body).boxed_unsync(),
@@ -165,8 +166,8 @@ pub(super) enum DiscardWhen {
     /// Discard the body if the handler is stopped because a lock was lost. If the handler itself
     /// drops the body, the upload ends as it does without the layer.
     LockLost,
-    /// Discard the body whenever it is dropped. Used for a request running without its lock during
-    /// an outage, which the `HeldLock` extractor would reject.
+    /// Discard the body whenever it is dropped. Used for requests running unlocked during a store
+    /// outage, because the `HeldLock` extractor rejects them without reading the body.
     Dropped,
 }
 

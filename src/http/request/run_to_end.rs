@@ -27,8 +27,8 @@ use crate::telemetry::Throttle;
 static PANICS: LazyLock<Throttle> =
     LazyLock::new(|| Throttle::new(5, Duration::from_secs(10), &Clock::system()));
 
-/// Runs a handler. If this future is dropped before the handler has ended, the handler continues in the background
-/// and keeps the locks of its request. It stops if one of them is lost.
+/// Runs a handler. If this future is dropped early, the handler moves to a background task and
+/// keeps the request's locks. Losing a lock with `OnLost::Abort` still stops the handler.
 pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
     handler: Option<Pin<Box<F>>>,
     locks: Vec<HeldLock>,
@@ -85,14 +85,15 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
             if held.lost_reason().is_some() && stops_on_loss(held) {
                 return held.hold().handler_aborted();
             }
-            // Take a guard even if the lock is lost. Its token may still be in the store, where it
-            // excludes other handlers, and is not removed while a guard exists.
+            // Keep a guard even for a lock that counts as lost. Our token may still be in the
+            // store, keeping other handlers out, and the guard prevents its removal while this
+            // handler runs.
             shares.extend(held.hold().share());
         }
         self.client.disconnected();
-        // Graceful shutdown waits for held locks, and thus for handlers that stop when a lock is
-        // lost. Any other handler can outlive its locks, so register it as a task that a shutdown
-        // waits for.
+        // Graceful shutdown waits for held locks, which is enough if the handler stops on losing
+        // its lock. Other handlers can keep running without any lock, so register them with the
+        // shutdown task tracker.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
         let share = RequestLocks { locks: shares, is_own: false, is_nested: false };
@@ -103,8 +104,8 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
 
 /// Runs the rest of a handler whose client has disconnected.
 ///
-/// Keep the order of the parameters. If the runtime ends before the first poll, they are dropped in
-/// this order, and the handler must be gone before its locks are released.
+/// Do not reorder the parameters. If the runtime shuts down before the first poll, they are dropped
+/// in declaration order, and the handler must be dropped before its locks are released.
 async fn finish<F: Future>(handler: Pin<Box<F>>, share: RequestLocks, task: Option<TaskTrackerToken>) {
     match AssertUnwindSafe(share.run(handler)).catch_unwind().await {
         // The client has disconnected, so the response is dropped.
@@ -118,10 +119,9 @@ async fn finish<F: Future>(handler: Pin<Box<F>>, share: RequestLocks, task: Opti
     drop((share, task));
 }
 
-/// Logs the panic of a handler whose client has disconnected, because no client or outer layer sees
-/// it. The message names the usual cause: a task-local that is missing in the background task. That
-/// cause is hard to find, because the panic message omits it and the panic occurs only after a
-/// disconnect.
+/// Logs a panic in a handler that kept running after a disconnect, since no client or outer layer
+/// is left to observe it. The log line suggests the usual cause, which is otherwise hard to
+/// diagnose: the handler read a task-local that its background task did not inherit.
 fn log_panic(held: Option<&HeldLock>, panic: &(dyn Any + Send)) {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str));
     let lock = held.map(|held| (&held.hold().context().metrics, held.key()));

@@ -1,4 +1,4 @@
-//! Reads the body of a refused request in a task, and throws it away.
+//! Reads and discards a rejected request's body in a background task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,12 +22,14 @@ use crate::http::BoxBody;
 const MAX_BODIES: usize = 1024;
 /// The maximum number of bytes to read from one body.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
-/// A frame counts as at least this many bytes, because tiny frames cost CPU time too.
+/// Each frame counts as at least this many bytes towards `MAX_BYTES`, which bounds the CPU time
+/// spent on tiny frames.
 const MIN_FRAME: usize = 256;
-/// How long a client may continue to send. A proxy stops as soon as it has read the response.
+/// The maximum time spent discarding one body. This can be short, because a proxy stops uploading
+/// as soon as it has read the response.
 const MAX_TIME: Duration = Duration::from_secs(2);
-/// Replaces [`MAX_TIME`] during a shutdown, when the server waits for open connections. With zero,
-/// a proxy would see a connection reset and answer 502 instead of our 503.
+/// A shorter [`MAX_TIME`] for shutdown, when open connections delay the server's exit. Must not be
+/// zero, or a proxy would see a connection reset and return 502 instead of our 503.
 const MAX_TIME_IN_SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Discards bodies for one layer and its clones.
@@ -44,8 +46,9 @@ impl Discarder {
         Self(Arc::new(Shared { bodies: Arc::new(Semaphore::new(MAX_BODIES)), shutdown }))
     }
 
-    /// Returns `None` for a gRPC call. Its client expects a refusal to reset the stream, and may
-    /// otherwise continue to send messages.
+    /// Returns the discarder to use for this request, or `None` for a gRPC call. gRPC clients
+    /// expect a rejection to reset the stream, and may keep sending messages as long as the body is
+    /// being read.
     pub(crate) fn for_request(&self, head: &Parts) -> Option<Self> {
         let is_grpc = head.version == Version::HTTP_2
             && head
@@ -55,9 +58,9 @@ impl Discarder {
         (!is_grpc).then(|| self.clone())
     }
 
-    /// Spawns a task that discards `body`, and returns immediately. The task runs on the caller's
-    /// runtime, as the connection does, and a drain does not wait for it. Without a runtime, the
-    /// body is only dropped.
+    /// Spawns a task on the current runtime to read and discard `body`. `Locker::drain` does not
+    /// wait for this task. If there is no runtime, or `MAX_BODIES` is reached, the body is dropped
+    /// unread.
     pub(crate) fn discard(&self, body: BoxBody) {
         if body.is_end_stream() {
             return;

@@ -18,8 +18,8 @@ use http::Version;
 use http::header::EXPECT;
 use http::request::Parts;
 
-/// Whether the client waits for `100 Continue` before sending its body. The first poll of such a
-/// body makes hyper send `100 Continue`, which it does only over HTTP/1.1.
+/// Whether the client is waiting for `100 Continue` before sending its body. hyper sends that
+/// response when the body is first polled, but only over HTTP/1.1.
 pub(super) fn awaits_continue(head: &Parts) -> bool {
     head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT)
 }

@@ -1,4 +1,5 @@
-//! Buffers the body of a request that waits for its lock, and replays it to the handler.
+//! Buffers a request's body while the request is waiting for its lock, then replays the body to the
+//! handler.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -24,9 +25,10 @@ pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
 /// The memory overhead of each buffered frame: its entry in the queue, and the allocator's header.
 const FRAME_OVERHEAD: usize = 96;
 
-/// Estimates the memory that the server needs for a body that is read in frames of this length.
-/// hyper doubles its buffer with each full read, from 8 KiB to about 400 KiB, and reads one frame
-/// in advance. If that were not counted, many uploads would need a multiple of [`MAX_MEMORY`].
+/// Estimates the size of the server's own buffers for a body arriving in frames of `frame` bytes.
+/// hyper doubles its buffer whenever a read fills it (from 8 KiB to about 400 KiB), and reads one
+/// frame ahead. Ignoring these buffers would let concurrent uploads use several times
+/// [`MAX_MEMORY`].
 fn server_buffers(frame: usize) -> usize {
     frame.clamp(8 * 1024, 256 * 1024) * 4
 }
@@ -58,8 +60,8 @@ type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 
 /// A body that returns the same frames, errors and size hints as the one that it wraps.
 pub(crate) struct ReadAhead {
-    /// Copies of the data frames. A short frame can point into a large buffer of the server, which
-    /// would stay allocated without counting towards the memory budget.
+    /// Copies of the data frames. Keeping even a short original frame could keep one of the
+    /// server's large read buffers alive, without that buffer counting towards the memory budget.
     copies: VecDeque<Bytes>,
     /// The frame that ended the buffering: trailers, an error, or data for which there was no
     /// memory.
@@ -89,13 +91,13 @@ impl ReadAhead {
         }
     }
 
-    /// Reads until the body ends or reaches its limit, and pauses while the memory budget is
-    /// exhausted. The caller drops this future when the lock acquisition ends. No frame is lost by
-    /// doing so.
+    /// Buffers the body until it ends or exceeds `MAX_BODY`, pausing while the memory budget is
+    /// exhausted. Cancel safe: the caller drops this future when it stops waiting for the lock, and
+    /// no frame is lost.
     ///
-    /// This never pauses after a poll of the body that returned `Pending`. Such a poll starts the
-    /// timer of an outer `RequestBodyTimeoutLayer`, which would then blame the client for the
-    /// pause.
+    /// Pauses happen only between frames, never during a pending read. A pending read starts the
+    /// timer of any outer `RequestBodyTimeoutLayer`, so our pause would count towards the client's
+    /// timeout.
     pub(crate) async fn read(&mut self, budget: &Arc<Semaphore>) {
         let (mut buffered, mut longest_frame) = (0, 0);
         self.reserve(server_buffers(longest_frame), budget).await;
@@ -141,9 +143,9 @@ impl ReadAhead {
         }
     }
 
-    /// Waits until this body has reserved `total` bytes of the memory budget. The semaphore also
-    /// yields to the runtime from time to time, so a body that is always ready does not block the
-    /// acquisition.
+    /// Waits until `total` bytes of the memory budget are reserved for this body. Acquiring from
+    /// tokio's semaphore also yields periodically, so an always-ready body cannot starve the lock
+    /// acquisition running in the same task.
     async fn reserve(&mut self, total: usize, budget: &Arc<Semaphore>) {
         let reserved = self.memory.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
         let missing = u32::try_from(total - reserved).unwrap_or(u32::MAX);
@@ -178,7 +180,8 @@ impl Body for ReadAhead {
         }
         let next = self.copies.pop_front().map(|data| Ok(Frame::data(data))).or_else(|| self.last.take());
         if self.copies.is_empty() {
-            // A stream can stay open for hours, so return the memory before the body is dropped.
+            // Free the memory as soon as the buffer is empty, because a streaming body may not be
+            // dropped for hours.
             (self.copies, self.memory) = (VecDeque::new(), None);
         }
         let Some(next) = next else { return Pin::new(&mut self.rest).poll_frame(cx) };

@@ -114,13 +114,13 @@ impl<'a, S: LockStore> Claim<'a, S> {
         done("clean_up", self.store.clean_up(self.owned(), &self.unanswered).await)
     }
 
-    /// Cleans up after an acquire with an unknown result, and checks that the lock is free then.
+    /// Cleans up after an acquire whose outcome is unknown, and asserts that the lock ends up free.
     pub(super) async fn clean_up_unknown(&self) {
         match self.store.clean_up(self.owned(), &self.unanswered).await {
             Ok(Release::Released | Release::Missing) => {}
             Ok(Release::NotOwned | Release::PassedOn) => panic!("{:?} is held by another token", self.key),
-            // The store lost the connection, and cannot order the release after the acquire. Wait
-            // until a late acquire has arrived, and then release the lock.
+            // The store lost its connection, so it cannot guarantee that the release runs after the
+            // acquire. Give a delayed acquire time to arrive, then release the lock.
             Err(error) if error.kind() == StoreErrorKind::Connect => {
                 sleep(SHORT).await;
                 self.release().await;

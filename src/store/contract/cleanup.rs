@@ -1,4 +1,4 @@
-//! Tests of operations that are dropped or not answered, and of the cleanup after them.
+//! Tests for cleaning up after cancelled or timed-out operations.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ const MAX_POLLS: usize = 200;
 pub async fn a_clean_up_releases_a_lock_that_was_acquired<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "clean-up");
     holder.lock(LONG).await;
-    // The store answered the acquire, so the cleanup may have nothing to do.
+    // A cleanup only has to undo attempts that got no reply. This attempt got one, so the store may
+    // leave the lock for a normal release.
     if holder.clean_up().await != Release::Released {
         assert_eq!(holder.release().await, Release::Released);
     }

@@ -1,4 +1,4 @@
-//! Tests that a key has one holder.
+//! Tests for mutual exclusion.
 
 use futures_util::future::join_all;
 
@@ -82,8 +82,8 @@ pub async fn keys_are_kept_apart_byte_by_byte<S: LockStore>(store: &S) {
     ];
     let base = Claim::on(store, "bytes");
     let claims = names.map(|name| {
-        // Put the name first, so that its braces are the key's hash tag: a cluster uses only the
-        // first pair of braces.
+        // Put the name first, so that any braces in it become the hash tag. Redis Cluster considers
+        // only a key's first pair of braces.
         let key = key(&[name, base.key.as_bytes()]);
         Claim { key, token: OwnerToken::random(), store, unanswered: Unanswered::new() }
     });

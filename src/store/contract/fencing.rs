@@ -3,15 +3,15 @@
 use super::claim::{Claim, LONG, SHORT};
 use crate::store::{Fence, LockStore, Release, Renewal};
 
-/// Each fencing token is greater than all earlier ones of the key.
+/// Each fencing token is greater than all those previously issued for the same key.
 pub async fn fencing_tokens_grow_strictly_over_all_holders<S: LockStore>(store: &S) {
     let first = Claim::on(store, "fence");
     let mut last = 0;
     for round in 0..50 {
         let holder = first.rival();
         holder.lock(LONG).await;
-        // The holders take 0, 1 and 2 fencing tokens in turn. A holder that takes none renews its
-        // lock instead, which must not disturb the sequence.
+        // Successive holders request zero, one or two fencing tokens. Those requesting none renew
+        // the lock instead, to check that renewals do not disturb the sequence.
         if round % 3 == 0 {
             holder.renew(LONG).await;
         }
@@ -38,7 +38,7 @@ pub async fn fencing_tokens_grow_over_an_expiry<S: LockStore>(store: &S) {
     assert_eq!(next.release().await, Release::Released);
 }
 
-/// A token that does not hold the lock gets no fencing token.
+/// Only the current lock holder can obtain a fencing token.
 pub async fn only_the_holder_gets_a_fencing_token<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "fence-other");
     let rival = holder.rival();

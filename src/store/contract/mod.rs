@@ -1,10 +1,10 @@
 //! Tests that every [`LockStore`] has to pass, including your own.
 //!
-//! [`store_contract!`](crate::store_contract) generates one `#[tokio::test]` for each function of this module.
-//! The crate that uses it needs `tokio` with the features `macros`, `rt` and `time`. The argument is a function
-//! or closure that creates the store for one test: it returns a future of a [`LockStore`], or of a pair of a
-//! store and a value that is dropped after the test, such as a server or a directory. Tests may share one
-//! database, because each uses its own keys.
+//! [`store_contract!`](crate::store_contract) generates one `#[tokio::test]` for each function in
+//! this module. Your crate needs `tokio` with the `macros`, `rt` and `time` features. Pass the
+//! macro an async function or closure that creates a [`LockStore`] for each test. To keep a server
+//! or directory alive until the test ends, return a `(store, guard)` pair instead. Tests may share
+//! a database, because each uses its own keys.
 //!
 //! ```
 //! mod in_memory {
@@ -35,12 +35,13 @@
 //! # fn main() {}
 //! ```
 //!
-//! Tests of expiry wait for real time, about one second in total. The contract does not cover
-//! failures such as timeouts and lost replies; test them for your store yourself.
+//! The expiry tests use the real clock and take about one second in total. The contract does not
+//! cover failures such as timeouts and lost replies, so test those yourself.
 //!
 //! # Panics
 //!
-//! Each function panics if the store does not meet the requirement. The message describes the difference.
+//! Each function panics if the store violates its requirement, with a message describing the
+//! violation.
 
 mod claim;
 mod cleanup;

@@ -1,5 +1,5 @@
-//! Tests of semaphores: keys that several tokens may hold concurrently, each with one place
-//! (permit).
+//! Tests for semaphores, which several tokens may hold concurrently. The API calls a semaphore
+//! permit a *place*.
 
 use std::num::NonZeroU8;
 use std::time::Duration;
@@ -24,7 +24,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
         done("acquire_place", self.store.acquire_place(self.attempt(ttl)).await)
     }
 
-    /// Acquires a place (permit) of the semaphore, and returns a `Claim` for that place's key.
+    /// Acquires a semaphore permit, and returns a `Claim` for the key that stores the permit.
     async fn lock_place(&self, ttl: Duration) -> Self {
         match self.acquire_place(ttl).await {
             AcquirePlace::Acquired(key) => {
@@ -36,7 +36,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     }
 }
 
-/// A semaphore admits one holder per place (permit), and a released place can be acquired again.
+/// A semaphore admits one holder per permit, and a released permit can be acquired again.
 pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
@@ -58,7 +58,7 @@ pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S
     assert_eq!(next.lock_place(LONG).await.key, held[1].key);
 }
 
-/// Of many concurrent attempts on a semaphore, exactly one succeeds per place (permit).
+/// When many attempts race for a semaphore, exactly one succeeds per permit.
 pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
@@ -67,8 +67,8 @@ pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockS
     assert_eq!(acquired, 3, "of 32 concurrent attempts on 3 places");
 }
 
-/// A repeated attempt gets the semaphore place (permit) that its token already holds, even if an
-/// earlier place is free by then.
+/// A retry gets the permit that its token already holds, even if a lower-numbered permit has become
+/// free.
 pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let (earlier, holder) = (first.rival().lock_place(LONG).await, first.lock_place(LIMIT).await);
@@ -79,7 +79,7 @@ pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(
     assert_eq!(again.release().await, Release::Released);
 }
 
-/// If a holder is killed, its place (permit) in the semaphore becomes free when its TTL expires.
+/// A semaphore permit that is never released becomes free when its TTL expires.
 pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
@@ -98,8 +98,8 @@ pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) 
     assert_eq!(place, held[1].key);
 }
 
-/// A program that locks the key without a limit, such as an earlier version, occupies the
-/// semaphore's first place (permit).
+/// Locking a semaphore's key as a plain lock, as an older application version might, takes the
+/// first permit.
 pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let key = LockKey::new(first.key.as_bytes()).unwrap_or_else(|error| panic!("{error}"));
