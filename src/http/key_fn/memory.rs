@@ -158,7 +158,7 @@ impl Reservation {
         true
     }
 
-    /// Marks the upload as finished, so that no other upload can cancel it any more. Returns
+    /// Marks the upload as finished, so it can no longer be cancelled to free memory. Returns
     /// `false` if another upload has cancelled it already.
     pub(super) fn finish(&self) -> bool {
         let mut accounts = self.memory.0.lock();

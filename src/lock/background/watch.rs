@@ -1,5 +1,5 @@
-//! Watches keys: whenever the store reports a change, this module reads the key and reports its
-//! owner to the waiting requests and held locks that observe it.
+//! Watches keys for changes. When a key changes, this module looks up its current owner and
+//! notifies the key's local waiters and holders.
 //!
 //! Without a watch, a lost lock is noticed at the next renewal, and waiting requests poll. A watch
 //! that fails is reopened with backoff, as long as there is something to watch.

@@ -54,7 +54,7 @@ pub async fn holder_returns_the_token_and_the_remaining_time<S: LockStore>(store
     assert_eq!(holder.holder().await, None, "of a lock that was released");
 }
 
-/// `holder` does not acquire, extend or release the lock.
+/// `LockStore::holder` is read-only: it never acquires, extends or releases the lock.
 pub async fn holder_does_not_change_the_lock<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "look");
     let rival = holder.rival();

@@ -65,7 +65,7 @@ pub(crate) fn register_job_counter(lock: &'static str, counter: &str) {
     register("lock", lock, |name| name == counter);
 }
 
-/// Creates every series of a store name, except `STORE_UP` and `WATCH_UP`. For these, zero would
+/// Initializes a store's metrics to zero, except `STORE_UP` and `WATCH_UP`. For these, zero would
 /// mean that the store or its change notification channel is down.
 pub(crate) fn register_store(store: &'static str) {
     register("store", store, |name| ![STORE_UP, WATCH_UP].contains(&name));
