@@ -379,3 +379,16 @@ async fn renewal_that_panics_is_repeated_no_more_often_than_one_that_fails() {
     let panicking = renewals_until_loss(Act::Panic(ms(1))).await;
     assert!((3..=failing * 2).contains(&panicking), "{panicking} renewals, and {failing} with errors");
 }
+
+#[tokio::test(start_paused = true)]
+async fn fencing_token_is_not_retried_during_a_known_outage() {
+    let store = ScriptedStore::new();
+    let (locker, guard) = held(&store, tower_redis_lock::LockSettings::builder()).await;
+    for op in [Op::Acquire, Op::Fence] {
+        store.always(op, Act::Fail(StoreErrorKind::OutOfMemory));
+    }
+    locker.acquire(&key("other")).await.unwrap_err();
+    sleep(secs(1)).await;
+    assert!(matches!(guard.held().fencing_token().await, Err(LockError::Store(_))));
+    assert_eq!(store.count(Op::Fence), 1);
+}
