@@ -17,7 +17,7 @@ fuzz_target!(|input: (&[u8], Vec<&[u8]>)| {
     for head in [[prefix, b"place:2:"].concat(), b"fence:".to_vec()] {
         let mut names = HashSet::new();
         for key in &keys {
-            let name = slot::beside(&head, key);
+            let name = slot::companion_key(&head, key);
             assert!(name.starts_with(&head) && slot::slot(&name) == slot::slot(key));
             assert!(names.insert(name), "{}", key.escape_ascii());
         }
