@@ -6,6 +6,7 @@
 //! the slot has a new owner. An error from one master, such as running out of memory, counts as a
 //! store outage only if no other master can grant locks.
 
+mod seeds;
 mod slot_map;
 
 use std::collections::HashSet;
@@ -17,6 +18,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use self::seeds::UsedSeeds;
 use super::budget::Budget;
 use super::slots::Slots;
 use crate::clock::{Clock, Moment};
@@ -66,6 +68,7 @@ pub(crate) struct Cluster {
 
 struct State {
     slots: Slots,
+    seeds: UsedSeeds,
     /// The slot map last applied to `slots`. If `shared_slot_map` differs, another of the store's
     /// routers has fetched a newer map.
     answer: Option<Arc<Vec<Shard>>>,
@@ -88,6 +91,7 @@ impl Cluster {
         let nodes = entries.iter().map(|entry| Node::new(entry.clone(), &reconnects)).collect();
         let state = State {
             slots: Slots::new(nodes),
+            seeds: UsedSeeds::default(),
             answer: None,
             ask_at: Moment::ORIGIN,
             worked_at: Moment::ORIGIN,
@@ -145,7 +149,12 @@ impl Cluster {
         let mut importing = None;
         loop {
             let request = if importing.is_some() { request.asking() } else { *request };
-            let server = importing.take().unwrap_or_else(|| self.state().slots.owner(slot));
+            let server = {
+                let mut state = self.state();
+                let server = importing.take().unwrap_or_else(|| state.slots.owner(slot));
+                state.seeds.note_target(&server);
+                server
+            };
             server.note_use();
             let result = tokio::select! {
                 biased;

@@ -1,0 +1,56 @@
+//! A process that a cluster has never redirected, so that it knows its master only from the URL.
+
+use std::time::Duration;
+
+use test_support::cluster::{Cluster, KEYS};
+use test_support::doubles::key;
+use test_support::doubles::recorded::Recorded;
+use test_support::eventually::ms;
+use test_support::instances::{instance, take_turn};
+use tokio::time::sleep;
+use tower_redis_lock::Locker;
+use tower_redis_lock::telemetry::names::STORE_DELAYED;
+
+/// Returns an instance that has locked one key on the first master, the only host in its URL.
+async fn seeded_instance(cluster: &Cluster, host: &str) -> Locker {
+    let locker = instance(&format!("redis-cluster://{host}:{}", cluster.nodes[0].addr().port()));
+    take_turn(&locker, &key("{b}")).await;
+    locker
+}
+
+async fn check_next_lock_is_delayed(locker: &Locker, recorded: &Recorded) {
+    let before = recorded.sum(STORE_DELAYED, &[]);
+    take_turn(locker, &key("{b}next")).await;
+    assert!(recorded.sum(STORE_DELAYED, &[]) > before, "new work started immediately");
+}
+
+async fn check_empty_restart(host: &str, idle: Duration) {
+    let recorded = Recorded::start();
+    let mut cluster = Cluster::without_replicas().await;
+    cluster.nodes[0].use_connection_ids(200).await;
+    let locker = seeded_instance(&cluster, host).await;
+    sleep(idle).await;
+    cluster.nodes[0].restart().await;
+    check_next_lock_is_delayed(&locker, &recorded).await;
+}
+
+#[tokio::test]
+async fn restart_of_a_seed_that_announces_another_name_delays_new_work() {
+    check_empty_restart("localhost", Duration::ZERO).await;
+}
+
+#[tokio::test]
+async fn restart_of_a_seed_delays_new_work_of_an_idle_process() {
+    check_empty_restart("localhost", ms(1500)).await;
+}
+
+#[tokio::test]
+async fn first_redirect_from_a_healthy_seed_delays_nothing() {
+    let recorded = Recorded::start();
+    let cluster = Cluster::without_replicas().await;
+    let locker = seeded_instance(&cluster, "localhost").await;
+    for tag in KEYS {
+        take_turn(&locker, &key(&format!("{{{tag}}}"))).await;
+    }
+    assert_eq!(recorded.sum(STORE_DELAYED, &[]), 0.0);
+}
