@@ -36,14 +36,15 @@ const LAST_RETRY: Duration = Duration::from_millis(500);
 /// The pause between releases while a delayed acquire command may still reach the store. If that
 /// command does acquire the lock, the next release frees it within this time.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
-/// How long a cleanup may delay a graceful shutdown after its first successful release. If a
-/// connection closed during an acquire command, the cleanup repeats the release for a whole TTL,
-/// which is too long for a shutdown to wait.
+/// How long a graceful shutdown waits for a cleanup after the cleanup's first successful release. A
+/// cleanup may keep repeating the release for a whole TTL, in case an acquire command from a closed
+/// connection still arrives. A shutdown should not wait that long.
 const DRAIN_WAITS: Duration = Duration::from_secs(5);
-/// The resolution of expiry times in Redis.
+/// The shortest remaining time for which a lock is worth keeping. Redis cannot set an expiry of
+/// less than 1 ms.
 const SHORTEST_REST: Duration = Duration::from_millis(1);
-/// How long a cleanup keeps trying to restore a finished job's lock that expired during a store
-/// outage. The limit stops background retries from piling up.
+/// How long a cleanup keeps trying to mark a job as finished during a store outage. The marker is
+/// the job's lock, which is reacquired if it has expired. The limit stops retries from piling up.
 const LONGEST_OUTAGE: Duration = Duration::from_secs(3600);
 
 /// A background operation that removes one token from the store. Dropping the `Cleanup` deletes the
@@ -74,15 +75,15 @@ struct Pass<'a> {
     traces: Traces,
     /// The deadline for retries. By this time, the token will have expired on its own.
     give_up: Moment,
-    /// Marks this cleanup as high priority in the backlog: its token is probably stored, or its
-    /// lock must stay held. When too many cleanups are stuck on a dead node, unmarked ones are
-    /// abandoned first.
+    /// `Some` if the token is probably in the store, or if its lock must stay held. The backlog
+    /// counts such cleanups through this `Arc`. When too many cleanups are stuck on a dead cluster
+    /// node, those with `None` give up first.
     stored: Option<Arc<()>>,
 }
 
 impl Cleanup {
-    /// Creates a cleanup for an abandoned token. `metrics` may come from a different locker,
-    /// because the cleanup relabels its copy with the lock name in `options`.
+    /// Creates a cleanup for a token that its request no longer uses. The cleanup reports its
+    /// metrics under the lock name in `options`, even if `metrics` has another name.
     #[cold]
     pub(super) fn new(
         engine: &Arc<Engine>,
@@ -223,10 +224,10 @@ impl<'a> Pass<'a> {
             self.release(Owned { token: &giver.token, ..owned }, None).await?;
         }
         let mut is_gone = false;
-        // If the lock must outlive its work (for example, to mark a job as finished), first swap in
-        // a different token that expires at `kept_until`. The releases below use the old token, so
-        // they cannot delete the lock. For a semaphore, this applies only to the permit that the
-        // work held.
+        // Keep the lock held until `kept_until`, for example to mark a job as finished. Despite its
+        // name, this `release` call replaces our token with a new one that expires at that time.
+        // The releases below match only the old token, so they leave the lock in place. For a
+        // semaphore, only the permit that the work held is kept.
         if let Some(until) = self.cleanup.kept_until.filter(|_| place == self.cleanup.key()) {
             self.release(owned, Some(until)).await?;
             is_gone = true;
@@ -243,8 +244,9 @@ impl<'a> Pass<'a> {
     /// token is also known to be gone.
     async fn outlast_attempts(&self, owned: Owned<'_>) -> Result<bool, StoreError> {
         let mut repeated = pin!(self.repeat_release(owned));
-        // The acquire attempt is still in flight, and its connection is unknown until it ends. Send
-        // ordinary releases periodically in the meantime.
+        // An acquire attempt is still in flight. We cannot send a release behind it on the same
+        // connection, because we learn which connection it used only when it ends. Until then, send
+        // ordinary releases periodically.
         if self.traces.is_asking {
             return repeated.await.map(|()| true);
         }
@@ -266,10 +268,11 @@ impl<'a> Pass<'a> {
         match result {
             Ok(release) => {
                 let has_removed = self.count_removal(owned, release);
-                // `RedisStore::clean_up` sends nothing if Redis replied to every attempt. The token
-                // can still be stored in that case: with a custom wrapper around `RedisStore`, the
-                // request may have been cancelled before the wrapper passed the reply on. Returning
-                // `false` then makes the caller send an ordinary release.
+                // `Ok` does not prove that a release was sent: `RedisStore::clean_up` does nothing
+                // if Redis answered every attempt. The token may be stored anyway. For example,
+                // Redis grants the lock, but the request is cancelled before a custom store wrapper
+                // returns that reply. Return `false` in this case, so that the caller sends an
+                // ordinary release.
                 let was_skipped =
                     unanswered.is_empty() && (unanswered.has_reached_redis() || self.traces.is_queued);
                 Ok(has_removed || !was_skipped && !self.traces.is_stored())
@@ -333,9 +336,9 @@ impl<'a> Pass<'a> {
         Ok(Release::Missing)
     }
 
-    /// Returns whether the store's reply (`release`) confirms that this cleanup's token was
-    /// removed. The first removal is logged and recorded in the metrics, unless the token was only
-    /// in the store's wait queue.
+    /// Returns whether the reply `release` shows that our token was removed. Also logs and counts
+    /// the removal, at most once per cleanup. A token that only waited in the store's queue,
+    /// without holding the lock, is not counted.
     fn count_removal(&self, owned: Owned<'_>, release: Release) -> bool {
         let Cleanup { token_state, metrics, was_removed, .. } = self.cleanup;
         let is_removal = release.has_ended_lock() && *owned.token == token_state.token;
@@ -381,8 +384,8 @@ fn rest(kept_until: Option<Moment>, now: Moment) -> Option<Duration> {
     kept_until.map(|until| until.since(now)).filter(|rest| *rest >= SHORTEST_REST)
 }
 
-/// Releases a lock. If the lock must stay held until `kept_until`, this instead replaces its token
-/// with one that no request uses, so that a delayed renewal or release cannot end the lock early.
+/// Releases a lock, or keeps it held until `kept_until` if that time is in the future. A kept lock
+/// gets a new token, so that a delayed renewal or release with the old token cannot end it early.
 pub(crate) async fn give_back(
     store: &dyn MeteredStore,
     owned: Owned<'_>,

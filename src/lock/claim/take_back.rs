@@ -48,9 +48,8 @@ fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
 /// requests share this timer, so an uncontended acquisition needs no timer of its own.
 struct Supervisor {
     engine: Weak<Engine>,
-    /// The metrics handle of the locker that started this supervisor. A stalled request may belong
-    /// to a different locker, so each cleanup relabels a copy of the handle with the correct lock
-    /// name.
+    /// The metrics handle passed to each cleanup. The handle has the lock name of the request that
+    /// started the scans, so each cleanup makes a copy with its own lock name.
     metrics: LockMetrics,
     slot: TimerSlot,
     due_at: Mutex<Option<Moment>>,
@@ -113,8 +112,8 @@ struct State {
     undo: Option<Undo>,
 }
 
-/// Reverts what a call wrote to the store while it held its locks. The argument is the background
-/// task's handle to the store.
+/// A callback that rolls back a stalled call's writes to the store, just before the background task
+/// releases the call's locks. The argument is the store to send the rollback to.
 type Undo = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 impl ProvisionalLocks {
@@ -153,8 +152,9 @@ impl ProvisionalLocks {
         self.put_after_work(index, lock);
     }
 
-    /// Adds a lock whose work has finished but which the caller cannot release yet. The `max_hold`
-    /// timer keeps running, because a task spawned by the work may still be holding the lock.
+    /// Like `put`, but leaves the lock's `max_hold` timer running. Use this for a lock that must
+    /// stay held after its work has finished. `max_hold` still applies, because a task spawned by
+    /// the work may still be using the lock.
     pub(crate) fn put_after_work(&self, index: usize, lock: KeptLock) {
         let mut state = self.0.state.lock();
         debug_assert!(state.locks[index].is_none(), "a call acquires each key once");
@@ -228,8 +228,8 @@ impl ProvisionalLocks {
         }
         let count = self.0.state.lock().locks.len();
         let locks = self.take(0..count);
-        // The locks are now out of the shared state, so the background task can no longer release
-        // them. Check one last time that it has not already done so.
+        // Fail if the background task released the locks just before we took them. Checking after
+        // `take` avoids a race, because the background task can no longer reach the locks.
         self.note_poll()?;
         let now = self.0.engine.clock.now();
         for lock in &locks {
@@ -275,8 +275,8 @@ impl Scheduled for Shared {
         let locks: Vec<_> = state.locks.iter_mut().filter_map(Option::take).collect();
         state.is_taken_back |= !locks.is_empty();
         state.is_scheduled = false;
-        // An empty list means that the locks were just returned to the caller. In that case, the
-        // call's writes to the store must not be rolled back.
+        // Roll back the call's writes only if we are releasing its locks. If `locks` is empty, the
+        // call resumed just in time and took the locks, so its writes must stay.
         let undo = state.undo.take().filter(|_| !locks.is_empty());
         drop(state);
         for lock in &locks {

@@ -19,9 +19,9 @@ const MAX_SENDING: usize = 32;
 /// could hold every permit, and other jobs could not start or finish a run until those commands
 /// timed out.
 const RESERVED: usize = 8;
-/// How many jobs with the same name may watch a held key, and, separately, how many may join the
-/// store's wait queues. Each of these jobs sends a few commands per second that `MAX_SENDING` does
-/// not limit. Jobs beyond this limit fall back to polling, which does count against `MAX_SENDING`.
+/// How many jobs with the same name may subscribe to changes of a held lock. The same number may
+/// join the store's wait queues. Both ways of waiting cost a few commands per second per job, and
+/// bypass `MAX_SENDING`. Additional jobs poll instead, within the `MAX_SENDING` limit.
 const MAX_WAITING_IN_STORE: usize = 16;
 
 pub(crate) struct JobGroup {

@@ -26,10 +26,12 @@ const SWEEP_AFTER: Duration = Duration::from_millis(20);
 /// shorter expiry, an overloaded store's slow replies would let ever more jobs in and make the
 /// overload worse.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// The minimum age at which a permit can expire early. A permit expires early once it has been held
-/// `OVERTAKEN_BY` times as long as a newer permit that was already returned. The quick return shows
-/// that the store is not overloaded, so the slow job must be stuck on a dead cluster node or
-/// waiting out a failover.
+/// The minimum age at which a permit can expire before `STUCK_AFTER`.
+///
+/// A permit expires early if its job is `OVERTAKEN_BY` (10) times slower than a job that started
+/// later. For example, if a newer permit is returned after 20 ms, older permits expire at an age of
+/// 200 ms. The fast job shows that the store is not overloaded, so the slow jobs must be stuck on a
+/// dead cluster node or waiting for a failover.
 const OVERTAKEN_AFTER: Duration = Duration::from_millis(100);
 const OVERTAKEN_BY: u32 = 10;
 
@@ -37,10 +39,12 @@ const OVERTAKEN_BY: u32 = 10;
 /// order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Priority {
-    /// The job already holds locks or a run permit, so delaying it would also block other jobs.
+    /// The job already holds locks or one of the `max_concurrent` slots, so delaying it would also
+    /// block other jobs.
     Urgent,
-    /// The job is due to run. The least recently tried job goes first, so that the same tenants are
-    /// not starved every time if the concurrency limit is too low for all jobs to run.
+    /// The job is due to run. The job whose last attempt is oldest goes first. If the concurrency
+    /// limit is too low for all jobs to run, this order keeps the same jobs from always missing
+    /// out.
     Due { last_tried: u64, tiebreak: u64 },
     /// The job is reading its stored state at startup, polling, or retrying after an error.
     Routine,
@@ -60,8 +64,8 @@ pub(crate) struct Limiter {
     state: Mutex<State>,
 }
 
-/// A waiter's sort key in the queue. Each waiter specifies its own concurrency limit, and the
-/// highest limit sorts first. If the first waiter cannot get a permit, no other waiter can either.
+/// A waiter's sort key in the queue. A waiter may take a permit while fewer than its own `limit`
+/// are in use. The highest limit sorts first, so if the first waiter has to wait, all waiters do.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     limit: Reverse<usize>,
@@ -87,7 +91,8 @@ impl State {
         self.last_id
     }
 
-    /// The number of free permits under the first waiter's limit, or zero if the queue is empty.
+    /// How many more permits can be issued before the first waiter's `limit` is reached. Zero if
+    /// there are no waiters.
     fn free_for_waiters(&self) -> usize {
         self.queue.first_key_value().map_or(0, |(first, _)| first.limit.0.saturating_sub(self.permits.len()))
     }
@@ -163,9 +168,10 @@ impl Limiter {
         woken
     }
 
-    /// Unlocks `state` and wakes up to `count` waiters, at most one per free permit. A woken waiter
-    /// might never take its permit, so this also schedules a background check if the remaining
-    /// waiters could use a permit that is free or may expire.
+    /// Unlocks `state` and wakes up to `count` waiters, at most one per free permit.
+    ///
+    /// Also schedules a background check for the remaining waiters if needed. The check wakes them
+    /// if a permit expires, or if a woken waiter never takes its permit.
     fn wake_and_unlock(self: &Arc<Self>, mut state: MutexGuard<'_, State>, count: usize) {
         let count = count.min(state.free_for_waiters());
         let woken: Vec<_> = std::iter::from_fn(|| state.queue.pop_first()).take(count).collect();

@@ -1,5 +1,6 @@
-//! Prevents starvation of clients that do not use the store's queue of waiters: older versions of
-//! this crate, hand-written locks, and all processes if the store has no queue.
+//! Keeps this process from starving other clients of a lock. The store's wait queue normally
+//! ensures fairness, but older versions of this crate and hand-written locks do not join that
+//! queue. Some stores have no queue at all.
 //!
 //! A busy process can monopolize a lock: local handovers never free it, and even a released lock is
 //! reacquired before other processes notice. After 0.5 s of continuous use, this process therefore
@@ -11,8 +12,9 @@ use std::time::Duration;
 use crate::clock::Moment;
 use crate::store::queue::PassOn;
 
-/// The cap on the measured round-trip time. A fairness pause lasts two round trips plus `REACTION`,
-/// so without this cap, a slow link would leave the lock idle for longer than it is in use.
+/// The cap on the measured round-trip time to the store. When this process pauses to let others
+/// acquire a lock, the pause lasts about two round trips. Without the cap, a slow network would
+/// leave the lock idle for longer than it is in use.
 const SLOWEST: Duration = Duration::from_millis(250);
 /// An allowance for timer and scheduling latency when another process reacts to a release. A
 /// fairness pause lasts this long plus two round trips.
@@ -21,8 +23,9 @@ const REACTION: Duration = Duration::from_millis(5);
 /// waited longer. Passing the lock to another process takes two round trips, which would dominate
 /// short critical sections.
 const BATCH: Duration = Duration::from_millis(10);
-/// A sentinel wait time, sent to the store to give the next local request priority over all other
-/// processes. No real waiter can have waited this long, because `max_wait` is at most 7 days.
+/// A fake waiting time that keeps the lock in this process. The store gives a released lock to the
+/// longest waiter, so reporting this value makes the next local request win. A real wait is always
+/// shorter, because `max_wait` is at most 7 days.
 const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
 /// The size of the cache that keeps usage history for recently released keys. Without the cache, a
 /// key's history would be lost between back-to-back requests, and this process would never pause to
@@ -38,8 +41,9 @@ pub(crate) struct TurnLimit {
 }
 
 impl TurnLimit {
-    /// Returns how long the store may keep passing the lock between waiters before it must insert a
-    /// fairness pause, or zero if a pause is already due. See [`PassOn::pause_after`].
+    /// Returns how long the lock may stay in continuous use before the store must leave it free
+    /// briefly, for clients that are not in its wait queue. Returns zero if that pause is needed
+    /// now (`is_due`). See [`PassOn::pause_after`].
     pub(super) fn pause_after(self, is_due: bool) -> Duration {
         if is_due { Duration::ZERO } else { self.time }
     }
@@ -50,8 +54,8 @@ impl TurnLimit {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReleaseAnswer {
     pub(crate) round_trip: Duration,
-    /// Whether the store passed the lock to another process or is enforcing a fairness pause
-    /// itself. In both cases, this process does not need to pause.
+    /// True if the store has already given other processes their chance, by passing the lock to one
+    /// of them or by leaving it free briefly. This process then skips its own fairness pause.
     pub(crate) was_passed_on: bool,
 }
 
@@ -62,15 +66,16 @@ pub(super) struct Fairness {
     /// The start of this process's current period of continuous use: when it acquired the free lock
     /// or received it from another process.
     began: Option<Moment>,
-    /// The time of the first release counted in `turns`. Meaningless while `turns` is 0.
+    /// When the current series of back-to-back acquisitions had its first release. `turns` counts
+    /// the releases in the series. This value is meaningless while `turns` is 0.
     since: Moment,
     turns: u32,
     /// The shortest round trip to the store while this process has held the lock, in microseconds.
     /// Used to estimate how quickly another process can react. The minimum filters out temporary
     /// stalls.
     round_trip: u32,
-    /// If this process leaves the lock alone until this time, other processes have had a fair
-    /// chance to acquire it, and the period of continuous use is reset.
+    /// The time by which other processes can have reacted to our last release. If this process
+    /// reacquires the lock earlier, it counts as having used the lock continuously.
     chance_until: Moment,
     pause_until: Moment,
 }
@@ -94,10 +99,11 @@ impl Fairness {
         self.measured(answered.since(sent));
     }
 
-    /// Records that a release is about to be sent, and returns whether this process must now pause
-    /// to let other processes acquire the lock. The pause starts immediately. If it started only
-    /// with the store's reply, another local request could pipeline an attempt behind the release
-    /// and reacquire the lock.
+    /// Call this before sending a release. Returns whether this process must now pause, so that
+    /// other processes can acquire the lock.
+    ///
+    /// The pause starts now instead of when the store replies. While the release is in flight,
+    /// another local request could otherwise send an acquire command and get the lock first.
     pub(super) fn releasing(&mut self, now: Moment, limit: TurnLimit, uses_all_places: bool) -> bool {
         if self.turns == 0 {
             self.since = now;

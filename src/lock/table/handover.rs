@@ -58,9 +58,9 @@ impl<H> KeyQueue<H> {
             wait.is_admitted && now < wait.options.give_up && claim.is_polled(now)
         };
         let next = self.claims.iter().position(is_ready)?;
-        // Skip the handover if it would bypass an earlier request whose future has not been polled
-        // in time. The holder's own work may have kept that future from being polled, so release
-        // the lock normally and let the earlier request compete for it.
+        // Do not hand the lock to `next` if an older waiter has stalled (its future is not being
+        // polled). The older waiter may only be stalled because its task was busy with the holder's
+        // work. A normal release gives that waiter a chance to get the lock.
         if self.is_behind_overdue(next, now) {
             return None;
         }
@@ -68,9 +68,9 @@ impl<H> KeyQueue<H> {
         let claim = &mut self.claims[next];
         let wait = claim.wait.as_mut()?;
         let options = wait.options;
-        // The receiver waits for the result for up to two command timeouts. If the store rejects
-        // the handover with an error, the previous holder sends a plain release as a second
-        // command, and only then reports the result.
+        // The receiver waits for two command timeouts, because the holder may need two commands
+        // before it reports a result: the handover and, if the store rejects that with an error, a
+        // plain release.
         let longest = options.command_timeout * 2;
         claim.phase = Phase::Receiving;
         claim.token_state.begin_hand_over(giver_token_state, now + longest + options.ttl);

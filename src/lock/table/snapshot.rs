@@ -29,9 +29,9 @@ impl<H> Table<H> {
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // The inspection API identifies a semaphore permit only by its stored key name, which
-        // cannot be mapped back to a table key. If the name looks like a permit's, search every
-        // queue for the token.
+        // `place` may be the store's key name for one semaphore permit, as given by the inspection
+        // API. The table is indexed by the key of the whole semaphore, which cannot be derived from
+        // that name. For such names, search every queue for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
         let queues = state.queues.get(&key).into_iter().chain(others.into_iter().flatten());
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.token_state.token == *token)?.holder.clone()

@@ -18,8 +18,8 @@ use crate::store::Holder;
 pub(super) struct ClaimState<H> {
     /// Distinguishes this entry from the other entries for the same key.
     pub(super) number: Sequence,
-    /// Set if the request has ended and its token is being removed in the background. The sequence
-    /// number shows which other requests arrived after that point.
+    /// When the request ended, if its token is still being removed in the background. Requests with
+    /// a higher sequence number arrived afterwards, and may have to wait for the removal.
     pub(super) detached_at: Option<Sequence>,
     pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
@@ -74,19 +74,21 @@ pub(super) enum Places {
 /// The state of a request that is still acquiring its lock.
 pub(super) struct WaitState {
     pub(super) options: AcquireOptions,
-    /// The sequence number at which the request got its current token. If other requests ended
-    /// before that point, this request waits until their tokens are removed.
+    /// When this request entered the table or last restarted, as a sequence number. This request
+    /// waits for the pending releases of requests that ended before that point.
     pub(super) token_since: Sequence,
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
-    /// The deadline for the request's next step. After this time, its future is assumed to be no
-    /// longer polled, see [`GRACE`]. In the `Receiving` phase, this is the deadline for the
-    /// handover's reply instead.
+    /// The time by which the request's future must be polled again, or the request counts as
+    /// stalled. See [`GRACE`]. While a lock is being handed over to the request (`Receiving`), this
+    /// is the deadline for the handover's result instead.
     pub(super) overdue_at: Moment,
-    /// The most recent reason why the lock was unavailable: the error from this request's last
-    /// attempt, or one inherited from the request ahead. Later requests that cannot wait may be
-    /// rejected with this error. After a release or handover, it is set to "held in this process"
-    /// so that such requests cannot jump the queue.
+    /// The latest reason why the lock was unavailable. Requests behind this one that cannot wait
+    /// may fail with this error, without contacting the store.
+    ///
+    /// The error usually comes from the last attempt of this request or of the one before it. After
+    /// a local release or handover, it is set to "held in this process", which keeps new requests
+    /// from jumping the queue.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
     /// This process may have released the lock since the last attempt was sent, so `refusal` may no
@@ -100,12 +102,12 @@ pub(super) struct WaitState {
     /// Whether this request is waiting for an earlier request's token to be removed (rule 3 in
     /// `mod.rs`). If so, it must be woken whenever a claim leaves the queue.
     pub(super) awaits_predecessor: bool,
-    /// Whether this request has already yielded once to earlier requests whose futures are not
-    /// being polled. If they are still stalled afterwards, this request overtakes them (rule 4 in
+    /// Whether this request has already slept briefly to let older, stalled requests resume. The
+    /// request sleeps only once, and then overtakes any that are still not being polled (rule 4 in
     /// `mod.rs`).
     pub(super) has_yielded: bool,
-    /// For a semaphore, the key-change subscriptions inherited from the previous request when it
-    /// acquired a permit. If this request has to wait, it reuses them instead of subscribing again.
+    /// Subscriptions to changes of a semaphore's keys. The previous request left them here when it
+    /// acquired a permit, so that this request does not have to subscribe again.
     pub(super) wakeups: Option<Wakeups>,
 }
 
@@ -239,14 +241,14 @@ impl<H> ClaimState<H> {
             && self.wait.as_ref().is_some_and(|wait| wait.current_refusal().is_none())
     }
 
-    /// Gives this request its turn and wakes its task, which then sends an acquire attempt or
-    /// accepts a handed-over lock.
+    /// Moves this request to the `Asking` phase and wakes its task. The task then sends an acquire
+    /// attempt or accepts a handed-over lock.
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // Never extend the deadline here, because a stalled request blocks others until its
-            // deadline passes. If each request got a fresh `GRACE` on its turn, a series of
-            // unpolled futures would block the key for one second each.
+            // The woken future must be polled within `GRACE` (1 s), or by its existing deadline if
+            // that is earlier. Until then, it blocks the requests behind it. If each request got a
+            // fresh second, ten stalled requests in a row would block the key for ten seconds.
             wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
             wait.wake(update);
         }

@@ -45,9 +45,9 @@ pub(crate) struct Abandoned {
 #[must_use]
 pub(crate) struct Left {
     pub(crate) abandoned: Option<Abandoned>,
-    /// The request's shutdown registration, if a graceful shutdown no longer needs to wait for it
-    /// (usually because there is nothing to clean up). Drop it outside the table's mutex, because
-    /// dropping it can wake the shutdown task.
+    /// Keeps a graceful shutdown waiting for the request until dropped. Set when that wait is no
+    /// longer needed, usually because there is nothing to clean up. Drop it outside the table's
+    /// mutex, because dropping it can wake the shutdown task.
     task: Option<TaskTrackerToken>,
 }
 
@@ -67,11 +67,12 @@ impl<H> Table<H> {
     pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
         let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
-                // The request was dropped while the lock was being handed over to it. A release
-                // sent now could overtake the handover and have no effect, so `handed_over` starts
-                // the cleanup once the result is known. Meanwhile, deregister this request from the
-                // shutdown tracker: the previous holder is still registered, and the lock must not
-                // be counted twice.
+                // The request was dropped while the lock was being handed over to it. Do not
+                // release yet: the release could reach the store before the handover and do
+                // nothing. `handed_over` starts the cleanup once the result is known.
+                //
+                // A graceful shutdown already waits for the previous holder. Take this request out
+                // of the shutdown tracker, so that the same lock is not counted twice.
                 queue.detach(index, update);
                 return Left { abandoned: None, task: queue.claims[index].token_state.take_task() };
             }
@@ -136,8 +137,8 @@ impl<H> Table<H> {
     /// for the caller to clean up. Also returns the time of the next scan, or `None` if no
     /// acquisition is in progress.
     ///
-    /// During a graceful shutdown (`is_draining`), this also stops the shutdown from waiting for
-    /// stalled requests that cannot be holding a lock.
+    /// If `is_draining` is set, a graceful shutdown is in progress. Stalled requests that certainly
+    /// hold no lock are then deregistered, so that the shutdown does not wait for them.
     pub(crate) fn take_back(
         &self,
         now: Moment,
@@ -152,8 +153,8 @@ impl<H> Table<H> {
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut taken_back = Vec::new();
-        // Scan again within `GRACE`, the shortest time in which a new request can become overdue.
-        // New requests rely on that scan instead of scheduling one themselves.
+        // New requests schedule no scan of their own while one is pending. A request that arrives
+        // now can count as stalled after `GRACE` at the earliest, so scan again by then.
         let mut next = now + GRACE;
         for (key, queue) in queues {
             // Iterate backwards, so that removing or appending an entry does not shift the indexes
@@ -260,9 +261,9 @@ impl<H> KeyQueue<H> {
         }
     }
 
-    /// Makes the next request for the key wait until a running cleanup has sent one more release.
-    /// Called when a request ends or restarts while its old token is already being cleaned up,
-    /// because the request's last attempt may have just stored that token again.
+    /// Makes other requests for the key wait again for the cleanup of this request's revoked token.
+    /// The cleanup may have removed the token once and let them proceed. However, the request's
+    /// last acquire attempt may have written the token again since, so one more release is needed.
     fn await_cleanup_again(&mut self, index: usize) {
         let token_state = Arc::clone(&self.claims[index].token_state);
         for entry in &mut self.claims {
@@ -278,8 +279,8 @@ impl<H> ClaimState<H> {
         Abandoned { id, token_state: Arc::clone(&self.token_state), wants_any_place: self.wants.has_limit() }
     }
 
-    /// Builds this claim's table id from the key originally requested. Not suitable once a
-    /// semaphore permit has been granted, because the id must then contain that permit's key.
+    /// Builds the id of this table entry, using the key that the request asked for. Do not call
+    /// this after a semaphore permit has been granted: the id then needs the key of that permit.
     fn id(&self, key: &TableKey) -> ClaimId {
         ClaimId { key: TableKey { hash: key.hash, key: self.wants.key(&key.key) }, number: self.number }
     }

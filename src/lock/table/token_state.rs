@@ -1,8 +1,8 @@
 //! The single source of truth for whether a token may be in the store.
 //!
-//! The request records its acquire attempts here, and the table records handovers. The background
-//! cleanup reads the same state to decide what to remove from the store. The cleanup therefore sees
-//! even replies that the request receives after the cleanup has started.
+//! The request, the table and the background cleanup share this state. The request records its
+//! acquire attempts, and the table records handovers. The cleanup reads both to decide what to
+//! remove from the store. Because the state is shared, a running cleanup also sees late replies.
 //!
 //! Lock order: the table's mutex first, then the token state's mutex. No other mutex is locked
 //! while the latter is held.
@@ -48,11 +48,12 @@ pub(crate) struct Traces {
     /// An upper bound on when the token expires in the store, based on every command that stored or
     /// renewed it. Empty if the token was never stored or is known to be gone.
     pub(crate) stored_until: OptionalMoment,
-    /// The previous holder, if its command to hand the lock over to this token has no reply yet.
-    /// That command can still succeed as long as the key contains the previous holder's token.
+    /// The previous holder, while its command to hand the lock over to us is unanswered. The
+    /// command can still write our token for as long as the key contains the previous holder's
+    /// token.
     pub(crate) giver: Option<Arc<TokenState>>,
-    /// Whether the request or a background cleanup currently owns the token. Logically part of
-    /// [`State`], but stored here because padding would make it take eight bytes there.
+    /// Whether the request or a background cleanup currently owns the token. The field belongs in
+    /// [`State`], but would add eight bytes there. Here it fits into existing padding.
     user: User,
 }
 
@@ -161,9 +162,9 @@ impl TokenState {
                 traces.may_arrive |= has_unanswered;
                 traces.is_queued = false;
                 traces.stored_until = OptionalMoment::of(until);
-                // Stop tracking any unanswered handover to this token. A handover succeeds only
-                // while the key contains the previous holder's token, and the key now contains
-                // ours.
+                // We hold the lock now, so a delayed handover from the previous holder (`giver`)
+                // can be forgotten. That command does nothing unless the key still contains the
+                // giver's token.
                 giver = traces.giver.take();
             }
             AttemptEnd::Refused { is_queued } => {
@@ -211,9 +212,10 @@ impl TokenState {
     }
 
     /// Records that the request is done with its token, and returns whether to start a background
-    /// cleanup. A cleanup is needed if the token may be in the store or may still be written. One
-    /// is also needed if `is_kept` is set, meaning that the lock must outlive its work (for
-    /// example, to mark a job as finished). That cleanup extends the lock instead of releasing it.
+    /// cleanup. A cleanup is needed if the token may be in the store or may still be written.
+    ///
+    /// Set `is_kept` if the lock must stay held after its work, for example to mark a job as
+    /// finished. This always needs a cleanup, which extends the lock instead of releasing it.
     pub(super) fn abandon(&self, is_kept: bool) -> Disposal {
         let mut state = self.state.lock();
         if state.traces.user == User::Cleanup {
@@ -237,13 +239,12 @@ impl TokenState {
         (state.traces.clone(), attempt_ended)
     }
 
-    /// Marks this token's cleanup as finished. `removed` is the snapshot of the token's state that
-    /// the cleanup's last pass acted on.
+    /// Marks this token's cleanup as finished, or returns `false` if the cleanup must run again.
+    /// `removed` is the snapshot that the cleanup got from `traces_to_remove`.
     ///
-    /// Returns `false` if an acquire attempt was in flight at the start of that pass and has since
-    /// ended. The cleanup must then run again, because the attempt may have stored the token after
-    /// the release. If the attempt is still in flight, the request starts a new cleanup later if
-    /// needed.
+    /// The cleanup must run again if an acquire attempt ended after the snapshot was taken, because
+    /// the attempt may have written the token after the release. An attempt that is still in flight
+    /// does not keep this cleanup running: its request starts a new cleanup later if needed.
     pub(crate) fn end_cleanup(&self, removed: &Traces) -> bool {
         let mut state = self.state.lock();
         let is_asking = state.traces.is_asking;
