@@ -132,9 +132,9 @@ impl Backlog {
         Arc::clone(&self.stored_tokens)
     }
 
-    /// Whether thousands of running cleanups are removing tokens that are probably still stored.
-    /// Under overload, these cleanups are the last to be abandoned: they give up early only if this
-    /// returns `true`.
+    /// Whether thousands of cleanups are trying to release locks that are probably still in the
+    /// store. Under overload, cleanups for locks that were probably never acquired are abandoned
+    /// first. The others are abandoned only if this returns `true`.
     pub(crate) fn has_many_stored_tokens(&self) -> bool {
         Arc::strong_count(&self.stored_tokens) > CONGESTED
     }

@@ -73,10 +73,11 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     }
 }
 
-/// A guard that makes the background task keep reconnecting to the server, so that a restart is
-/// detected quickly. A lock gets this guard when its key starts being watched, by default after
-/// 250 ms. That is early enough, because other processes wait 0.5 s after a restart before they
-/// start new work.
+/// While any `LongHold` exists, the background task stays connected to Redis so that it detects a
+/// restart quickly.
+///
+/// A lock gets a `LongHold` after being held for 250 ms, by default. Younger locks need none: after
+/// a restart, other processes delay new work by 0.5 s, which leaves time to detect the loss.
 pub(crate) struct LongHold(#[expect(dead_code, reason = "it is counted")] Arc<()>);
 
 /// Stores the timer queue entry id for a work item, such as a lock's renewal, so that the entry can
@@ -237,9 +238,9 @@ fn start_thread(shared: Arc<Shared>) -> io::Result<()> {
         match Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => {
                 let _ = built.send(Ok(()));
-                // Keep the future on the heap for fork safety. A forked child may reuse this
-                // thread's stack for new threads, which would overwrite a future that the child can
-                // still wake.
+                // Box the future so that it stays valid after a fork. This thread does not exist in
+                // the child process, so its stack may be reused there. Code in the child can still
+                // try to wake the future, and would then access overwritten memory.
                 runtime.block_on(Box::pin(shared.run()));
             }
             Err(error) => drop(built.send(Err(error))),

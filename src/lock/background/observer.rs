@@ -17,7 +17,7 @@ const ROUND: usize = 16;
 /// A waiting request or a held lock that needs to know the owner of a key. The background task
 /// reads the key when the store reports a change, and passes the result to the observer.
 pub(crate) trait Observer: Send + Sync + 'static {
-    /// The key and token that the watch uses to query the lock's ownership.
+    /// The key to read, and the token to compare with the key's value.
     fn owned(&self) -> Owned<'_>;
     /// Overrides the token in [`owned`](Self::owned) for ownership queries. This is needed when the
     /// token can change, for example when a later request reuses this observer.
@@ -40,9 +40,9 @@ pub(crate) trait Observer: Send + Sync + 'static {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     Immediate,
-    /// The read is deferred and rate-limited ([`PacedReads`]). Observers choose this when they get
-    /// more change notifications than renewals and ownership changes can account for, because the
-    /// reads themselves may be triggering the notifications.
+    /// The read is deferred and rate-limited ([`PacedReads`]). An observer chooses this when it
+    /// gets suspiciously many notifications. The reads themselves may be causing them, so reading
+    /// immediately could loop forever.
     Paced,
 }
 

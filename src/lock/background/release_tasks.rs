@@ -43,16 +43,15 @@ impl ReleaseTasks {
 impl Task {
     fn start(runtime: &Handle) -> Self {
         let (sender, mut receiver) = unbounded_channel::<Release>();
-        // If `for_each_concurrent` polls all of its futures in a single pass, it yields by waking
-        // its own task. Tokio then wakes another worker thread, which is expensive. To avoid this,
-        // add a dummy future that stays idle until this `Task` is dropped, so that later passes
-        // always leave one future unpolled.
+        // Add a dummy future that stays pending until this `Task` is dropped, to avoid needless
+        // thread wakeups. `for_each_concurrent` yields whenever it has polled every one of its
+        // futures, and each yield makes tokio wake another worker thread. The idle dummy is not
+        // polled again, so that condition is no longer met.
         let (_is_open, closed) = oneshot::channel();
         drop(sender.send(Box::pin(closed.map(drop))));
         let releases = stream::poll_fn(move |cx| receiver.poll_recv(cx));
-        // `unconstrained` turns off tokio's cooperative budget, which allows a task 128 operations
-        // for each poll. With the budget, each poll of the task would poll all ready releases, but
-        // only 128 of them would make progress.
+        // Turn off tokio's cooperative budget of 128 operations per poll. With the budget, if 1,000
+        // releases were ready, all would be polled but only 128 could make progress.
         runtime.spawn(unconstrained(releases.for_each_concurrent(None, |release| release)));
         Self { runtime: runtime.id(), releases: sender, _is_open }
     }

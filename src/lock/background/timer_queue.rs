@@ -66,9 +66,9 @@ impl<T> TimerQueue<T> {
     /// Returns the time until which the background task may sleep.
     ///
     /// This is normally the next entry's due time, capped by `MAX_SLEEP`. If the queue is empty,
-    /// the due time of the most recently inserted entry is used instead of sleeping indefinitely.
-    /// New entries are usually due after that time, so short-lived locks can come and go without
-    /// waking the task.
+    /// the task still wakes when the last inserted entry would have been due. New entries are
+    /// usually due later than that, so inserting them does not have to wake the task. If the task
+    /// slept indefinitely, every short-lived lock would have to wake it.
     pub(super) fn sleep_until_next(&mut self, now: Moment) -> Option<Moment> {
         let next = self.entries.keys().next().map(|id| id.due);
         let until = next.or_else(|| (now < self.last_due).then_some(self.last_due));

@@ -13,13 +13,13 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::store::{Owned, OwnerToken, Ownership};
 
-/// How many change notifications per key trigger an immediate read while the holder stays the same.
-/// A release and the next acquisition cause two notifications, and a renewal causes one. Any more
-/// are probably spurious, so the reads are then rate-limited.
+/// The initial number of change notifications per key that cause an immediate read. Later reads are
+/// rate-limited until the request sees a new holder. Four covers normal activity: a renewal, a
+/// release and an acquisition cause one notification each. Many more are probably spurious.
 const FREE_REPORTS: u32 = 4;
-/// How many change notifications may trigger an immediate read after the lock has changed hands.
-/// The budget must last until the request's next attempt, at most 0.5 s later. This value allows
-/// for a new holder (two notifications) every millisecond.
+/// Replaces `FREE_REPORTS` as the number of immediate reads once the lock is seen changing hands.
+/// The count is refilled only at the request's next attempt, up to 0.5 s later. A new holder every
+/// millisecond, at two notifications each, would use 1,000 reads in that time.
 const FREE_WHILE_BUSY: u32 = 1024;
 
 /// Wakes a waiting request when one of its requested keys changes in the store. The keys are
@@ -58,7 +58,7 @@ struct Place {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Known {
     Unwatched,
-    /// The watch has not read the key yet.
+    /// A subscription was requested, but the key has not been read yet.
     Nothing,
     Taken,
     Free,
@@ -135,11 +135,12 @@ impl Wakeups {
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
-    /// Adjusts the budget of change notifications that may trigger an immediate read. If the holder
-    /// changed between the last two attempts, the notifications were genuine, so the budget is
-    /// refilled. Otherwise, the budget is divided by four, down to a small minimum. The decrease is
-    /// gradual because even a busy lock can show the same holder twice, and rate-limiting too early
-    /// would miss the brief moments when the lock is free.
+    /// Adjusts how many more notifications cause an immediate read before rate limiting starts.
+    ///
+    /// A new holder (`has_changed`) shows that the notifications are real, so the count is
+    /// refilled. An unchanged holder suggests that they are spurious, so the count is divided by
+    /// four, down to a small minimum. The drop is gradual because a busy lock can also show the
+    /// same holder twice, and delayed reads would miss the brief moments when it is free.
     pub(crate) fn note_holder(&self, has_changed: bool) {
         let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
         let free_reports = &self.signals.free_reports;

@@ -1,8 +1,9 @@
 //! Watches keys for changes. When a key changes, this module looks up its current owner and
 //! notifies the key's local waiters and holders.
 //!
-//! Without a watch, a lost lock is noticed at the next renewal, and waiting requests poll. A watch
-//! that fails is reopened with backoff, as long as there is something to watch.
+//! The *watch* is the connection that receives change notifications from the store. Without it, a
+//! lost lock is noticed only at the next renewal, and waiting requests poll. A failed watch is
+//! reopened with backoff, as long as any key needs notifications.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -40,8 +41,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long the watch connection stays open while no keys are being watched.
 const IDLE: Duration = Duration::from_secs(60);
-/// The minimum number of observers that triggers a purge of finished ones. Above this minimum, a
-/// purge runs whenever the count has doubled since the previous purge.
+/// Observers that no longer need notifications are purged whenever the total number of observers
+/// has doubled since the last purge. Below this total, no purge runs.
 const MIN_SWEEP: usize = 256;
 /// The maximum number of concurrent reads. A pending read uses about as much memory as a held lock,
 /// so reading every key concurrently would double memory use.
@@ -79,8 +80,8 @@ pub(super) struct Watch {
     /// Low-priority reads that guard against missed notifications. There can be many of these, so
     /// they start only when `urgent` is empty.
     checks: VecDeque<Arc<dyn Observer>>,
-    /// Set if a `Change::All` notification arrives while `checks` still has queued reads. All keys
-    /// are re-read once that queue is empty.
+    /// Whether to re-read every key once the `checks` queue is empty. Set if the store reports that
+    /// any key may have changed (`Change::All`) while earlier checks are still queued.
     check_all_again: bool,
 }
 

@@ -36,10 +36,11 @@ impl Hold {
     }
 }
 
-/// Reports lock loss to a response stream, and marks the stream as idle (*parked*) between polls.
-/// If a client stops reading, the server stops polling the stream, which then cannot release its
-/// locks. A graceful shutdown can safely release them instead, because the stream checks for a loss
-/// at the start of each poll.
+/// Lets a graceful shutdown release the locks of a stalled response stream.
+///
+/// If a client stops reading, the server stops polling the stream, so the stream cannot release its
+/// own locks. This type marks the stream as idle (*parked*) between polls, and a shutdown may
+/// release an idle stream's locks. That is safe because each poll first checks for a lost lock.
 ///
 /// Drop this value before the stream's locks. Otherwise the count of parked references would
 /// briefly be too high, and a shutdown could release a lock that other work is still using.

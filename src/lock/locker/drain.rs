@@ -16,9 +16,8 @@ const LOG_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of pending releases that a drain logs. During an outage, thousands can be
 /// pending for the same reason.
 const MAX_LOGGED: usize = 5;
-/// How often a timed-out drain repeats its attempt to stop the remaining work. One attempt is not
-/// enough: a pending acquisition can still be granted, and a response stream cannot be stopped
-/// while it is being polled.
+/// After a drain times out, it signals the remaining work to stop at this interval. A single signal
+/// could miss a lock that is granted later, or a response stream that is in the middle of a poll.
 const READ_EVERY: Duration = Duration::from_millis(50);
 /// How long a timed-out drain gives the remaining work to reach an await point and be cancelled.
 /// The drain allows an additional two command timeouts for releasing the locks.
@@ -40,11 +39,11 @@ impl Locker {
     ///
     /// The drain logs the locks that it is waiting for, and its outcome.
     ///
-    /// The following count as holding a lock: a handler behind a lock layer, including its response
-    /// body; a future run by [`with_lock`](Self::with_lock),
-    /// [`HeldLock::run`](crate::HeldLock::run) or a similar method; and a spawned task that has
-    /// acquired a guard. Code running directly in `main` counts only inside `HeldLock::run`, even
-    /// if it owns a guard. The same goes for child tasks spawned by a lock holder.
+    /// The work that continues in step 2 is a handler behind a lock layer (including its
+    /// response body), or a future run by [`with_lock`](Self::with_lock),
+    /// [`HeldLock::run`](crate::HeldLock::run) or a similar method. A spawned task that acquired a
+    /// guard itself also qualifies. Owning a guard is not enough for code that runs directly in
+    /// `main`, or for a child task of the holder: wrap such code in `HeldLock::run`.
     ///
     /// Step 3 cannot stop work that uses [`OnLost::Notify`](crate::OnLost::Notify), merely owns a
     /// guard, or blocks its thread. The locks held by such work are logged, reported as
@@ -177,9 +176,9 @@ impl ShutdownReport {
     /// How many locks are still held or not confirmed as released. If the process ends, they expire
     /// after their TTL.
     ///
-    /// The count includes handlers still running after their client disconnected
-    /// ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)), if they hold no lock or are
-    /// configured to continue after losing it ([`OnLost::Notify`](crate::OnLost::Notify)).
+    /// The count can also include handlers that keep running after their client disconnected
+    /// ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)). Such a handler is counted if it
+    /// runs without a lock, or if it uses [`OnLost::Notify`](crate::OnLost::Notify).
     pub fn unfinished(&self) -> usize {
         self.unfinished
     }

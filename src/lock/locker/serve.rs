@@ -47,10 +47,13 @@ impl Locker {
     ///    and its locks are released.
     /// 3. The server gets an additional tenth of `limit` to send its last responses.
     ///
-    /// For example, with a `limit` of 20 s, this returns at most 22 s after the shutdown signal. A
-    /// short `limit` can be exceeded by 0.5 s plus two `command_timeout`s. If the server is still
-    /// running by then, it is dropped and a warning is logged. On a route with two lock layers, a
-    /// handler that finishes just before `limit` can still result in HTTP 500.
+    /// For example, with a `limit` of 20 s, this returns at most 22 s after the shutdown signal.
+    /// Stopping the remaining work can take 0.5 s plus two `command_timeout`s, so a short `limit`
+    /// can be exceeded by more than a tenth. A server that is still running after phase 3 is
+    /// dropped, and a warning is logged.
+    ///
+    /// On a route with two lock layers, the client can get HTTP 500 even though the handler
+    /// finished just before `limit`.
     ///
     /// To run two servers, call this once and join their futures in the `server` closure, as shown
     /// in the [guide](crate::guide::layers#graceful-shutdown).

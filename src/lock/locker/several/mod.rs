@@ -1,19 +1,21 @@
-//! Defines the order in which a call acquires multiple keys. A key with an `at_most` limit is a
-//! semaphore. Each of its permits, called a *place*, has a key of its own.
+//! Defines the order in which a call acquires multiple keys.
+//!
+//! A key with an `at_most` limit is a semaphore. Each of its permits, called a *place*, has a key
+//! of its own. A caller passes the `at_most` key to get any free permit, or a permit's key to get
+//! that specific permit.
 //!
 //! 1. **Exclusive keys come first, in sorted order.** Each stays held while the next is awaited.
-//! 2. **Keys that belong to the same semaphore are acquired together** (see [`places`]). Such a
-//!    group consists of the specific permits that the caller listed, plus the semaphore's own key
-//!    if that was listed too.
-//! 3. **A call avoids holding one semaphore's permit while waiting for another's.** The call waits
-//!    for one key, then tries each remaining key once. If any key is busy, the call releases its
-//!    permits and waits for that key instead. A single attempt never wins against queued waiters,
-//!    so after two such rounds the call holds on to its permits while it waits. Specific permits
-//!    listed by the caller follow rule 2 instead.
-//! 4. **Any remaining deadlock is broken by a timeout.** A call that has waited too long for a
-//!    semaphore releases the keys that sort after that semaphore. Such a deadlock can occur only if
-//!    the other call uses the same key without `at_most`, lists specific permits, or runs an
-//!    earlier version of this crate.
+//! 2. **Keys that belong to the same semaphore are acquired together** (see [`places`]). This
+//!    covers both specific permits and the `at_most` key.
+//! 3. **A call avoids holding one semaphore's permit while waiting for another's.** Given
+//!    semaphores A and B, the call waits for A and then tries B once. If B is full, the call
+//!    releases A, waits for B, and tries A once. This could go on forever if both have waiters, so
+//!    after two rounds the call keeps its permits while it waits. Specific permits follow rule 2
+//!    instead.
+//! 4. **Any remaining deadlock is broken by a timeout.** Suppose that a call holds key B and waits
+//!    for semaphore A, while a second call holds A and waits for B. After the timeout, the first
+//!    call releases every key that sorts after A. This deadlock requires that the second call uses
+//!    A without `at_most`, lists specific permits, or runs an earlier version of this crate.
 
 mod places;
 
@@ -37,24 +39,24 @@ use crate::store::{StoreError, StoreErrorKind};
 /// Locks that were acquired together. A single lock is stored inline, without allocating.
 pub(crate) type Locks = SmallVec<[KeptLock; 1]>;
 
-/// The minimum time that a call spends trying keys sequentially before it switches to batches, even
-/// if `max_wait` is shorter. When two calls try the same keys sequentially in sorted order, one
-/// call wins them all. With batches, each could win some of the keys, and both would fail.
+/// A call tries its keys one at a time for at least this long, even if `max_wait` is shorter. Only
+/// then does it send concurrent batches. Batches are a last resort, because two competing calls can
+/// each win some of the keys and both fail. One at a time, in sorted order, one call wins them all.
 const MIN_ONE_BY_ONE: Duration = Duration::from_millis(100);
 /// After `max_wait`, a call tries its remaining keys in concurrent batches of this size. Smaller
 /// batches would need more round trips, and larger ones would flood the store with commands.
 const BATCH: usize = 128;
-/// How long a call waits for a semaphore before breaking a possible deadlock by releasing the keys
-/// that sort after that semaphore. The timeout is capped at half of the call's remaining time. Most
-/// waits finish sooner, so no keys are released.
+/// A call suspects a deadlock after waiting this long for a semaphore, or for half of its remaining
+/// `max_wait` if that is shorter. The call then releases the keys that it acquired out of order:
+/// those that sort after the semaphore. Most waits end before this timeout.
 const OUT_OF_ORDER: Duration = Duration::from_secs(1);
 
 /// The state of one attempt to acquire a whole set of keys. Methods refer to a key by its index in
 /// `keys`.
 struct Several<'a> {
     locker: &'a Locker,
-    /// The deduplicated keys. Keys of the same semaphore are adjacent: specific permits come first,
-    /// followed by the semaphore's own key, which accepts any permit.
+    /// The keys, sorted and deduplicated. Keys of the same semaphore are adjacent: first those that
+    /// name a specific permit, then the `at_most` key, which asks for any free permit.
     keys: &'a [Key<'a>],
     locks: &'a ProvisionalLocks,
     options: AcquireOptions,
@@ -85,8 +87,8 @@ pub(super) async fn acquire_all(
     // The plain key doubles as the semaphore's first permit, so it satisfies both entries.
     keys.sort_unstable_by(|one, other| by_name(&one.prefixed).cmp(&by_name(&other.prefixed)));
     keys.dedup_by(|one, other| one.prefixed == other.prefixed);
-    // Acquire the semaphore's own key last. That key accepts any free permit, so it could otherwise
-    // take a specific permit that the caller also listed.
+    // Within each semaphore, sort the `at_most` key last. That key takes any free permit. If it
+    // went first, it could take a permit that the caller also requested by number.
     keys.sort_by(|one, other| limit_last(&one.prefixed).cmp(&limit_last(&other.prefixed)));
     loop {
         // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
@@ -156,8 +158,9 @@ impl Several<'_> {
         self.acquire_each(&one_by_one, self.options).await
     }
 
-    /// Returns the options for trying a key once, without waiting. If there is still time to wait
-    /// for the key later, a busy key is recorded in the metrics as skipped instead of contended.
+    /// Returns the options for trying a key once, without waiting. Before `max_wait` has elapsed, a
+    /// busy key is not yet a failure, because the call can wait for it later. The metrics then
+    /// count the attempt as skipped instead of contended.
     fn try_only(&self) -> AcquireOptions {
         let if_held = if self.has_time() { IfHeld::Skip } else { IfHeld::Wait };
         AcquireOptions { if_held, ..self.options.without_time() }
@@ -237,8 +240,9 @@ impl Several<'_> {
             if group.len() == 1 {
                 return self.acquire_key(index, self.options).await;
             }
-            // First release any of this semaphore's permits that we already hold. Otherwise, we
-            // could deadlock with a call that holds the gate lock and is waiting for those permits.
+            // Release our permits of this semaphore before queueing for its gate, the lock that
+            // admits one multi-permit call at a time. The gate's holder may be waiting for our
+            // permits, so keeping them could deadlock.
             release(self.locks.take(group.clone())).await;
             self.acquire_together(group).await
         });

@@ -20,8 +20,9 @@ use crate::lock::engine::LockContext;
 use crate::lock::hold::HeldLock;
 use crate::lock::table::STEP_EVERY;
 
-/// The permit number reserved for the gate lock; real semaphore permits are numbered from 1. A call
-/// holds the gate while waiting for several permits, only to prevent deadlocks.
+/// The permit number used for the *gate*: an extra lock that lets only one call at a time wait for
+/// several permits of a semaphore. Without the gate, two calls could each get some of the permits
+/// and deadlock. Real permits are numbered from 1.
 const GATE: u8 = 0;
 
 impl Several<'_> {
@@ -39,9 +40,9 @@ impl Several<'_> {
                 result = self.acquire_behind_gate(&group) => result.map(|()| true)?,
                 never = check_at_intervals(&gate) => match never {},
             };
-            // Release the gate lock, and use the result to verify that it was still held. If Redis
-            // loses its data, the call can acquire the remaining permits before learning that its
-            // earlier locks are gone.
+            // Succeed only if the release confirms that we still held the gate lock. A missing gate
+            // suggests that Redis lost its data while we waited. The permits that we acquired first
+            // would then be gone too, although no loss has been reported yet.
             if has_all
                 && let Some(gate) = self.locks.take([gate_index]).pop()
                 && !matches!(gate.release().await, Err(LockError::Lost(_)))
@@ -102,15 +103,17 @@ impl Several<'_> {
         while let Some(result) = acquiring.next().await {
             result?;
         }
-        // Acquire the semaphore's own key last. That key accepts any free permit, so it could
-        // otherwise take a specific permit that the caller also listed.
+        // Acquire the `at_most` key last, because it takes any free permit. If it went first, it
+        // could take a permit that the caller also requested by number.
         self.acquire_each(&limited, self.options).await
     }
 
-    /// Lets earlier requests go first by queueing for any permit of the semaphore, as they do.
-    /// Waiting directly for specific permits would bypass that queue. The granted permit is kept if
-    /// it is in `named`, and released otherwise. If no request is waiting, this step is skipped,
-    /// because it would only give later requests a chance to take the permits that we need.
+    /// Keeps this call from overtaking requests that are already waiting for the semaphore.
+    ///
+    /// Requests for specific permits bypass the semaphore's queue, so the call first queues for an
+    /// arbitrary permit. The call keeps that permit if it is one of the requested ones (`named`),
+    /// and releases it otherwise. This step is skipped if the queue is empty, because later
+    /// requests could take our permits in the meantime.
     async fn let_earlier_requests_pass(&self, named: &[usize]) -> Result<(), Refused> {
         let mut wholes = named.iter().map(|index| self.keys[*index].prefixed.whole());
         let Some(limited) = wholes.find(|whole| whole.has_limit()) else { return Ok(()) };
