@@ -21,9 +21,9 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
     {
         return result.never_sent();
     }
-    // Two errors must not count as a store outage, because Redis itself is healthy. One is this
-    // process running out of file descriptors, which the service's clients can cause by opening
-    // many connections. The other is a permission error that affects only this key.
+    // Two errors do not count as an outage, because Redis itself is healthy. The first is "too many
+    // open files" in this process, which a flood of incoming connections can cause. The second is a
+    // permission error that affects only this key.
     let is_out_of_files = error.is_io_error() && mentions(error, &["too many open files"]);
     let is_forbidden_key =
         result.kind() == StoreErrorKind::NoPermission && !mentions(error, FORBIDDEN_COMMAND);

@@ -21,10 +21,11 @@ use crate::store::redis::commands;
 use crate::store::redis::node::Node;
 use crate::store::{Owned, OwnerToken};
 
-/// How long a released lock is remembered. This matches the default TTL, after which an unreleased
-/// copy on the new master would have expired anyway. Entries are pruned only when another release
-/// is recorded. A timer could discard them too early, because the store may not switch to the new
-/// master until long after its last release.
+/// How long a released lock is remembered. This matches the default TTL, after which any copy of
+/// the lock on the new master has expired anyway.
+///
+/// Old entries are removed only when another release is recorded, not by a timer. An idle store may
+/// learn of a failover long after its last release, and still needs the entries then.
 const KEPT: Duration = Duration::from_secs(30);
 /// The maximum number of released locks that are remembered, which takes about 2 MB. Beyond that,
 /// the oldest are forgotten.
@@ -46,9 +47,10 @@ pub(crate) struct Ended(Mutex<VecDeque<Lock>>);
 struct Lock {
     key: LockKey,
     token: OwnerToken,
-    /// Set if `hold_at_least` keeps the key locked after the work has finished. Contains the
-    /// placeholder token that now holds the lock, and its expiry time. Before that time,
-    /// `repeat_on` replays the handover to the placeholder instead of releasing the lock.
+    /// Set if the lock was not released but transferred to a placeholder token, which is how
+    /// `hold_at_least` keeps a key locked after the work ends. Contains that token and its expiry
+    /// time. `repeat_on` repeats the transfer on the new master, or sends a release if the time has
+    /// passed.
     kept: Option<(OwnerToken, Moment)>,
     at: Moment,
 }

@@ -23,16 +23,16 @@ use crate::store::{Owned, OwnerToken, StoreError};
 /// While locks are held, the store tries to reopen a closed connection at this interval, so that
 /// holders notice a restart quickly. A refused connection costs little.
 const RECONNECT_EVERY: Duration = Duration::from_millis(100);
-/// How often a watch polls for the current masters. Without polling, the watch would stay connected
-/// to a former master and miss key changes. While locks are held, the store polls more often, see
-/// [`ASK`].
+/// How often the store looks up the current masters while it watches keys. Without these lookups,
+/// it would keep listening to a former master after a failover, and miss key changes. While locks
+/// are held, the store polls more often, see [`ASK`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
-/// With a single server or proxy, a watch verifies the master role only once in this many polling
-/// rounds. Infrequent checks suffice, because a demotion normally causes write errors. The check
-/// matters only if the demoted master still accepts writes.
+/// With a single server or proxy, `follow_masters` checks that the server is still a master only
+/// once per `ROLE_EVERY` rounds. That is enough, because write errors normally reveal a demotion.
+/// The check is needed only for a demoted master that still accepts writes.
 const ROLE_EVERY: u64 = 5;
-/// How often a watch disconnects from cluster nodes that have been unused since the previous check.
-/// An idle connection is therefore closed after one to two minutes.
+/// How often the store closes unused key-tracking connections to cluster nodes. A connection must
+/// be unused for a whole interval, so it is closed after one to two minutes.
 const IDLE: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
@@ -49,9 +49,9 @@ impl Router {
         Self::One(Node::new(connector, &Arc::default()), Arc::default(), SharedSlotMap::default())
     }
 
-    /// Creates a router for the same servers that opens its own connections. The closure
-    /// `connector` maps each of this router's connectors to a connector for the new router. A watch
-    /// uses the closure to enable key tracking.
+    /// Creates a router for the same servers, with separate connections. The `connector` closure
+    /// derives the new router's connection settings from the current ones, for example to enable
+    /// key tracking.
     pub(crate) fn isolated(&self, connector: impl Fn(&Connector) -> Connector) -> Self {
         match self {
             Self::One(server, _, answer) => Self::One(
@@ -86,8 +86,8 @@ impl Router {
         matches!(self, Self::One(..)) && self.cluster().is_none()
     }
 
-    /// Polls for the current masters, so that a watch does not stay on a former master after a
-    /// failover. Runs until it is dropped.
+    /// Polls for the current masters, so that key tracking moves to the new master after a
+    /// failover. Runs until the future is dropped.
     pub(crate) async fn follow_masters(self) {
         for round in 1_u64.. {
             sleep(FOLLOW_EVERY).await;
@@ -107,9 +107,9 @@ impl Router {
         if let Self::One(server, cluster, answer) = self
             && answer.lock().is_some()
         {
-            // Another router of this store (requests, renewals and the watch each have their own)
-            // received a slot map, so the server in the URL is a cluster node. Switch this router
-            // to cluster mode too, so that it keeps the connections to the masters open.
+            // The shared slot map is set, so another of the store's routers has discovered that the
+            // server in the URL is a cluster node. Switch this router to cluster mode too, so that
+            // it keeps the connections to the masters open.
             cluster.get_or_init(|| cluster_of(server, answer));
         }
         match (self, self.cluster()) {
@@ -139,9 +139,9 @@ impl Router {
         reconnects.load(Ordering::Relaxed)
     }
 
-    /// Remembers that a lock was released, or was handed to the token in `kept` for the given time.
-    /// With Sentinel, the release or handover is replayed on the new master after a failover, see
-    /// [`Ended`](super::ended::Ended).
+    /// Records a release, so that it can be repeated on the new master after a Sentinel failover,
+    /// see [`Ended`](super::ended::Ended). Does nothing without Sentinel. If `hold_at_least` keeps
+    /// the key locked, `kept` is the placeholder token that now owns it, and the remaining time.
     pub(crate) fn ended(&self, owned: Owned<'_>, kept: Option<(&OwnerToken, Duration)>) {
         if let Self::Master(sentinels) = self {
             sentinels.ended(owned, kept);

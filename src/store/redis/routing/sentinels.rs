@@ -39,9 +39,9 @@ const ASK_EVERY: Duration = Duration::from_millis(250);
 /// The maximum age of the cached master address, after which a command queries the sentinels
 /// itself. The address only gets this old if the polling task has ended or its runtime is blocked.
 const OLDEST: Duration = Duration::from_millis(500);
-/// How long after the last command the polling task keeps running. This exceeds Sentinel's default
-/// `down-after` setting, so a process that has become idle still learns of a failover and repeats
-/// its releases on the new master.
+/// How long the store keeps polling the sentinels after its last command. If the master crashes
+/// just after a release, the store has to repeat that release on the new master. Polling must
+/// therefore outlast the time that Sentinel needs to detect a crash (its default `down-after`).
 const FOLLOW_FOR: Duration = Duration::from_secs(60);
 /// The base timeout for a sentinel query. This is half the default command timeout, so that a
 /// command still has time to reach the master after waiting for a dead sentinel.
@@ -59,8 +59,8 @@ pub(crate) struct Sentinels {
     /// Counts replaced connections to the master, and changes of the master, for the metrics.
     /// Connections to the sentinels are not counted.
     pub(crate) reconnects: Reconnects,
-    /// The master that was chosen last. All parts of the store share it, so that requests, renewals
-    /// and the watch switch to a new master at the same time.
+    /// The current master. The store's routers for requests, renewals and watching keys share this
+    /// value, so that they all switch to a new master at the same time.
     choice: Arc<Mutex<Option<Choice>>>,
     ended: Arc<Ended>,
     following: Mutex<Following>,
@@ -202,9 +202,9 @@ impl Sentinels {
         }
     }
 
-    /// Starts the task that polls the sentinels for the master, or extends its lifetime, so that
-    /// the cached address stays fresh. Returns whether the sentinels were queried within
-    /// [`OLDEST`].
+    /// Keeps the cached master address fresh, by starting the task that polls the sentinels or
+    /// extending its lifetime. Returns `true` if the address is fresh now, meaning that the
+    /// sentinels were queried within [`OLDEST`].
     fn keep_asking(self: &Arc<Self>) -> bool {
         let now = self.clock.now();
         let mut following = self.following.lock();
@@ -232,10 +232,10 @@ impl Sentinels {
         let now = self.clock.now();
         let Some(choice) = &mut *self.choice.lock() else { return ASK_EVERY };
         if now.since(choice.asked) >= ASK_EVERY {
-            // Update `asked` before the reply arrives, so that other routers sharing `choice` do
-            // not send duplicate queries. Skip the update if the timestamp is older than `OLDEST`,
-            // as after a process pause: commands would otherwise trust a master that may have been
-            // replaced.
+            // Set `asked` now instead of when the reply arrives, so that the store's other routers
+            // do not send the same query. However, a recent `asked` also makes commands trust the
+            // cached master address. If that address is already stale (older than `OLDEST`, as
+            // after a process pause), leave `asked` unchanged until the query ends.
             if now.since(choice.asked) < OLDEST {
                 choice.asked = now;
             }
@@ -317,10 +317,12 @@ impl Sentinels {
         Err(error.in_step("asking the sentinels").with_advice(advice))
     }
 
-    /// Chooses the master that the most sentinels voted for. Without a majority, the votes may be
-    /// stale, so the store keeps its current master unless a command has failed on it. Ties are
-    /// broken in favour of a server other than the current master, and then by lowest address, so
-    /// that all processes make the same choice.
+    /// Chooses the master from the sentinels' replies.
+    ///
+    /// A server reported by a majority always wins. Without a majority, the replies may be stale,
+    /// so the store stays with a working master. If the store has no master yet, or a command has
+    /// failed on it, the server with the most votes wins. In a tie, the current master loses, and
+    /// the lowest address wins among the rest, so that all processes make the same choice.
     fn choose(&self, votes: &[(Address, Vec<&Sentinel>)], majority: usize) -> Option<Address> {
         let mut choice = self.choice.lock();
         let is_used = |address: &Address| choice.as_ref().is_some_and(|choice| choice.address == *address);
@@ -330,8 +332,9 @@ impl Sentinels {
         let kept = choice.as_ref().filter(|choice| voters.len() < majority && !choice.has_failed);
         let address = kept.map_or(named, |choice| &choice.address).clone();
         let is_new = !is_used(&address);
-        // Mark the new master as promoted before the choice changes. Otherwise a command could
-        // acquire a lock there, and start its work without the start delay that follows a failover.
+        // Record the failover before other tasks can see the new master. Otherwise a task could
+        // acquire a lock there and start work immediately, while the holder of the same lock on the
+        // old master is still running.
         if is_new && choice.is_some() {
             self.servers.to(&address).server().promoted();
         }
@@ -363,8 +366,8 @@ impl Sentinels {
         }
     }
 
-    /// Returns this router's node for the master that was chosen last. If the master has changed,
-    /// this creates the node, and repeats the recent releases on it in the background.
+    /// Returns the `Node` for the current master. After a failover, this creates a new `Node`, and
+    /// resends recent releases to it in the background, in case they were not replicated.
     fn chosen(&self) -> Option<Arc<Node>> {
         let choice = self.choice.lock();
         let mut master = self.master.lock();

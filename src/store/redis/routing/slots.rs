@@ -69,9 +69,9 @@ impl Slots {
         })
     }
 
-    /// Whether a different node now answers at `node`'s address, judging by the node id in the slot
-    /// map `shards` that it returned. The new node may belong to another cluster, so the caller
-    /// must discard that map.
+    /// Whether another Redis node has taken over `node`'s address. `shards` is the slot map just
+    /// received from that address. If the map lists a different node id for the address than
+    /// before, the sender may belong to another cluster, and the caller must discard the map.
     ///
     /// Always `false` for the seed hosts in the URL. They have to be trusted, because they are the
     /// only way to find the cluster after every node has been replaced.
@@ -82,8 +82,9 @@ impl Slots {
         own.zip(known).is_some_and(|((_, id), known)| id != known)
     }
 
-    /// Updates the owners and the nodes from a reply to `CLUSTER SLOTS`. Slots that the reply does
-    /// not list keep their owners, because the node that answered may have forgotten other nodes.
+    /// Updates the owners and the nodes from a reply to `CLUSTER SLOTS`. The reply may be
+    /// incomplete if its sender does not know all nodes, so unlisted slots keep their previous
+    /// owners.
     pub(crate) fn learn(&mut self, shards: &[Shard], from: &Connector) {
         let mut nodes = Vec::new();
         let mut former: Vec<Arc<Node>> = Vec::new();
@@ -116,8 +117,9 @@ impl Slots {
         if count == SLOTS {
             self.nodes = nodes;
         }
-        // Disconnect from servers that no longer own any slot. The disconnect makes the watch
-        // re-read the watched keys, which starts tracking them on their new masters.
+        // Disconnect from servers that no longer own any slot. This also moves key tracking to the
+        // new masters: after a disconnect, the store re-reads all watched keys, and Redis tracks a
+        // key on the node where it was read.
         former.retain(|former| !self.owners.iter().flatten().any(|owner| Arc::ptr_eq(owner, former)));
         for former in former {
             former.count_master_change();

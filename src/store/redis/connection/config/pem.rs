@@ -51,9 +51,8 @@ pub(crate) fn key(pem: &str) -> Result<PrivateKeyDer<'static>, String> {
 }
 
 fn cause(pem: &str, wanted: &str, error: &Error) -> String {
-    /// The length of a full PEM line. Input must be at least this long to be diagnosed as bare
-    /// base64. Shorter input may be a file name passed by mistake, and advising the user to decode
-    /// it would be misleading.
+    /// The length of a full PEM line. The error suggests `base64 -d` only for input of at least
+    /// this length. A file name passed by mistake can look like base64 too, but is usually shorter.
     const LINE: usize = 64;
     let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/=\n".contains(c);
     let label = pem.lines().find_map(|line| line.strip_prefix(BEGIN)?.strip_suffix("-----"));

@@ -66,10 +66,12 @@ impl Settings {
         Self { info: info.set_tcp_settings(tcp), options }
     }
 
-    /// Formats the URL's address for errors and logs without leaking a password, which a malformed
-    /// URL can put in the host or path. The address is shown if DNS has resolved it (`exists`), or
-    /// if it looks like a domain, `localhost`, an IP address or a socket file. Any other address is
-    /// replaced with "the server in the URL".
+    /// Formats the URL's address for errors and logs.
+    ///
+    /// In a malformed URL, part of the password can end up in the host or path. To avoid leaking
+    /// it, this returns "the server in the URL" unless the address is safe to show. An address is
+    /// safe if DNS has resolved it (`exists`), or if it looks like a domain, `localhost`, an IP
+    /// address or a socket file.
     pub(crate) fn shown(&self, exists: bool) -> String {
         let is_plain = |name: &str| {
             name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-' | b'_' | b'/'))

@@ -149,9 +149,9 @@ fn system_roots() -> Arc<RootCertStore> {
 struct Verifier {
     /// The trusted authorities. With `None` (`#insecure` in the URL), any certificate is accepted.
     roots: Option<Arc<RootCertStore>>,
-    /// The certificates that the application passed to `ca_certificates`. If the server presents
-    /// one of these as its own, as with a self-signed certificate, the verifier accepts it even if
-    /// it is marked as an authority or contains no host name.
+    /// The certificates that the application passed to `ca_certificates`. A server with a
+    /// self-signed certificate presents one of these directly. The verifier then tolerates two
+    /// things that rustls rejects: the CA flag, and a missing host name.
     given: Vec<CertificateDer<'static>>,
     other_names: Vec<ServerName<'static>>,
     algorithms: WebPkiSupportedAlgorithms,

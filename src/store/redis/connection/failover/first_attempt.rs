@@ -1,9 +1,9 @@
 //! Checks for an undetected restart or failover before a new connection grants its first lock.
 //!
 //! After a failover, work under new locks must wait for the *start delay*, so that holders of lost
-//! locks can stop first. The store detects failovers on its existing connections, but may not
-//! notice an unresponsive one until it has been replaced. Meanwhile, a new connection could acquire
-//! a lock on the new server and skip the delay.
+//! locks can stop first. But if the old server has simply stopped answering, the store may not
+//! notice the failover until it replaces the stalled connection. Meanwhile, another connection
+//! could acquire a lock on the new server and skip the delay.
 //!
 //! To prevent this, the reply to a connection's first acquire attempt is held back until **every
 //! older connection with pending commands has received a reply.** If that wait times out, the store
@@ -57,14 +57,15 @@ pub(crate) struct FirstAttempt<'a, C> {
 }
 
 impl<'a, C: Older> FirstAttempt<'a, C> {
-    /// Notes which older connections await a reply. Call this before sending an attempt on the new
-    /// connection. `opened_at` is when that connection was opened, and `timeout` is the attempt's
-    /// timeout.
+    /// Starts the failover check by recording which `older` connections are waiting for a reply.
+    /// Call this before sending the first acquire attempt on a new connection. `opened_at` is when
+    /// the new connection was opened, and `timeout` is the attempt's timeout.
     pub(crate) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
         let silence =
             |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
-        // Wait for at most half of the timeout. At 60% of the timeout, the attempt would be resent
-        // on another connection, which would have to wait for the same older connections.
+        // Limit the wait for older connections to half of the timeout. At 60% of the timeout,
+        // `Node::run` would resend the acquire attempt on a new connection, and the same wait would
+        // start over there.
         let give_up = Clock::system().now() + MAX_REPLY_WAIT.min(timeout / 2);
         Self { opened_at, older, waiting: older.iter().filter_map(silence).collect(), give_up }
     }
@@ -74,9 +75,9 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
     /// work under the new lock. Call this once the acquire attempt's reply has arrived.
     pub(crate) async fn end(self, server: &Server) {
         let Self { opened_at, older, mut waiting, give_up } = self;
-        // The order of these two checks matters. Another thread may drop a closed connection at any
-        // time, but it first records the suspected failover in `server`. If the first check misses
-        // the connection, the second is therefore guaranteed to see that record.
+        // Look for closed connections first, and read `server` second, so that no disconnect is
+        // missed. Another thread may concurrently record a disconnect in `server` and then drop the
+        // closed connection. In this order, we see either the connection or the record.
         let was_closed = older.iter().filter_map(Weak::upgrade).any(|older| older.was_closed_in_use());
         let mut is_in_doubt = server.extend_suspicion(opened_at);
         if was_closed && !is_in_doubt {
@@ -94,8 +95,8 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
             }
             sleep(CHECK_EVERY).await;
         }
-        // Count each unresponsive connection as a sign of a failover only once. If it is never used
-        // again, it stays unresponsive, and would cause a start delay for every later connection.
+        // Make later checks ignore these unanswered commands. Otherwise a stalled connection that
+        // is never used again would look like another failover each time a connection is opened.
         for silent in waiting.iter().filter_map(|(older, _)| older.upgrade()) {
             silent.forget_silence();
         }

@@ -48,8 +48,8 @@ const START_DELAY: Duration = Duration::from_millis(500);
 /// How many IP addresses are remembered for one host name. A load balancer rotates through several
 /// addresses, and that must not be mistaken for a move to another server.
 const MAX_ADDRESSES: usize = 16;
-/// Pass this as `since` to `Server::suspect` if every connection, however old, may lead to a new
-/// server.
+/// A time before any connection was opened. Passing it as `since` to `Server::suspect` marks all
+/// connections as possibly reaching a new server.
 const EVERY_CONNECTION: Moment = Moment::ORIGIN;
 
 /// An observation which suggests that the server was restarted or replaced, so that newer
@@ -101,13 +101,13 @@ pub(crate) struct Replacements {
 /// to delay new work and to renew held locks after a restart or failover.
 #[derive(Debug, Default)]
 struct Signals {
-    /// The end of the start delay: work under a newly granted lock must not start before this
-    /// [`Moment`]. Set only when a possibly replaced server executes an acquire attempt. The delay
-    /// applies to every lock, including those handed over within the process.
+    /// The [`Moment`] until which work under newly acquired locks must wait, so that holders of
+    /// locks lost in a failover can stop first. Set only when a possibly replaced server executes
+    /// an acquire attempt. The wait also applies to locks passed between tasks of this process.
     work_starts_at: AtomicU64,
-    /// Notifies the lock engine to renew held locks. Incrementing the counter makes the engine
-    /// renew every lock immediately. Notifying without an increment makes it retry a single failed
-    /// renewal.
+    /// Tells the lock engine to renew held locks, which reveals whether they still exist. The
+    /// channel carries two signals. An incremented value means "renew every lock now". A
+    /// notification with an unchanged value means "retry one failed renewal".
     rechecks: watch::Sender<u64>,
 }
 
@@ -123,8 +123,9 @@ pub(crate) struct Server {
 
 #[derive(Debug, Default)]
 struct State {
-    /// A suspected restart or failover whose start delay has not begun yet. The first lock command
-    /// executed on a connection that may reach the new server clears this field and sets `delay`.
+    /// Set while the store suspects a restart or failover, but has not used the new server yet.
+    /// Once a lock command succeeds on a connection that may reach the new server, this field is
+    /// cleared and `delay` is set.
     suspicion: Option<Suspicion>,
     delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
@@ -142,9 +143,10 @@ struct Suspicion {
     evidence: FailoverSign,
 }
 
-/// The start delay: the period, ending at `until`, in which holders of lost locks may still be
-/// running. If a connection that was opened at or after `since` executes an acquire attempt in this
-/// period, all new work of the store waits until the period ends.
+/// The period after a suspected failover in which holders of lost locks may still be running.
+///
+/// Connections opened at or after `since` may reach the new server. If one of them executes an
+/// acquire attempt before `until`, work under all newly acquired locks is postponed to `until`.
 #[derive(Clone, Copy, Debug)]
 struct Delay {
     since: Moment,
@@ -160,12 +162,13 @@ pub(crate) enum Executed {
     Other,
 }
 
-/// Returns the remaining start delay for a standby, that is, a caller that has just acquired a lock
-/// after finding it held at `found_held_at`.
+/// Returns how long a standby must wait before it starts work. A standby is a caller that first
+/// found the lock held (at `found_held_at`), and has now acquired it.
 ///
-/// `first_attempt_at` is when the connection that granted the lock completed its first acquire
-/// attempt. If that was after `found_held_at`, the caller has switched connections in between. The
-/// lock may then have been lost in a failover, with its previous holder still running.
+/// If the store reconnected in between, the lock may have been lost in a failover instead of
+/// released, and its previous holder may still be running. `first_attempt_at` is when the current
+/// connection completed its first acquire attempt, so a value after `found_held_at` indicates such
+/// a reconnect.
 pub(crate) fn standby_start_delay(found_held_at: Moment, first_attempt_at: Moment) -> Duration {
     if first_attempt_at > found_held_at {
         (first_attempt_at + START_DELAY).since(Clock::system().now())
@@ -202,8 +205,8 @@ impl Replacements {
 }
 
 impl Server {
-    /// Whether a restart or failover is suspected, and no lock command has succeeded yet on a
-    /// connection that may reach the new server.
+    /// Whether the store suspects a restart or failover. The suspicion ends once a lock command
+    /// succeeds on a connection that may reach the new server.
     pub(crate) fn is_suspected(&self) -> bool {
         self.state.lock().suspicion.is_some()
     }
@@ -228,8 +231,9 @@ impl Server {
         self.is_in_doubt.store(true, Ordering::Release);
     }
 
-    /// Returns whether a failover is suspected or a start delay is in progress. If so, also treats
-    /// every connection opened at or after `opened_at` as possibly reaching the new server.
+    /// Extends a known failover to a connection that was opened at `opened_at`, and to all newer
+    /// ones, so that work under their locks is delayed too. Returns `true` if a failover is
+    /// suspected or its start delay is still running. Otherwise, does nothing and returns `false`.
     ///
     /// Call this on a connection's first acquire attempt, because the connection may have reached
     /// the new server before the store noticed the failover.
@@ -285,10 +289,12 @@ impl Server {
         }
     }
 
-    /// Updates the start delay after a lock command. The first command on a connection that may
-    /// reach a new server starts the delay's timer and triggers a renewal of all held locks. The
-    /// delay is only enforced if such a connection executes an acquire attempt before the timer
-    /// expires.
+    /// Decides whether new work has to wait after a suspected failover. Only commands on
+    /// connections that may reach the new server count.
+    ///
+    /// The first such command triggers a renewal of all held locks, and opens a window of
+    /// `START_DELAY`. An acquire attempt within that window makes new work wait until the window
+    /// ends. For example, after a renewal at 0 ms and an acquire at 200 ms, work starts at 500 ms.
     #[cold]
     fn update_start_delay(&self, opened_at: Moment, command: Executed) {
         let now = Clock::system().now();
@@ -341,10 +347,13 @@ impl Server {
         state.was_not_ready |= state.suspicion.is_some();
     }
 
-    /// Makes the engine retry one failed renewal now, if a possibly replaced server has reported
-    /// that it is not ready since the last call. Once the server executes that renewal, the start
-    /// delay begins and the engine renews all other locks. Waiting for the next scheduled renewal
-    /// could leave a lost lock undetected until other processes have already started new work.
+    /// Probes a server that was not ready after a suspected failover, by making the engine retry
+    /// one failed renewal. Does nothing unless `note_not_ready` has recorded a rejection since the
+    /// last call.
+    ///
+    /// Once the server executes the renewal, the engine renews all other locks and finds the lost
+    /// ones. The next scheduled renewal could be too late for that: another process may already be
+    /// working under a lost lock by then.
     pub(crate) fn retry_if_not_ready(&self) {
         if std::mem::take(&mut self.state.lock().was_not_ready) {
             self.signals.rechecks.send_modify(|_| ());

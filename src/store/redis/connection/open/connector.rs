@@ -29,8 +29,9 @@ use crate::store::redis::protocol::topology::Address;
 /// server and tokio runtime. Without a limit, every timeout could open another connection to a
 /// stalled server.
 ///
-/// A locker also has four regular connections (requests, renewals, the watch and background work),
-/// each of which may race two handshakes. The total is thus at most 4 + 4 * 2 = 12.
+/// This bounds the total at 12 connections. A locker has four regular ones (for requests, renewals,
+/// watching keys and background work). Each may run two handshakes concurrently while reconnecting,
+/// which makes eight, plus these four.
 const MAX_SPARE: usize = 4;
 /// The timeout for asking a server whether it is still a master. It is generous, because the query
 /// runs in the background and no request waits for it.
@@ -70,8 +71,9 @@ pub(crate) struct Shared {
     pub(crate) is_replica: Arc<AtomicBool>,
 }
 
-/// Counts one unresponsive connection, kept open alongside its replacement, towards [`MAX_SPARE`].
-/// The entry stops counting when the connection's owner drops the `Arc` behind `is_used`.
+/// Records a permit to keep one unresponsive connection open while it is being replaced.
+/// [`MAX_SPARE`] limits the number of permits. The permit itself is an `Arc`, and `is_used` is a
+/// weak reference that shows whether the permit has been dropped.
 struct Spare {
     server: String,
     runtime: Option<Id>,
@@ -147,16 +149,17 @@ impl Connector {
         self.shared.fastest_handshake.lock().unwrap_or_default() * 2
     }
 
-    /// All open connections that the store has to this server, including those for renewals and for
-    /// the watch.
+    /// All open connections that the store has to this server, including those used for renewing
+    /// locks and for watching keys.
     pub(crate) fn links(&self) -> Vec<Arc<Link>> {
         let name = self.name(Stage::Greeting);
         let links = self.shared.links.lock();
         links.iter().filter(|(server, _)| *server == name).filter_map(|(_, link)| link.upgrade()).collect()
     }
 
-    /// Registers a new connection, so that other parts of the store can borrow it when they cannot
-    /// open their own. Also stores the list of existing connections in `link.older`.
+    /// Adds a new connection to the store-wide list, so that any command that fails to connect can
+    /// use it as a fallback. Also saves the existing connections in `link.older`, to check them
+    /// later for signs of a failover.
     pub(crate) fn share(&self, link: &Arc<Link>) {
         link.older.get_or_init(|| self.links().iter().map(Arc::downgrade).collect());
         let mut links = self.shared.links.lock();
@@ -175,9 +178,9 @@ impl Connector {
             .max_by_key(|link| (link.is_good(), link.tracking.is_none(), fastrand::u8(..)))
     }
 
-    /// Reserves the right to keep one more unresponsive connection open alongside its replacement,
-    /// until the returned value is dropped. Returns `None` if `runtime` already keeps [`MAX_SPARE`]
-    /// such connections to this server.
+    /// Returns a permit to keep an unresponsive connection open while it is being replaced.
+    /// Dropping the value frees the permit. Returns `None` if `runtime` already has [`MAX_SPARE`]
+    /// permits for this server.
     pub(crate) fn spare(&self, runtime: Option<Id>) -> Option<Arc<()>> {
         let server = self.name(Stage::Greeting);
         let mut spares = self.shared.spares.lock();

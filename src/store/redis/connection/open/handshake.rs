@@ -28,10 +28,12 @@ use crate::store::{Evidence, StoreError, StoreErrorKind};
 /// Users filter logs by this target, so it stays fixed instead of following the module path.
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
 
-/// How long `open` waits for a handshake before racing a second one against it. The second
-/// handshake is then restarted at this interval. TCP retransmits with exponential backoff, so a
-/// lone handshake can stay stuck after Redis has restarted. A holder would then notice its lost
-/// lock only after other processes had started new work.
+/// How long `open` waits for a handshake before it starts a second one in parallel. The second
+/// handshake is then restarted at this interval.
+///
+/// The goal is to reconnect quickly after Redis restarts, so that holders notice lost locks before
+/// other processes start work under them. A single handshake could be too slow, because TCP
+/// retransmits with exponential backoff.
 ///
 /// If the store has never connected, the interval doubles each time, up to `LAST_PAUSE`. Once it
 /// has connected, the interval is at least twice the duration of its fastest handshake.
@@ -128,10 +130,10 @@ impl Connector {
         error.in_step(&format!("connecting to {}", self.name(stage))).with_advice(advice)
     }
 
-    /// Returns the preferred greeting (the first commands on a connection) and a fallback. `open`
-    /// uses the fallback if its first two handshakes get no reply. The fallback omits `HELLO`,
-    /// which some proxies never answer. A watch requires `HELLO 3`, so its two greetings are
-    /// identical.
+    /// Returns two choices for the first commands on a connection: the preferred greeting, and a
+    /// fallback without `HELLO`, which some proxies never answer. `open` switches to the fallback
+    /// after two unanswered handshakes. Connections that watch keys need `HELLO 3`, so for them
+    /// both choices are the same.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
             _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),
@@ -278,9 +280,10 @@ impl Connector {
                 (transport, Stage::Greeting)
             }
             _ => {
-                // The `redis` crate opens this connection, logs in, and sends `HELLO 3` if RESP3 is
-                // needed. That crate does not report its progress, so record the final stage to
-                // keep error messages from blaming a step that may have succeeded.
+                // Leave all other kinds of address to the `redis` crate, which connects, logs in
+                // and negotiates RESP3 if needed. We cannot see which of those steps fails. Record
+                // the last stage up front, so that an error message does not wrongly blame an
+                // earlier one.
                 progress.reach(Stage::Greeting);
                 (Transport::Multiplexed(by_redis_rs(tracking).await?), Stage::Greeting)
             }

@@ -21,7 +21,8 @@ pub(crate) enum Greeting {
     /// the connection.
     Hello,
     Resp3,
-    /// Sends `HELLO 3` and `CLIENT TRACKING ON`, so that Redis reports key changes to a watch.
+    /// Sends `HELLO 3` and `CLIENT TRACKING ON`, so that Redis notifies this connection when a key
+    /// that it has read changes.
     Tracking,
 }
 
@@ -60,10 +61,12 @@ pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
         send(transport, &words).await.and_then(accepted).map_err(|error| {
-            // A server may echo the password in an error, so `without` truncates the message where
-            // it first matches part of the password. The standard messages below never echo the
-            // password and must stay intact: if a coincidental match truncated one, a reader who
-            // knows the full text could infer part of the password.
+            // Keep the password out of the error. A server may echo it, so `without` cuts the
+            // message off at the first text that matches part of the password.
+            //
+            // Leave the well-known messages below intact. They never echo the password, and cutting
+            // them could leak it: a message that stops just before "disabled" would reveal that the
+            // password contains "disa".
             let usual = [
                 "or user is disabled",
                 "without any password configured",
@@ -96,8 +99,8 @@ pub(crate) async fn greet(transport: &Transport, greeting: Greeting) -> Result<G
     let mut refused = refusal(&reply);
     match refused {
         Some(error) if error.kind() == StoreErrorKind::Connect => return Err(error),
-        // The server refused `HELLO`. Test the connection with another command, because a server
-        // may also send an error just before it closes the connection.
+        // The server answered with an error. Either it rejects only this command, or it is about to
+        // close the connection. Send another command to find out which.
         Some(_) => drop(call_unknown_script(transport).await?),
         None if greeting == Greeting::Tracking => {
             refused = refusal(&send(transport, &["CLIENT", "TRACKING", "ON"]).await?)

@@ -16,9 +16,9 @@ pub(crate) struct Predecessor {
     /// When the store first decided to replace the connection. If the server has changed, any
     /// connection that was opened since then may lead to the new server.
     noted_at: Option<Moment>,
-    /// A snapshot of the old connection's reply count, taken if a reply was pending when the
-    /// reconnect began. The `redis` crate does not expose pending replies, so its open connections
-    /// are always assumed to have one.
+    /// The old connection's reply count when the reconnect began. If the count is unchanged once
+    /// the new connection is open, the old server may have died. `None` if no reply was pending.
+    /// The `redis` crate does not report pending replies, so for its connections we assume one.
     silence: Option<ReplySnapshot>,
     /// The id that the server had given the old connection, set only if the server closed it. If
     /// the new connection does not have a higher id, the server restarted.
@@ -31,9 +31,9 @@ impl Predecessor {
     pub(crate) fn note(&mut self, link: &Link) {
         let noted_at = *self.noted_at.get_or_insert_with(|| Clock::system().now());
         if link.is_closed() {
-            // Do not set `silence` for a closed connection. A command sent just after the server's
-            // idle timeout never gets a reply. Treating that missing reply as a sign of a restart
-            // would delay new work needlessly.
+            // Remember the id, but do not start waiting for replies on a closed connection. The
+            // server may have closed the connection for being idle, just before we sent a command.
+            // That is not a restart, so it should not delay new work.
             self.closed_id = link.connection_id;
             // A connection that was closed while in use suggests a restart. Record that now instead
             // of in `compare`: while a restart is suspected, `Node::keep_open` retries a failed
@@ -41,9 +41,9 @@ impl Predecessor {
             if link.is_in_use() {
                 link.server.suspect(noted_at, FailoverSign::Closed);
             } else if self.silence.as_ref().is_some_and(ReplySnapshot::lasts) {
-                // The connection stalled and was then closed, which suggests a failover. Record
-                // that now instead of in `compare`: while we reconnect, a command could reach the
-                // new server over a borrowed connection.
+                // The connection stalled and was then closed, which suggests a failover. Record the
+                // suspicion now, before the reconnect finishes. In the meantime, a command could
+                // reach the new server over one of the store's other connections.
                 link.server.suspect(noted_at, FailoverSign::Silent);
             }
         } else if !self.silence.as_ref().is_some_and(ReplySnapshot::lasts) {
@@ -51,10 +51,12 @@ impl Predecessor {
         }
     }
 
-    /// Marks the server as possibly replaced if the old connection is still unresponsive, or if
-    /// connection ids have been reset (`successor`'s id is no higher than the old one). Call this
-    /// before sending any command on `successor`, or a lock acquired there would skip the
-    /// post-failover start delay.
+    /// Checks whether the new connection `successor` may lead to a restarted or different server.
+    /// The store suspects so if the old connection still has not answered, or if the new connection
+    /// id is no higher than the old one.
+    ///
+    /// Call this before sending any command on `successor`. Otherwise work under a new lock could
+    /// start before the holders of lost locks have stopped.
     pub(crate) fn compare(self, successor: &Link) {
         // Ignore an old id of 0. Envoy gives every connection that id, so each reconnect would look
         // like a restart.

@@ -47,9 +47,9 @@ const MAX_PENDING: usize = 1 << 18;
 /// then yields once before it writes, so that it can send several commands in one system call.
 const BUSY: usize = 4;
 
-/// The duration of the dummy timer in `keep_ticking`, which must expire before any command's timer
-/// to be effective. A command's earliest timer fires at half the command timeout, or 250 ms by
-/// default.
+/// The duration of the dummy timer that `keep_ticking` uses to save system calls in tokio. The
+/// optimisation works only if this timer expires before any command timer. Those run for at least
+/// half the command timeout, or 250 ms by default.
 const TICK: Duration = Duration::from_millis(200);
 
 const RUNTIME_ENDED: &str = "the runtime of the connection has ended";
@@ -210,9 +210,9 @@ struct Driver<S> {
     /// reason just before disconnecting, so the driver appends this text to the disconnect error.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
-    /// The waker of the driver task. While it is set, a caller of `send` may write to the socket
-    /// from its own task. The caller polls the socket with this waker, so that the driver task is
-    /// woken to write the rest if the socket accepts only a part of the bytes.
+    /// The waker of the driver task. While it is set, `send` may bypass the driver and write to the
+    /// socket directly. Such a write registers this waker with the socket, so that the driver wakes
+    /// up to finish a partial write.
     waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,

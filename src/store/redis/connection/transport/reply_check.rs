@@ -20,10 +20,9 @@ pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         Value::ServerError(error) => return Err(classify::store_error(&error.clone().into())),
         Value::Array(replies) if request.is_pair() && !request.is_script(call) => {
             match replies.first().and_then(refusal) {
-                // A server that is out of memory rejects `SET NX` even if the key exists and
-                // nothing would be written. If the accompanying `GET` found the key, the lock is
-                // simply held, so replace the error with nil, which `SET NX` normally returns in
-                // that case.
+                // A server that is out of memory rejects `SET NX` even if the key exists. If the
+                // `GET` sent with it found the key, report "lock is held" instead of the error. Nil
+                // is the normal reply of `SET NX` for that case.
                 Some(error)
                     if error.kind() == StoreErrorKind::OutOfMemory && replies.get(1) != Some(&Value::Nil) =>
                 {
@@ -35,15 +34,15 @@ pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         }
         _ if !request.is_script(call) => {}
         Value::Array(answer) if answer.first() == Some(&Value::Int(call.number.into())) => {}
-        // To report success, a script returns only its call number (the random number that ties the
-        // reply to this request), because that is cheaper than an array. Replace the number with 1,
-        // which callers expect as the code for success.
+        // Scripts echo the random `call.number`, which ties a reply to its request. The number on
+        // its own means success, and is cheaper to return than an array. Convert it to 1, the
+        // success code that callers expect.
         Value::Int(answer) if *answer == i64::from(call.number) => *answer = 1,
         _ => return Err(unexpected("a reply")),
     }
-    // Callers treat any array that starts with an integer as a verified script reply. This request
-    // sent two plain commands, so a leading integer may belong to another request and must be
-    // rejected.
+    // An array that starts with an integer looks like a script's reply. If this request sent two
+    // plain commands, such a reply may belong to another request. Reject it, because callers would
+    // trust it as the result of their own script.
     if request.is_pair()
         && !request.is_script(call)
         && matches!(reply.as_sequence(), Some([Value::Int(_), ..]))

@@ -29,7 +29,7 @@ impl ReplyCount {
 }
 
 impl ReplySnapshot {
-    /// Starts to observe a connection that has answered `began_at` requests so far.
+    /// Creates a snapshot of `count`. `began_at` is the number of replies received so far.
     pub(crate) fn new(count: &ReplyCount, began_at: u64) -> Self {
         Self { count: count.clone(), began_at }
     }

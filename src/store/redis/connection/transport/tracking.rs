@@ -1,4 +1,4 @@
-//! Forwards Redis's reports of changed keys from one connection to the watch.
+//! Forwards Redis's reports of changed keys to the *watch*, the component that monitors lock keys.
 //!
 //! After `CLIENT TRACKING ON`, Redis remembers which keys a RESP3 connection has read. Redis pushes
 //! one invalidation when such a key is changed, deleted, evicted or expires, and one for all keys
@@ -12,7 +12,7 @@ use redis::{PushKind, Value};
 use crate::key::LockKey;
 use crate::store::{Change, ChangeSink};
 
-/// Forwards one connection's key invalidation messages to the watch.
+/// Receives one connection's invalidation messages, and reports each as a key change.
 ///
 /// Redis stops tracking keys when their connection closes, so later changes would be missed. If
 /// tracking was on, dropping this value therefore reports that every key may have changed.

@@ -37,17 +37,17 @@ use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 const PAUSE: Duration = Duration::from_millis(100);
 /// The base timeout for a slot map query. High-latency nodes get additional time.
 pub(super) const ASK: Duration = Duration::from_millis(250);
-/// How long a slot map query remains evidence of an outage after it fails or finds the cluster
-/// down. `classify_outage` attributes the failure of any command started within this window to a
-/// cluster-wide outage, unless a node has since reported the cluster as healthy.
+/// How long the cluster is presumed down after a slot map query fails or reports it as down. If a
+/// command starts in this window and fails, the failure counts as an outage of the whole cluster.
+/// The window ends early when a node reports that the cluster is healthy.
 const OUTAGE_WINDOW: Duration = Duration::from_secs(2);
 /// How many redirects one command follows immediately. Any more redirects indicate that the nodes
 /// disagree about the slot's owner, so the command pauses before each subsequent retry.
 const REDIRECTS: u32 = 2;
 
-/// The latest slot map, shared by the store's separate routers for requests, renewals and the
-/// watch. Sharing lets a renewal find the right master without fetching the map, which could fail
-/// if the nodes have reached their connection limit.
+/// The latest slot map. A store has separate routers for requests, renewals and watching keys, and
+/// they all share this map. A renewal thus finds its master without fetching the map again, which
+/// could fail if the nodes have reached their connection limit.
 pub(crate) type SharedSlotMap = Arc<Mutex<Option<Arc<Vec<Shard>>>>>;
 
 pub(crate) struct Cluster {
@@ -60,8 +60,9 @@ pub(crate) struct Cluster {
     shared_slot_map: SharedSlotMap,
     state: Mutex<State>,
     pub(crate) reconnects: Reconnects,
-    /// Set when a server in the URL answers that it has cluster support disabled. A store with a
-    /// `redis://` URL then treats it as a single server again.
+    /// Set when a server in the URL reports that cluster support is disabled. A store with a
+    /// `redis://` URL enters cluster mode automatically on a redirect. This flag switches the store
+    /// back to single-server mode.
     is_standalone: AtomicBool,
     clock: Clock,
 }

@@ -48,11 +48,12 @@ impl Cluster {
 
     pub(super) fn moved(self: &Arc<Self>, slot: usize, owner: Arc<Node>) {
         self.state.lock().slots.owners[slot] = Some(Arc::clone(&owner));
-        // If the last slot map did not list the new owner as a master, assume that it is a promoted
-        // replica, which may be missing locks. `promoted` delays work under new locks, so that
-        // holders of the missing locks can stop first. The redirected command is resent
-        // immediately, so there is no time to confirm the failover with a fresh map. As a result,
-        // adding a master to the cluster can also trigger this delay once.
+        // A redirect to a node that was not a master in the last slot map suggests a failover,
+        // which may have lost locks. `promoted` delays new work, so that the holders of those locks
+        // can stop first.
+        //
+        // The node could also be a newly added master, which causes one needless delay. There is no
+        // time to fetch a map and check, because the redirected command is resent immediately.
         let last = self.shared_slot_map.lock().clone();
         if last
             .zip(owner.connector().address())
@@ -176,10 +177,10 @@ impl Cluster {
         if last.as_deref() != Some(&shards) {
             let before = last.as_deref().map(|last| masters(last)).unwrap_or_default();
             let now = masters(&shards);
-            // If a former master is missing from the new map, each new master may be a promoted
-            // replica that lacks some locks, so `promoted` delays work under newly acquired locks.
-            // If all former masters remain, the new ones were only added. They receive their keys
-            // from the others, so no lock is lost and no delay is needed.
+            // Distinguish a failover from a cluster that has grown. If a master has disappeared,
+            // the new masters may be promoted replicas that lack some locks, so delay new work. If
+            // all the old masters remain, the new ones get their keys by slot migration, which
+            // loses no locks.
             if !before.is_subset(&now) {
                 now.difference(&before).for_each(|address| self.connector().to(address).server().promoted());
             }
