@@ -32,7 +32,8 @@ impl LockKey {
     /// # }
     /// ```
     ///
-    /// A manual run is not recorded, so the scheduled run still takes place.
+    /// A manual run does not count as a scheduled run: the job still runs at its next scheduled
+    /// time.
     pub fn of_job(name: &str) -> Self {
         let mut bytes = NAMED.to_vec();
         escape_into(&mut bytes, name.as_bytes());
@@ -44,8 +45,8 @@ impl LockKey {
         self.job_subkey("record")
     }
 
-    /// Given a job's lock key, returns the key that an instance locks to reserve the run scheduled
-    /// at `tick`.
+    /// Given a job's lock key, returns the marker key for the run scheduled at time `tick`. An
+    /// instance locks the marker so that other instances skip that run.
     pub(crate) fn job_mark(&self, tick: u64) -> Self {
         self.job_subkey(&tick.to_string())
     }

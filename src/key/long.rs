@@ -1,8 +1,9 @@
 //! Shortens keys longer than 256 bytes, and limits the memory and CPU time spent on them.
 //!
-//! A client can repeat one long part in many keys, which costs memory and CPU time. Shortened keys
-//! therefore retain their full text only within a memory budget ([`WholeText`]), and a key function
-//! may hash only a limited number of bytes per request ([`with_allowance`]).
+//! A client can make one request build many keys that all contain the same long part. Two limits
+//! bound the cost. Memory: a shortened key keeps a copy of its full text, for joining with other
+//! keys, only while a budget allows ([`WholeText`]). CPU time: the *allowance* limits how much a
+//! request may hash ([`with_allowance`]).
 
 use std::cell::Cell;
 use std::fmt::Write as _;
@@ -64,10 +65,10 @@ const ALWAYS_KEPT: usize = 1024;
 /// whose text does not fit cannot be joined with other keys. The value matches the default for
 /// `max_buffered`, which also limits memory that clients control.
 const MAX_KEPT: usize = 64 * 1024 * 1024;
-/// A lower memory budget for keys built in a key function, equal to the default request body limit.
-/// These keys are rarely joined, so they retain their full text only while the process-wide total
-/// is within this budget. This stops clients from using up the memory needed by keys that do have
-/// to be joined.
+/// The memory budget that replaces `MAX_KEPT` inside a key function (the callback that derives lock
+/// keys from a request). Keys built there are rarely joined, so they seldom need their full text.
+/// The lower budget stops clients from using up memory that other keys need for joining. The value
+/// equals the default request body limit.
 const MAX_KEPT_BY_KEY_FUNCTIONS: usize = 2 * 1024 * 1024;
 /// The current total size of all retained key texts longer than [`ALWAYS_KEPT`] bytes.
 static KEPT: AtomicUsize = AtomicUsize::new(0);
@@ -87,7 +88,8 @@ impl WholeText {
     pub(super) fn keep(text: Vec<u8>) -> Option<Arc<Self>> {
         let text = Self(text.into());
         let most = KEEP_UP_TO.try_with(|most| *most).unwrap_or(MAX_KEPT);
-        // Add the size even if the text does not fit: dropping `text` subtracts it again.
+        // Always add the size to `KEPT`, even if that exceeds the budget, because `Drop` always
+        // subtracts it.
         let counted = text.counted();
         let fits = counted == 0 || KEPT.fetch_add(counted, Ordering::Relaxed) + counted <= most;
         fits.then(|| Arc::new(text))
@@ -104,9 +106,8 @@ impl Drop for WholeText {
     }
 }
 
-/// The maximum total size, in bytes, of the long keys that a request may hash. The limit applies
-/// only if the request builds more than `max_keys` long keys. Hashing this much takes tens of
-/// milliseconds.
+/// How many bytes of long keys one request may hash. Hashing this much takes tens of milliseconds.
+/// A request with at most `max_keys` long keys is exempt.
 pub(crate) const MAX_HASHED: usize = 16 * 1024 * 1024;
 
 /// A request's remaining budget for long keys, as a key count and a byte count. Each field becomes

@@ -14,8 +14,9 @@
 /// # Ok::<_, tower_redis_lock::KeyError>(())
 /// ```
 ///
-/// Parts are not format strings. A string literal containing `:` or `{` is a compile error. These
-/// characters would be escaped, so the key would not match a `RouteKey` written with the same text:
+/// Parts are not format strings: write `lock_key!("order", 42)`. A string literal containing `:` or
+/// `{` is a compile error. The macro would escape these characters, so the key would silently
+/// differ from the one that `RouteKey::new("order:{id}")` builds:
 ///
 /// ```compile_fail,E0080
 /// let key = tower_redis_lock::lock_key!("order:{}", 42);

@@ -47,10 +47,11 @@ impl LockKey {
     /// Returns one key for each of this semaphore's places (permits). Each can be locked like an
     /// ordinary key. The first is this key itself, without the `at_most` limit.
     ///
-    /// A job can exclude all other holders by acquiring every permit with
-    /// [`Locker::acquire_all`](crate::Locker::acquire_all). For this to work, the job must use an
-    /// `at_most` limit at least as high as every other caller's. Update the job first when raising
-    /// the limit, and last when lowering it.
+    /// A job can get exclusive access by passing all these keys to
+    /// [`Locker::acquire_all`](crate::Locker::acquire_all). The job's `at_most` limit must be at
+    /// least as high as every other caller's: a job that locks 3 permits does not stop a caller
+    /// from taking a 4th. Deploy a higher limit to the job first, and a lower limit to the job
+    /// last.
     pub fn places(&self) -> Vec<Self> {
         let Some(limit) = self.limit() else { return vec![self.clone()] };
         (1..=limit.get()).map(|number| self.place(number)).collect()

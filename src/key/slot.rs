@@ -19,9 +19,10 @@ pub(crate) fn companion_key(head: &[u8], key: &[u8]) -> Vec<u8> {
         return name;
     }
     let wanted = slot(key);
-    // The name built above hashes to the wrong slot. Fall back to a numeric hash tag that maps to
-    // the right slot. The precomputed number works unless `head` contains a brace, in which case
-    // other numbers are tried. The final `}` keeps this name distinct from the names built above.
+    // Braces in `head` or `key` gave `name` the wrong hash tag. Build `head{N}key}` instead, where
+    // the number N is chosen to put the name in `key`'s slot. N normally comes from a table, but
+    // has to be searched for if `head` contains a brace. The trailing `}` prevents collisions with
+    // the two name formats above.
     let numbered = |number: u32| [head, format!("{{{number}}}").as_bytes(), key, b"}"].concat();
     let known = number_in(usize::from(wanted));
     once(known).chain(0..).map(numbered).find(|name| slot(name) == wanted).unwrap_or_default()
@@ -114,8 +115,8 @@ mod tests {
         }
     }
 
-    /// Finding a name in the right slot can take thousands of attempts. These attempts must not
-    /// hash the key itself, because a client chooses the key and can make it long.
+    /// `companion_key` may try thousands of names before one is in the right slot. Each try must
+    /// hash only a short number, because a client can make the key itself very long.
     #[test]
     fn search_for_a_name_hashes_only_a_number() {
         for key in ["x{y", "x}y", "{}"] {
@@ -125,8 +126,8 @@ mod tests {
         }
     }
 
-    /// Finding a name must be fast: clients may choose keys that contain a brace, and one `at_most`
-    /// key needs up to 255 names.
+    /// `companion_key` must be fast even for keys that contain a brace. Clients can choose such
+    /// keys, and a semaphore needs a name for each of its up to 255 permits.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "modules of one level do not import each other")]
     fn thousand_names_for_keys_with_one_brace_are_found_within_two_seconds() {

@@ -17,8 +17,8 @@ pub struct Holder {
     remaining: Option<Duration>,
     in_this_process: bool,
     key: Option<LockKey>,
-    /// The caller's 1-based position in the store's wait queue, if this `Holder` was returned by a
-    /// refused attempt. Zero if the caller is not queued.
+    /// The waiting caller's 1-based position in the store's wait queue, as reported by the attempt
+    /// that found the lock held. Zero if the caller is not queued.
     pub(crate) position: u8,
 }
 
@@ -73,15 +73,15 @@ impl Holder {
     /// Whether the holder's work has ended, and the lock is only kept by
     /// [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least).
     ///
-    /// This state is encoded in the token's UUID version and variant bits. If another program uses
-    /// 32 random hexadecimal digits as tokens, one in 64 of its locks will look finished by chance.
-    /// Requests rejected by such a lock get a longer `Retry-After`.
+    /// Locks written by other programs can give a false positive, because "finished" is encoded in
+    /// the token's UUID version and variant bits. A token of 32 random hexadecimal digits has those
+    /// bits one time in 64. Requests rejected by such a lock get a longer `Retry-After`.
     pub fn is_finished(&self) -> bool {
         self.token.as_ref().is_some_and(OwnerToken::is_finished)
     }
 
-    /// Whether this process holds the lock. Only the queried `Locker` and its clones count: a
-    /// separately built `Locker` is treated as another process.
+    /// Whether the lock is held through the `Locker` that returned this `Holder`, or through one of
+    /// its clones. A separately built `Locker` counts as another process.
     ///
     /// The holder in an [`AcquireError::LimitReached`](crate::AcquireError::LimitReached) may
     /// report `false` even if it is in this process. Use [`Locker::holder`](crate::Locker::holder)

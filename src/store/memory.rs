@@ -46,8 +46,8 @@ impl Entry {
     }
 }
 
-/// The store removes expired locks whenever its map has doubled in size since the last sweep, but
-/// only if the map has at least this many entries.
+/// The minimum number of entries for a sweep, which removes expired locks from the map. Above this
+/// size, a sweep runs whenever the map has doubled since the last one.
 const MIN_SWEEP: usize = 1024;
 
 impl MemoryStore {

@@ -15,9 +15,8 @@ use crate::clock::Moment;
 #[derive(Debug)]
 pub struct ServerMonitor {
     pub(super) server: Arc<dyn Monitored>,
-    /// A counter that the store increases whenever all held locks have to be renewed immediately.
-    /// If the channel is notified but the counter is unchanged, the engine retries just one failed
-    /// renewal.
+    /// Carries the store's requests to renew locks immediately. An increased counter means "renew
+    /// all held locks". A notification with the same value means "retry one failed renewal".
     pub(super) changes: watch::Receiver<u64>,
     pub(super) seen: u64,
 }
@@ -45,10 +44,13 @@ impl ServerMonitor {
         self.server.start_delay()
     }
 
-    /// Returns how long a standby must wait before starting work. A standby is a caller that found
-    /// the lock held at `found_held_at` (system clock) and has since acquired it. If a failover
-    /// erased the lock in between, the previous holder needs time to stop. `attempts` identifies
-    /// the connection on which the lock was acquired.
+    /// Returns how long a caller that waited for a lock, and has now acquired it, must delay its
+    /// work. The lock may have become free only because a failover erased it, in which case the
+    /// previous holder needs time to stop.
+    ///
+    /// `found_held_at` is when the caller saw the lock held (system clock). `attempts` shows
+    /// whether the lock was acquired on a connection first used after that time, which suggests a
+    /// failover.
     pub(crate) fn standby_start_delay(&self, found_held_at: Moment, attempts: &Unanswered) -> Duration {
         attempts.answered_by().map_or(Duration::ZERO, |by| self.server.standby_start_delay(found_held_at, by))
     }

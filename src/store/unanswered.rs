@@ -58,15 +58,16 @@ impl Unanswered {
         Self { connections, answered_by: self.answered_by.load(Ordering::Relaxed).into() }
     }
 
-    /// Whether a `RedisStore` received a reply to any of the attempts. This can be true even if the
-    /// caller saw no reply, because a wrapping store's future may be dropped before returning it.
+    /// Whether Redis replied to any attempt of this acquisition. The caller may never have seen the
+    /// reply: a custom store that wraps `RedisStore` can be cancelled between receiving the reply
+    /// and returning it.
     pub(crate) fn has_reached_redis(&self) -> bool {
         self.answered_by().is_some()
     }
 
-    /// Returns a timestamp for the connection that most recently replied to this acquisition. Each
-    /// connection is stamped once, when it completes its first acquire attempt for any lock, so a
-    /// recent timestamp indicates a new connection.
+    /// Returns when the connection behind the latest reply came into use, that is, when it
+    /// completed its first acquire attempt for any lock. A recent time means that the connection is
+    /// new, possibly because of a failover. Returns `None` if no attempt has had a reply.
     pub(crate) fn answered_by(&self) -> Option<Moment> {
         Some(Moment(self.answered_by.load(Ordering::Relaxed))).filter(|moment| *moment != Moment::NEVER)
     }

@@ -11,8 +11,8 @@ const MAX_POLLS: usize = 200;
 pub async fn a_clean_up_releases_a_lock_that_was_acquired<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "clean-up");
     holder.lock(LONG).await;
-    // A cleanup only has to undo attempts that got no reply. This attempt got one, so the store may
-    // leave the lock for a normal release.
+    // `clean_up` only has to undo acquires that got no reply. This acquire got a reply, so the
+    // store may leave the lock held. In that case, a normal release must free it.
     if holder.clean_up().await != Release::Released {
         assert_eq!(holder.release().await, Release::Released);
     }

@@ -44,8 +44,8 @@ pub async fn a_token_that_holds_the_lock_acquires_it_again_with_a_fresh_ttl<S: L
     };
     holder.lock(LIMIT * 3).await;
     again(LONG, holder.attempt(LONG).next()).await;
-    // Reacquiring must also succeed when the attempt is marked as the first one: a store may send
-    // the first attempt twice if its connection was closed.
+    // The holder must be able to reacquire even with `attempt.number == 1`, because a store may
+    // resend its first attempt after a disconnect.
     again(LONG * 2, holder.attempt(LONG * 2)).await;
     assert_eq!(holder.release().await, Release::Released);
 }

@@ -1,5 +1,5 @@
-//! Tests the three ways in which a store reports a lock's holder: a refused acquire, the `holder`
-//! method and a watch.
+//! Tests the three ways to learn who holds a lock: the result of an `acquire` on a held lock, the
+//! `holder` method, and a watch (a subscription to key changes).
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::store::{
     Change, ChangeSink, Holder, LockStore, OwnerLabel, OwnerToken, Ownership, Release, Renewal,
 };
 
-/// A refused attempt returns the token of the holder.
+/// An attempt to acquire a held lock returns the current holder's token.
 pub async fn a_refusal_names_the_holder<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "holder");
     let Some(part) = OwnerLabel::from_untrusted([b'x'; 64]) else { panic!("a label") };
@@ -72,8 +72,8 @@ pub async fn holder_does_not_change_the_lock<S: LockStore>(store: &S) {
     assert_eq!(rival.release().await, Release::Released);
 }
 
-/// If the store supports watches, a watch reports the next change of each key that was read through
-/// it.
+/// `KeyWatch::look` reports who holds a lock, and the next change to that key triggers a
+/// notification. Applies only to stores that support change notifications.
 pub async fn a_watch_returns_the_owner_and_reports_the_next_change<S: LockStore>(store: &S) {
     let (sender, mut changes) = mpsc::unbounded_channel();
     let sink = ChangeSink::new(move |change| drop(sender.send(change)));

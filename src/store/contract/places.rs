@@ -24,7 +24,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
         done("acquire_place", self.store.acquire_place(self.attempt(ttl)).await)
     }
 
-    /// Acquires a semaphore permit, and returns a `Claim` for the key that stores the permit.
+    /// Acquires a semaphore permit, and returns a contender whose key is that permit's key.
     async fn lock_place(&self, ttl: Duration) -> Self {
         match self.acquire_place(ttl).await {
             AcquirePlace::Acquired(key) => {
@@ -112,7 +112,8 @@ pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &
     assert!(matches!(exclusive.acquire(LONG).await, Acquire::Held(_)));
 }
 
-/// A handover is idempotent, so it can be retried after a lost reply.
+/// `hand_over` (transferring a lock to another token) is idempotent, so it can be retried after a
+/// lost reply.
 pub async fn a_hand_over_that_is_sent_again_succeeds_again<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "hand-over-again");
     let next = holder.rival();

@@ -1,4 +1,4 @@
-//! Tests of releases and handovers.
+//! Tests of releasing a lock, and of handing it over directly to another token.
 
 use super::claim::{Claim, LIMIT, LONG};
 use crate::store::{LockStore, Release, Renewal};

@@ -15,8 +15,8 @@ use super::connection::link::{Order, Reply, Sent};
 use super::protocol::request::Request;
 use crate::store::{Attempt, Release, StoreError, StoreErrorKind, Unanswered};
 
-/// How long a cleanup waits for the reply to its release before marking the connection for
-/// replacement. Two round trips are added to this value, which matches the default command timeout.
+/// If a cleanup's release gets no reply within this time plus two round trips, the connection is
+/// marked for replacement. The value equals the default command timeout.
 const SILENT_AFTER: Duration = Duration::from_millis(500);
 
 /// Returns `result`, the parsed reply to an acquire attempt, unchanged. If the reply could not be
@@ -34,9 +34,9 @@ pub(super) fn note_if_unanswered<T>(
 /// Sends `release` on each connection that has an unanswered acquire attempt, so that Redis
 /// executes the release after the attempt.
 ///
-/// If one of those connections cannot execute the release but its attempt is no longer in flight,
-/// ordering no longer matters. The cleanup then falls back to `usual`, an ordinary release on the
-/// current connection.
+/// `usual` is the fallback: an ordinary release on the current connection. It runs if an attempt
+/// has finished, but the attempt's connection could not execute `release`. Using another connection
+/// is safe at that point, because there is no attempt left to overtake.
 pub(super) async fn clean_up(
     release: &Request<'_>,
     limit: Duration,
@@ -47,8 +47,8 @@ pub(super) async fn clean_up(
     let mut attempts: Vec<Arc<Sent>> = attempts.collect();
     attempts.sort_unstable_by_key(|sent| sent.link.as_ptr());
     attempts.dedup_by_key(|sent| sent.link.as_ptr());
-    // Send the script as source text. The replies on these connections may never arrive, so the
-    // cleanup cannot wait for `NOSCRIPT` and then send the script again.
+    // Use `EVAL` instead of `EVALSHA`. These connections may never deliver another reply, so the
+    // cleanup might not see a `NOSCRIPT` error and could not retry.
     let release = &release.as_source();
     let answers =
         join_all(attempts.iter().map(|sent| timeout(limit, release_after_attempt(sent, release, limit))))
@@ -89,9 +89,9 @@ async fn release_after_attempt(
         let reply = match timeout(SILENT_AFTER + link.round_trip() * 2, &mut reply).await {
             Ok(reply) => reply,
             Err(_) => {
-                // Mark the connection as unresponsive, so that the next command opens a new one.
-                // Normally an overdue reply triggers the reconnect, but that never happens if every
-                // request is cancelled before its reply is overdue.
+                // Mark the connection as unresponsive, so that the next command reconnects. A
+                // request that times out normally does this. But if callers always cancel their
+                // requests before the timeout, only this cleanup notices the dead connection.
                 link.suspect();
                 reply.await
             }
@@ -106,9 +106,9 @@ async fn release_after_attempt(
     };
     tokio::select! {
         biased;
-        // Stop waiting only if the store abandons the connection with commands still pending. If
-        // the connection is drained instead (`Order::Settled`), the release still gets a reply,
-        // which tells us whether the token was removed.
+        // `ended` fails if the connection was dropped with commands pending, so no reply will come.
+        // `Ok` is ignored on purpose: the connection was drained (`Order::Settled`), so `answered`
+        // will still report the outcome of the release.
         Err(error) = ended => Err(error),
         answered = answered => answered,
     }

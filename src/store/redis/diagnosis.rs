@@ -159,8 +159,8 @@ impl Warned {
         self.0.lock().contains(&topic)
     }
 
-    /// Logs a warning for a finding that has advice, once for each topic. The finding that the
-    /// server is a replica is skipped, because the handshake has already logged it.
+    /// Logs a warning if `finding` describes a problem, at most once per topic. Does not warn that
+    /// the server is a replica, because the connection handshake has already done so.
     pub(super) fn log(&self, finding: &Finding) {
         let Finding { topic, state, advice: Some(advice) } = finding.clone() else { return };
         let mut topics = self.0.lock();

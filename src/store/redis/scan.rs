@@ -22,8 +22,8 @@ const JOINED: &str =
 
 impl RedisStore {
     /// Returns the keys that start with `prefix`, collected from all masters and sorted. To inspect
-    /// a key, pass it to [`LockStore::holder`](crate::LockStore::holder). The keys already include
-    /// the prefix, which a `Locker` would add a second time.
+    /// a key, pass it to [`LockStore::holder`](crate::LockStore::holder). Do not pass it to a
+    /// `Locker`, which would add the prefix a second time.
     ///
     /// This method is meant for admin tools, because it iterates over the whole database. In a
     /// cluster, it may miss keys whose slot is being migrated.
@@ -81,10 +81,10 @@ impl RedisStore {
         Ok(self.router.cluster().map_or(keys, |cluster| cluster.key_of_each_master(any_key)))
     }
 
-    /// Finds out whether the single server in the URL is a cluster node, and if so tries to switch
-    /// the router to cluster mode. The router switches only when it gets a redirect, so this reads
-    /// a key in each range of slots that `CLUSTER SLOTS` lists. Random keys might cause no redirect
-    /// if the node owns nearly all slots, and the scan would then miss the other masters.
+    /// Returns whether the URL's single server is a cluster node, switching the router to cluster
+    /// mode if so. Only a redirect makes the router switch, so this provokes one by reading a key
+    /// in every slot range from `CLUSTER SLOTS`. Random keys are not enough: if this node owns
+    /// nearly all slots, they might all land on it, and the scan would miss the other masters.
     async fn finds_cluster(&self, key: &LockKey) -> bool {
         let question = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"]]));
         let answer = self.router.run(key, LIMIT, &question).await.map(|reply| reply.value);

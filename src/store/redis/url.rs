@@ -13,8 +13,8 @@ use crate::store::ConfigError;
 /// A parsed Redis URL: the hosts to connect to, and whether they are one server, cluster nodes or
 /// sentinels.
 pub(super) struct Location {
-    /// The hosts in the URL; there is at least one. Each carries the credentials and the database
-    /// for the Redis servers, even if the host itself is a sentinel.
+    /// The hosts in the URL; there is at least one. Each entry includes the credentials and
+    /// database number. With Sentinel, those apply to the master, not to the listed sentinels.
     pub(super) hosts: Vec<ConnectionInfo>,
     pub(super) topology: Topology,
 }
@@ -66,8 +66,9 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
     let (path, query) = before.split_once('?').unwrap_or((before, ""));
     let parts = Parts { is_tls, user, hosts, database: path.trim_matches('/'), query, fragment };
     parts.location(topology).map_err(|error| match rest.split("sentinel_").next() {
-        // An `@` after the host suggests a password with an unencoded `/`, `?` or `#`. That
-        // character ended the host too early, so the original error would blame the wrong part.
+        // An `@` after the host suggests a password with an unencoded `/`, `?` or `#`. For example,
+        // `redis://user:pa/ss@host` parses as host `user` and port `pa`. Report the password as the
+        // problem, instead of the port.
         Some(rest) if rest.contains('@') => {
             refuse("password", "must come before the host, and be encoded: write / ? # in a password as %2F %3F %23, and @ as %40")
         }
@@ -148,10 +149,9 @@ impl Parts<'_> {
         } else {
             name = std::mem::take(&mut self.fragment);
         }
-        // If the name contains `@` and then something that looks like a list of hosts, the password
-        // probably has an unencoded `/` or `#`, and `name` begins with the rest of that password.
-        // Refuse the URL, so that this text is neither sent to the sentinels nor logged as the
-        // master name.
+        // Reject a master name such as `word@host:26379`. It probably comes from a password with an
+        // unencoded `/` or `#`, such as `pass/word`. Accepting the name would leak part of the
+        // password to the logs and the sentinels.
         let has_host = name.split_once('@').is_some_and(|(_, rest)| rest.contains(['/', '#', ':', ',']));
         if name.is_empty() || has_host {
             return Err(refuse("master name", "is missing, as in redis+sentinel://host1,host2/mymaster"));

@@ -15,8 +15,8 @@ use crate::store::{
     ChangeSink, Evidence, KeyWatch, Looking, Owned, Ownership, Renewal, StoreError, StoreErrorKind,
 };
 
-/// How long a watch retries a read that times out while its connection is being opened. Returning
-/// the error would close the watch, and the next watch would start the slow handshake again.
+/// How long `look` keeps retrying timeouts while its connection is still being opened. Giving up
+/// would discard that connection, and the slow handshake would have to start over.
 const CONNECT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -34,9 +34,9 @@ impl RedisWatch {
     pub(super) fn open(router: &Router, changes: &ChangeSink, is_refusal_logged: bool) -> Option<Self> {
         router.connector().settings()?;
         let router = router.isolated(|connector| connector.watching(changes));
-        // This task moves the watch to the new master after a failover, and closes idle connections
-        // to cluster nodes. No change is missed when a connection closes: the engine then reads the
-        // keys that it still watches again, which opens a new connection.
+        // Spawn a task that reconnects to the new master after a failover, and closes idle
+        // connections to cluster nodes. Closing a connection is safe: the lock engine re-reads the
+        // keys that it still watches, which reconnects and reveals any missed change.
         let following = spawn(join(router.clone().follow_masters(), router.clone().close_idle()));
         Some(Self { router, is_refusal_logged, _following: following })
     }
@@ -65,11 +65,12 @@ impl KeyWatch for RedisWatch {
                     reply => break reply?,
                 }
             };
-            // If the watch cannot connect, for example because the server is at its connection
-            // limit, the read above uses a borrowed connection. That connection does not track
-            // keys, so report an error even though the read succeeded. The read is still useful as
-            // a keepalive: if the server closed the borrowed connection for being idle, renewals
-            // might be unable to reconnect.
+            // The error for a read that ran without `CLIENT TRACKING`, so no notification will
+            // follow. This happens if the watch cannot open its own connection (for example at the
+            // server's connection limit) and borrows another of the store's connections.
+            //
+            // Borrowing is still useful, because the read keeps that connection from being closed
+            // as idle. Renewals may depend on it, and might be unable to open a new one.
             let borrowed = || {
                 let error =
                     StoreError::new(StoreErrorKind::Connect, "the server accepts no further connection");

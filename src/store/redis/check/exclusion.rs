@@ -25,9 +25,8 @@ const RIVALS: usize = 4;
 /// command, so a single release can miss the server that has the lock.
 const RELEASES: usize = 24;
 
-/// Lets several connections compete for one lock, and fails only if two of them have provably held
-/// it at the same time. A connection that cannot be opened does not fail the check, because the
-/// server may merely be at its connection limit.
+/// Makes several connections compete for one lock, and fails if two of them held it at the same
+/// time. Connection errors are ignored, because the server may merely be at its connection limit.
 pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Result<(), StoreError> {
     // Sentinel and Cluster need no test: they give the store each master's own address, so no load
     // balancer is in between.
@@ -38,10 +37,10 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
         let rivals: Vec<_> = (0..RIVALS).map(|_| router.isolated(Connector::apart)).collect();
         let attempts = rivals.iter().chain([router]).map(|router| acquire(router, key, limit));
         let attempts = join_all(attempts).await;
-        // Count successful releases instead of grants. Two grants can be legitimate, if the first
-        // lock expired or was lost in a restart before the second was granted. A release succeeds
-        // only if its token is still stored, and all attempts have ended by now. Two successful
-        // releases therefore prove that two tokens were stored at the same time.
+        // Count the holders by releasing their locks. All acquires have finished by now, so two
+        // successful releases prove that two tokens were stored at the same time. Two successful
+        // acquires would prove nothing: the first lock may have expired, or been lost in a restart,
+        // before the second acquire.
         let releases = attempts.iter().flatten().flatten().map(|holder| holder.release(key, limit));
         let holders = join_all(releases).await.into_iter().filter(|&was_held| was_held).count();
         if holders > 1 {
@@ -49,8 +48,8 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
             let advice = "use an address that leads to one master only";
             return Err(StoreError::new(StoreErrorKind::Server, message).with_advice(Some(advice)));
         }
-        // Skip the remaining rounds if an attempt failed: they would wait for the same timeout, or
-        // open more connections to a server that is already full.
+        // Stop if an attempt failed. Another round would only time out again, or open more
+        // connections to a server that is at its connection limit.
         if attempts.iter().any(Result::is_err) {
             break;
         }

@@ -33,8 +33,8 @@ impl RedisStore {
                 Some((next, ttl)) => commands::hand_over(owned, next, ttl),
                 None => commands::release(owned),
             };
-            // The plain release is boxed, so that it does not enlarge the future of every release.
-            // Most releases use the queue and return above.
+            // Box this fallback to keep the enclosing future small. Most releases use the queue
+            // script and have returned above.
             let result = Box::pin(self.run_plain(owned.key, owned.timeout, &request)).await;
             self.given_up(owned, next, &Reply::after(was_sent, result)?)
         }
@@ -47,10 +47,10 @@ impl RedisStore {
         reply: &Reply,
     ) -> Result<Release, StoreError> {
         let release = match reply.released()? {
-            // If the request was sent twice, the first copy may have succeeded without us seeing
-            // the reply. The retry then finds our token gone, which must not be reported as a lost
-            // lock. A handover that bypasses the queue needs no special case, because its script
-            // already reports success if the key contains `next`'s token.
+            // A resent release finds our token gone if the first send succeeded but its reply was
+            // lost. Report success instead of a lost lock. The second arm does the same for a
+            // handover through the queue. The non-queue handover script detects a resend by itself,
+            // because it finds `next`'s token in the key.
             Release::Missing | Release::NotOwned if reply.was_repeated && next.is_none() => Release::Released,
             Release::Missing | Release::NotOwned if reply.was_repeated && owned.pass_on.is_some() => {
                 Release::PassedOn
