@@ -58,8 +58,8 @@ impl Clock {
     /// Returns the date and time that schedules use. With a tokio clock, the result follows tokio's
     /// simulated time.
     pub(crate) fn wall_time(&self) -> WallTime {
-        // Tokio's clock has no date, so add its elapsed time to one reading of the wall clock. The
-        // whole process shares that reading, so that all lockers of a test agree on the time.
+        // Tokio's clock has no date, so compute one: a starting date plus the simulated time since
+        // then. The default starting date is static, so that all lockers in a test agree.
         static ORIGIN: LazyLock<(WallTime, Instant)> = LazyLock::new(|| (wall_time(), Instant::now()));
         let (wall, instant) = match self.0 {
             Source::System => return wall_time(),
@@ -122,8 +122,8 @@ pub(crate) fn from_unix_millis(millis: u64) -> WallTime {
     from_1970(Duration::from_millis(millis)).unwrap_or(std::time::UNIX_EPOCH)
 }
 
-/// Returns wall-clock microseconds since the Unix epoch. Used for numbers that should keep
-/// increasing across process restarts.
+/// Returns wall-clock microseconds since the Unix epoch. `MemoryStore` bases its fencing tokens on
+/// this value, so that they keep increasing across process restarts.
 pub(crate) fn unix_micros() -> u64 {
     u64::try_from(since_1970(wall_time()).as_micros()).unwrap_or(u64::MAX)
 }

@@ -1,5 +1,5 @@
-//! The mutex for the table of this process's lock requests. Normally this is parking_lot's mutex.
-//! Tests that explore thread interleavings use shuttle's instead.
+//! The mutex that protects this process's table of held and awaited locks. Normal builds use
+//! parking_lot. Concurrency tests use the shuttle crate, which explores thread interleavings.
 
 #[cfg(not(all(test, tower_lock_shuttle)))]
 pub(crate) use parking_lot::Mutex;

@@ -130,8 +130,8 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
         let mut items = items.into_iter().map(T::into_keys);
         while let Some(item) = items.next() {
             let Ok(more) = item.keys else { return item };
-            // Long keys are hashed, which is slow. After seeing one, use the iterator's size hint
-            // to reject an oversized list early, before hashing the remaining keys.
+            // Building a long key is slow, because it is hashed. Once a long key appears, count the
+            // remaining items too, so that an oversized list is rejected before they are built.
             let expected = if more.iter().any(LockKey::is_shortened) { items.size_hint().0 } else { 0 };
             keys.extend(more);
             if keys.len().saturating_add(expected) > MAX_LISTED {

@@ -13,9 +13,9 @@ use tokio_util::sync::CancellationToken;
 /// A body up to this size is accepted even when the memory limit is reached. The HTTP server
 /// buffers about as much for each connection anyway.
 const SMALL_BODY: usize = 64 * 1024;
-/// Stalled uploads smaller than this are cancelled after larger ones, because they free little
-/// memory. Also used as a progress threshold: receiving more than this many bytes always counts as
-/// progress.
+/// A size threshold with two uses. When stalled uploads are cancelled, those below this size go
+/// last, because they free little memory. And an upload that grows by more than this size counts as
+/// making progress, however large it already is.
 const TINY_BODY: usize = 16 * 1024;
 
 /// The memory that the request bodies of one layer use together.
@@ -34,11 +34,11 @@ struct Accounts {
 /// The memory usage and upload progress of one request.
 struct Account {
     bytes: usize,
-    /// The logical time and the body's size when the upload last made progress. `None` once the
-    /// layer has stopped reading the body; other uploads then cannot cancel this one.
+    /// The upload's latest progress, as (logical time, bytes received by then). `None` once the
+    /// layer has stopped reading the body, which protects the upload from being cancelled.
     progress: Option<(u64, usize)>,
-    /// The logical time of the progress update before the latest one. Any upload that has not
-    /// advanced since this time is considered slower than this upload.
+    /// When this upload made its second-to-last progress, in logical time. Used to compare speeds:
+    /// if this upload advanced at times 5 and 9, one that last advanced before 5 is slower.
     previous_step: u64,
     cancellation: CancellationToken,
 }
@@ -80,9 +80,9 @@ impl Accounts {
     /// Chooses which uploads to cancel to free `missing` bytes for the upload with ID `own`.
     /// Returns `None` if cancelling every candidate would not free enough.
     ///
-    /// Prefers stalled uploads, meaning those with no progress since the logical time `since`. If
-    /// more memory is needed, picks large uploads that started after `own` and are no faster,
-    /// newest first. This lets the oldest uploads finish when all are equally fast.
+    /// Stalled uploads go first: those with no progress since the logical time `since`. Next come
+    /// large uploads that are newer than `own` and no faster than it, newest first. If all uploads
+    /// are equally fast, the oldest ones therefore get to finish.
     fn uploads_to_cancel(&self, own: u64, since: u64, mut missing: usize) -> Option<Vec<u64>> {
         let ranked = self.open.iter().filter_map(|(&id, &Account { bytes, progress, previous_step, .. })| {
             let (last_step, _) = progress?;
@@ -123,8 +123,8 @@ impl Reservation {
         let accounts = &mut *guard;
         let Some(own) = accounts.open.get_mut(&self.id) else { return false };
         let size = own.bytes + bytes;
-        // Only growth by over an eighth, or over 16 KiB, counts as progress. Otherwise a client
-        // could keep a large upload from being cancelled by sending single bytes.
+        // Record progress once the body has grown by more than 12.5% or 16 KiB, whichever is less.
+        // If every byte counted, a client could avoid cancellation by trickling single bytes.
         if let Some((last_step, before)) = own.progress
             && size > before + (before / 8).min(TINY_BODY)
         {
@@ -132,8 +132,8 @@ impl Reservation {
             (own.previous_step, own.progress) = (last_step, Some((accounts.logical_time, size)));
         }
         let since = if own.progress.is_some() { own.previous_step } else { u64::MAX };
-        // A new upload's speed is not known yet, so it cannot be ranked fairly. Let it push the
-        // total an eighth over the memory limit before cancelling other uploads for it.
+        // While an upload is still small, it is too early to tell whether others are slower. Allow
+        // it to exceed the shared memory limit by 12.5% before any of them is cancelled.
         let slack = if is_needed && size <= SMALL_BODY { self.max / 8 } else { 0 };
         let missing = (accounts.used + bytes).saturating_sub(self.max.saturating_add(slack));
         let mut evicted = Vec::new();

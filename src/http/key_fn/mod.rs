@@ -1,8 +1,8 @@
 //! Runs the key function of a layer, and reads the body, before the request is locked.
 //!
-//! This module never contacts the store, so unauthenticated requests, oversized key lists and slow
-//! uploads do not tie up a lock. As an exception, a body is streamed to the handler under the lock
-//! if it does not fit into memory and the key function does not need it.
+//! These steps come first so that unauthenticated requests, oversized key lists and slow uploads do
+//! not tie up a lock. There is one exception: a body that does not fit into memory is uploaded
+//! while the lock is held, provided that the key function does not need it.
 //!
 //! ```text
 //! keys           what a key function returns
@@ -134,9 +134,9 @@ impl<B> FromFn<B> {
         let keys = keys.ok_or(Rejection::TooManyKeys)??;
         let Some(keys) = keys.apply(&mut head.extensions, max_keys)? else { return Ok(None) };
         upload.read_ahead().await?;
-        // The request keeps one index for each entry of its key list while waiting for the locks.
-        // With many duplicate keys, the index list can need more memory than the body, so it counts
-        // towards `max_buffered`.
+        // Count a long `listed.order` towards `max_buffered`. This list has one index per returned
+        // key, including duplicates, so it can be larger than the body. The request keeps it in
+        // memory while waiting for the locks.
         if let Some(listed) = keys.listed.as_ref().filter(|listed| listed.order.len() > max_keys) {
             upload.reserve(size_of_val(&*listed.order))?;
         }

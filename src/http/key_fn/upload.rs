@@ -19,8 +19,8 @@ use crate::telemetry::{Event, LockMetrics};
 #[allow(unreachable_pub, missing_debug_implementations, reason = "it seals `KeyFn`, whose method names it")]
 pub struct Upload {
     body: RequestBody,
-    /// Whether the layer still has to read the body. `false` once reading has started, or if
-    /// `read_body_if` leaves the body to the handler; the key function then sees an empty body.
+    /// Whether the layer still has to read the body. Becomes `false` when reading starts. Always
+    /// `false` for a body that `read_body_if` excludes, which the key function sees as empty.
     is_pending: bool,
     limits: UploadLimits,
     reservation: Reservation,
@@ -83,8 +83,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Counts `bytes` towards `max_buffered`, for data other than the body that the request keeps
-    /// while it waits for its locks.
+    /// Reserves `bytes` of the `max_buffered` budget for data other than the body, such as the
+    /// index list for a request's keys.
     pub(super) fn reserve(&self, bytes: usize) -> Result<(), Rejection> {
         let is_reserved = self.reservation.grow(bytes, true) && self.reservation.finish();
         if is_reserved { Ok(()) } else { Err(self.overloaded()) }
@@ -119,11 +119,11 @@ impl Upload {
         Ok(Some(body))
     }
 
-    /// Reads `body` into memory up to the memory limit, and returns whether the whole body was
-    /// buffered. With `is_needed`, slower uploads are cancelled to make room.
+    /// Reads `body` into memory up to the memory limit, and returns whether all of it fit. If the
+    /// key function needs the body (`is_needed`), slower uploads are cancelled to make room.
     async fn buffer(&mut self, body: &mut LimitedBody, is_needed: bool) -> Result<bool, Rejection> {
-        // Copy the data out of each frame. Keeping even a short frame could keep one of the
-        // server's large read buffers alive, without that buffer counting towards the memory limit.
+        // Copy the data instead of keeping the frames. A small frame can be a slice of the server's
+        // large read buffer, and would keep that whole buffer allocated, outside our memory limit.
         let mut data = Vec::new();
         let is_whole = loop {
             let Some(frame) = self.reservation.cancellation.run_until_cancelled(body.frame()).await else {

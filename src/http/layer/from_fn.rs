@@ -80,8 +80,8 @@ impl LockLayer<FromFn<Body>> {
     }
 }
 
-/// Returns the body limit that axum's extractors apply to this request. If the layer has a
-/// `body_limit` (`of_layer`), first applies that limit to the extractors too.
+/// Returns the body size limit for this request. `of_layer` is the layer's `body_limit`: if set, it
+/// also overrides the limit of axum's extractors. Otherwise axum's limit is used.
 fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<SizeLimit> {
     // axum has no getter for its body limit, so apply the limit to an empty body of unknown length,
     // and read the limit from the size hint of the result.

@@ -14,9 +14,9 @@ impl<B> LockLayer<FromFn<B>> {
     /// The maximum number of distinct keys per request. A request with more keys gets 400. Default
     /// 100.
     ///
-    /// Two more limits apply before duplicates are removed, and also result in 400. The list may
-    /// have at most 10,000 entries. If it has more than `keys` long entries (over 256 bytes each),
-    /// they may total at most 16 MiB.
+    /// Two more limits apply to the list before duplicates are removed. A request gets 400 if the
+    /// list has over 10,000 entries. It also gets 400 if the long entries (over 256 bytes each)
+    /// both number more than `keys` and total more than 16 MiB.
     ///
     /// # Panics
     ///
@@ -50,10 +50,12 @@ impl<B> LockLayer<FromFn<B>> {
     /// across this layer and its clones. Default 64 MiB, or twice the
     /// [`body_limit`](Self::body_limit) if that is more.
     ///
-    /// When the limit is reached, a body that the key function does not need is streamed to the
-    /// handler under the lock. If the key function does need the body, the slowest upload is
-    /// rejected with 503. Bodies of up to 64 KiB are still accepted, and a body larger than the
-    /// entire limit gets 413.
+    /// When memory is full, the outcome depends on whether the key function needs the body. If it
+    /// does, the slowest upload is rejected with 503 to make room. If it does not, the body is
+    /// streamed to the handler while the lock is held.
+    ///
+    /// Bodies of up to 64 KiB are accepted even when memory is full. If the key function needs a
+    /// body that is larger than the entire limit, the client gets 413.
     ///
     /// The limit is approximate and excludes the server's own buffers, so also limit the number of
     /// connections. With 1,000 waiting requests, `examples/orders` peaks at an extra 30 MiB with 1

@@ -62,8 +62,11 @@ impl<K: Clone> LockLayer<K> {
     /// Makes the lock a semaphore: up to `limit` requests with the same key run concurrently across
     /// all instances, as with [`LockKey::at_most`](crate::LockKey::at_most). Additional requests
     /// wait up to `max_wait` and then get 429. Each request holds its permit until its response
-    /// body ends. Locking the same key without a limit takes only one permit; for exclusive access,
-    /// follow the [exclusive import recipe](crate::guide::layers#exclusive-imports).
+    /// body ends.
+    ///
+    /// Code that locks the same key without `at_most` does not get exclusive access: it takes just
+    /// one of the permits. To exclude all other holders, follow the
+    /// [exclusive import recipe](crate::guide::layers#exclusive-imports).
     ///
     /// The [guide](crate::guide::layers#semaphores) has an example. For per-tenant limits, call
     /// `LockKey::at_most` in the extractor instead.
@@ -105,11 +108,12 @@ impl<K: Clone> LockLayer<K> {
     /// # }
     /// ```
     ///
-    /// The callback also handles any [`Rejection`] returned by the [`HeldLock`](crate::HeldLock)
-    /// extractor, by the handler, or by an inner lock layer that uses the default format. The
-    /// default `Retry-After` and `Cache-Control` headers are added unless your response sets them,
-    /// and the rejection is stored in the response extensions. gRPC clients receive your response
-    /// too. For non-gRPC requests, returning HTTP status 200 logs a warning.
+    /// The callback also formats a [`Rejection`] from further inside: from the handler, the
+    /// [`HeldLock`](crate::HeldLock) extractor, or an inner lock layer with no custom responses.
+    ///
+    /// The layer adds the default `Retry-After` and `Cache-Control` headers if your response lacks
+    /// them, and stores the rejection in the response extensions. gRPC clients receive your
+    /// response too. For non-gRPC requests, returning HTTP status 200 logs a warning.
     ///
     /// A key function's own errors and the rejections of its extractors are sent unchanged.
     /// [`on_rejection`](Self::on_rejection) is less flexible, but does not copy the head of each
@@ -176,8 +180,9 @@ impl<K: Clone> LockLayer<K> {
     /// Sets a function that reads the client's timeout from the request. The request waits no
     /// longer than that for its lock. Default: the `grpc-timeout` header.
     ///
-    /// With [`OnStoreError::Proceed`], a request whose client timeout is shorter than `max_wait`
-    /// runs without a lock only if the store has not answered for a second.
+    /// A short client timeout does not let a request bypass the lock during a brief store failure.
+    /// If the timeout is below `max_wait`, [`OnStoreError::Proceed`] applies only once the store
+    /// has been unresponsive for a second.
     #[must_use]
     pub fn client_timeout(
         self,

@@ -26,8 +26,8 @@ use crate::telemetry::RejectionStatus;
 /// response.
 ///
 /// A [`retry_after`](Self::retry_after) tells the client that no work was done and a retry is safe.
-/// A failed acquisition inside a handler also produces one, so handlers should acquire any
-/// additional locks before making changes.
+/// The client also gets this hint if a handler fails to acquire another lock and returns the error.
+/// Handlers should therefore acquire all their locks before changing any data.
 ///
 /// An axum handler can return a `Rejection` directly, or wrap it in a custom error type that
 /// delegates to its `into_response`. Every lock error converts into a `Rejection`:
@@ -42,13 +42,13 @@ use crate::telemetry::RejectionStatus;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Rejection {
-    /// Another request, job or program holds the lock: 409. A lock set by code that does not use
-    /// this crate can cause a longer `Retry-After` than necessary.
+    /// Another request, job or program holds the lock: 409. If the holder does not use this crate,
+    /// `Retry-After` may be longer than necessary.
     Contended {
-        /// How long to wait before retrying, in whole seconds. This is the lock's remaining TTL or
-        /// the typical hold time for this lock name, whichever is shorter. The typical hold time
-        /// defaults to one second until this process has measured it. For a lock retained by
-        /// `hold_at_least`, the remaining TTL is always used.
+        /// How long to wait before retrying, in whole seconds. The estimate is how long locks of
+        /// this name are typically held (one second until measured), capped at the lock's remaining
+        /// TTL. If the holder has finished and `hold_at_least` is keeping the lock, the estimate is
+        /// the remaining TTL.
         retry_after: Duration,
     },
     /// The lock is held, and too many requests are already waiting for it: 409.
@@ -71,9 +71,9 @@ pub enum Rejection {
     /// (see [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)), or buffered request bodies
     /// have reached [`max_buffered`](crate::LockLayer::max_buffered).
     Overloaded,
-    /// The client disconnected before a nested lock layer could call its service: 499. This
-    /// response is seen only by an outer handler that forwarded the request and kept running under
-    /// [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd).
+    /// The client disconnected before a nested lock layer could call its service: 499. No client
+    /// sees this response. It goes to the outer handler that called the nested layer, which is
+    /// still running because of [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd).
     Disconnected,
     /// The service is shutting down: 503.
     ShuttingDown,
@@ -122,7 +122,8 @@ impl Rejection {
         let retry_after = |holder: Option<&Holder>| {
             let remaining = holder.and_then(Holder::remaining);
             let bounds = match holder {
-                // The holder has finished and keeps the lock on purpose, until it expires.
+                // The holder's work is done, but the lock is kept until it expires (as with
+                // `hold_at_least`). Retrying before then is pointless.
                 Some(holder) if holder.is_finished() => [remaining, None, None],
                 _ => [remaining, typical_hold.or(Some(TYPICAL_HOLD)), Some(settings.ttl())],
             };
@@ -212,9 +213,8 @@ impl Rejection {
         matches!(self, Self::LockLost(_) | Self::Interrupted { .. })
     }
 
-    /// The text for `Display` and `grpc-message`. Unlike the JSON response, neither has a
-    /// `work_may_be_done` field, so the text of `Interrupted` must itself say that the work had
-    /// started.
+    /// The text for `Display` and `grpc-message`. For `Interrupted`, the text warns that the work
+    /// had started. The JSON response uses its `work_may_be_done` field for that warning instead.
     fn message(&self) -> &'static str {
         match self {
             Self::Interrupted { .. } => "The lock service failed after the work had started",
@@ -255,7 +255,8 @@ impl Rejection {
         }
     }
 
-    /// The last part of the problem's `type`, `urn:tower-redis-lock:…`.
+    /// A short identifier for this kind of rejection. The default JSON response has it at the end
+    /// of its `type` field: `urn:tower-redis-lock:…`.
     pub fn slug(&self) -> &'static str {
         self.answer().slug
     }

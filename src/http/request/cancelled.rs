@@ -12,8 +12,10 @@ use super::locks::RequestLocks;
 use crate::lock::is_being_stopped;
 
 thread_local! {
-    /// Set by an inner lock layer, so that outer layers do not count the same handler as cancelled.
-    /// A thread-local works because all layers of a request are dropped in one call. A request
+    /// Whether an inner lock layer has already dealt with the handler being dropped. Outer layers
+    /// check this flag, so that one cancellation is not counted twice.
+    ///
+    /// Nested layers are dropped together on one thread, so a thread-local is enough. A request
     /// extension would cost every request an allocation.
     static IS_SETTLED: Cell<bool> = const { Cell::new(false) };
 }
@@ -72,7 +74,8 @@ impl<F> Drop for Cancellable<'_, F> {
         let was_settled = IS_SETTLED.replace(false);
         drop(handler);
         let is_settled = IS_SETTLED.replace(was_settled || self.locks.is_nested);
-        // A handler that is stopped because its lock was lost has a metric of its own.
+        // Skip the count if an inner layer has dealt with this handler, or if the cause is a lost
+        // lock. A separate metric counts handlers stopped by a lost lock.
         if is_settled || is_being_stopped() {
             return;
         }

@@ -31,8 +31,8 @@ impl Client {
 /// Awaits `work`, a step before the handler starts, and fails if the [`Client`] in `extensions`
 /// disconnects. If `extensions` is `None`, disconnects are ignored.
 ///
-/// No waker is registered for the disconnect: on a disconnect, the outer layer moves its handler to
-/// a new task, which polls this future again anyway.
+/// This future needs no waker for the disconnect. When the client disconnects, the outer `RunToEnd`
+/// layer moves the request to a new task, and that task's first poll reaches this future.
 pub(crate) fn while_connected<F: Future + Unpin>(
     extensions: Option<&Extensions>,
     mut work: F,

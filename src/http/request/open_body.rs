@@ -45,8 +45,8 @@ const SMALL_HTTP1_BODY: u64 = 32 * 1024;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyAccess {
     ReadAheadOrDiscard,
-    /// The body may only be discarded: a layer with a key function deliberately left it for the
-    /// handler to read.
+    /// The layer may discard the body of a rejected request, but must not buffer it. Used when a
+    /// layer with a key function has chosen to stream the body to the handler.
     Discard,
     /// The body needs no handling: a layer with a key function has already buffered all of it.
     None,
@@ -86,9 +86,9 @@ impl<'a> OpenBody<'a> {
 
     fn take(&mut self) -> BoxBody {
         match self {
-            // Strip one `axum::Error` wrapper, because `put` adds another. axum's extractors look
-            // through only two wrappers, so with a third they would miss an outer layer's size
-            // limit error and return 400 instead of 413.
+            // Unwrap the `axum::Error`, because `put` wraps errors in a new one. The nesting must
+            // not grow: axum's extractors search only two levels deep for a "body too large" error,
+            // and return 400 instead of 413 if they miss it.
             #[cfg(feature = "axum")]
             Self::Axum(body) => take(*body).map_err(::axum::Error::into_inner).boxed_unsync(),
             Self::Own(body) => take(*body).boxed_unsync(),

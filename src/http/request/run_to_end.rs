@@ -39,8 +39,8 @@ pub(crate) struct RunToEnd<'a, F: Future + Send + 'static> {
 }
 
 impl<'a, F: Future + Send + 'static> RunToEnd<'a, F> {
-    /// Calls the inner service. `own` contains this layer's locks, or is `None` if the store is
-    /// down.
+    /// Calls the inner service. `own` contains this layer's locks. It is `None` if the request is
+    /// running unlocked during a store outage.
     pub(crate) fn call<S, B>(
         inner: &mut S,
         mut head: Parts,
@@ -85,15 +85,15 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
             if held.lost_reason().is_some() && stops_on_loss(held) {
                 return held.hold().handler_aborted();
             }
-            // Keep a guard even for a lock that counts as lost. Our token may still be in the
-            // store, keeping other handlers out, and the guard prevents its removal while this
-            // handler runs.
+            // Take a guard, so that the lock is not released until the handler finishes. Do this
+            // even if the lock was reported lost: our owner token may still be in the store, where
+            // it keeps other handlers out.
             shares.extend(held.hold().share());
         }
         self.client.disconnected();
-        // Graceful shutdown waits for held locks, which is enough if the handler stops on losing
-        // its lock. Other handlers can keep running without any lock, so register them with the
-        // shutdown task tracker.
+        // Make graceful shutdown wait for this handler. Shutdown already waits for held locks, and
+        // with `OnLost::Abort` a handler cannot outlive its lock. Without such a lock, the handler
+        // has to be registered with the shutdown task tracker.
         let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
         let share = RequestLocks { locks: shares, is_own: false, is_nested: false };

@@ -25,8 +25,8 @@ const MAX_BYTES: usize = 64 * 1024 * 1024;
 /// Each frame counts as at least this many bytes towards `MAX_BYTES`, which bounds the CPU time
 /// spent on tiny frames.
 const MIN_FRAME: usize = 256;
-/// The maximum time spent discarding one body. This can be short, because a proxy stops uploading
-/// as soon as it has read the response.
+/// The maximum time spent discarding one body. Discarding only has to last until a reverse proxy
+/// has read our response, because the proxy then stops uploading.
 const MAX_TIME: Duration = Duration::from_secs(2);
 /// A shorter [`MAX_TIME`] for shutdown, when open connections delay the server's exit. Must not be
 /// zero, or a proxy would see a connection reset and return 502 instead of our 503.

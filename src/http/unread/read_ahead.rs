@@ -25,10 +25,12 @@ pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
 /// The memory overhead of each buffered frame: its entry in the queue, and the allocator's header.
 const FRAME_OVERHEAD: usize = 96;
 
-/// Estimates the size of the server's own buffers for a body arriving in frames of `frame` bytes.
-/// hyper doubles its buffer whenever a read fills it (from 8 KiB to about 400 KiB), and reads one
-/// frame ahead. Ignoring these buffers would let concurrent uploads use several times
-/// [`MAX_MEMORY`].
+/// Estimates how much memory hyper itself uses for a body that arrives in frames of `frame` bytes.
+/// The estimate counts towards [`MAX_MEMORY`], which uploads could otherwise exceed several times
+/// over.
+///
+/// hyper's usage grows with the frame size: it doubles its buffer whenever a read fills it (from
+/// 8 KiB to about 400 KiB), and reads one frame ahead.
 fn server_buffers(frame: usize) -> usize {
     frame.clamp(8 * 1024, 256 * 1024) * 4
 }
@@ -36,8 +38,8 @@ fn server_buffers(frame: usize) -> usize {
 /// The memory for buffered bodies, shared by a layer and its clones. Each semaphore permit is one
 /// byte.
 ///
-/// HTTP/1 has a separate budget, so that its uploads cannot starve HTTP/2, where an unread body
-/// blocks other requests.
+/// HTTP/1 and HTTP/2 have separate budgets, so that HTTP/1 uploads cannot use up all the memory.
+/// HTTP/2 needs buffering more, because an unread body blocks other requests on its connection.
 #[derive(Clone)]
 pub(crate) struct Budget {
     http1: Arc<Semaphore>,
@@ -60,8 +62,8 @@ type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 
 /// A body that returns the same frames, errors and size hints as the one that it wraps.
 pub(crate) struct ReadAhead {
-    /// Copies of the data frames. Keeping even a short original frame could keep one of the
-    /// server's large read buffers alive, without that buffer counting towards the memory budget.
+    /// The buffered data, copied out of the frames. A small frame can be a slice of the server's
+    /// large read buffer, and would keep that whole buffer allocated, outside our memory budget.
     copies: VecDeque<Bytes>,
     /// The frame that ended the buffering: trailers, an error, or data for which there was no
     /// memory.
@@ -72,8 +74,9 @@ pub(crate) struct ReadAhead {
     /// The task that [`finish_read`](Self::finish_read) spawned. It returns the next frame and the
     /// rest of the body.
     last_read: Option<AbortOnDropHandle<(NextFrame, BoxBody)>>,
-    /// The size hint of the original body, minus what the handler has read. An inexact hint must
-    /// stay inexact, or a handler that forwards the body over HTTP/1 would lose the trailers.
+    /// The size hint of the original body, minus what the handler has read. Do not make it exact
+    /// after buffering: a handler that forwards the body over HTTP/1 would then send it without
+    /// chunked encoding, and lose the trailers.
     size: SizeHint,
     memory: Option<OwnedSemaphorePermit>,
 }
@@ -95,9 +98,9 @@ impl ReadAhead {
     /// exhausted. Cancel safe: the caller drops this future when it stops waiting for the lock, and
     /// no frame is lost.
     ///
-    /// Pauses happen only between frames, never during a pending read. A pending read starts the
-    /// timer of any outer `RequestBodyTimeoutLayer`, so our pause would count towards the client's
-    /// timeout.
+    /// This method waits for memory only between frames. An outer `RequestBodyTimeoutLayer` times
+    /// each frame from its first poll, so waiting in the middle of a read could time out a client
+    /// that is not slow.
     pub(crate) async fn read(&mut self, budget: &Arc<Semaphore>) {
         let (mut buffered, mut longest_frame) = (0, 0);
         self.reserve(server_buffers(longest_frame), budget).await;
@@ -126,9 +129,11 @@ impl ReadAhead {
         }
     }
 
-    /// Spawns a task to receive the frame that `read` was waiting for. The timer of an outer
-    /// `RequestBodyTimeoutLayer` would otherwise keep running after the frame has arrived, and a
-    /// handler that reads its body late would get a timeout.
+    /// Completes an interrupted `read` by receiving the pending frame in a background task.
+    ///
+    /// An outer `RequestBodyTimeoutLayer` started a timer when `read` polled for that frame, and
+    /// only receiving the frame stops the timer. Without this task, a handler that reads its body
+    /// late would get a timeout even though the client sent the frame in time.
     pub(crate) fn finish_read(&mut self) {
         if self.is_reading
             && let Ok(runtime) = Handle::try_current()
