@@ -86,8 +86,8 @@ impl Locker {
         let candidate = self.candidate();
         let signalled = &self.context.engine.shutdown.signalled;
         loop {
-            // Yield once, because callers invoke this method in a loop. Returning without ever
-            // yielding would make that loop block its thread.
+            // Yield to the runtime first. During shutdown this method has nothing to wait for, so
+            // an application that calls it in a loop would otherwise block its thread.
             yield_now().await;
             let guard = signalled.run_until_cancelled(candidate.stand_by(key)).await?;
             // The shutdown signal may have arrived just as the lock was acquired. In that case, do
@@ -131,8 +131,8 @@ impl Locker {
     }
 
     fn lock_of_leader(&self, key: &LockKey) -> Option<HeldLock> {
-        // Clone the list to end the borrow before checking the locks. A check that finds a lock
-        // lost can run application code, which must not happen while the list is borrowed.
+        // Clone the list, so that its read lock is released before the search. The search can
+        // discover that a leader's lock was lost, and reporting the loss can run application code.
         let leaders = self.context.engine.leaders.borrow().clone();
         leaders.iter().filter_map(Weak::upgrade).map(HeldLock::new).find(|held| self.holds(held, key))
     }

@@ -2,8 +2,8 @@
 //! The glossary is in `lock/mod.rs`.
 //!
 //! These features use ordinary locks, so renewal, loss and cleanup work as they do for requests.
-//! Only waiting is different. The work needs to run on just one instance, so the other instances do
-//! not queue for a turn:
+//! Only waiting is different. Every request needs the lock eventually, so requests queue for it. A
+//! job has to run on just one instance, so the other instances normally do not queue:
 //!
 //! | | if the lock is held |
 //! |---|---|

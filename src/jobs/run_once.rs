@@ -42,8 +42,8 @@ impl Locker {
     ///
     /// If `work` returns an error, panics or is dropped, the lock is released immediately. If the
     /// process is killed, the lock expires after its TTL. In all these cases, the next call on any
-    /// instance runs the job again. When `work` returns an error, the failure is logged but the
-    /// error message is not.
+    /// instance runs the job again. If `work` returns an error, the log says only that the job
+    /// failed, so log the error yourself.
     ///
     /// After a success, the lock stays held for `at_least`, measured from when it was acquired. See
     /// [`HeldLock::hold_at_least`]. An error nested inside `Ok`, such as the `Ok(Err(_))` from
@@ -59,9 +59,9 @@ impl Locker {
     /// period, the lock could still be held when the next run is due, and that run would be
     /// skipped.
     ///
-    /// If the instances start the job at different times, make the scheduled time a part of the
-    /// key, such as `["invoices", "2026-12"]`, and set `at_least` to more than the period. Runs
-    /// with different keys can overlap.
+    /// If the instances start the job at different times, use a separate key for each period. For
+    /// example, a monthly job can lock `["invoices", "2026-12"]` with an `at_least` of more than a
+    /// month. Runs for different months can then overlap, because their keys differ.
     ///
     /// The job can run again if Redis loses its data, or if this instance cannot reach Redis
     /// between the end of the work and the lock's expiry. If duplicate runs are costly, record each

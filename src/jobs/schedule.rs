@@ -18,8 +18,8 @@ const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
 /// even on-time runs would count as missed.
 const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
 pub(super) const DEFAULT_MAX_TRIES: u32 = 10;
-/// The maximum number of ticks that one search iterates over. After a long pause, a schedule with a
-/// short period can have billions of past ticks.
+/// Limits loops that step through a schedule's ticks (due times). If a frequent job has not run for
+/// a long time, there can be billions of ticks to step through.
 const MAX_STEPS: usize = 10_000;
 
 type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
@@ -92,8 +92,8 @@ impl Schedule {
             return Err(ConfigError::new("period", "must be 1 ms to 366 days"));
         }
         let schedule = Self::from_fn(move |time| {
-            // The time can be before 1970 if a test's clock starts at the epoch and the schedule's
-            // offset is subtracted from it.
+            // For any time before 1970, the next tick is the Unix epoch. Such times occur in tests
+            // whose clock starts at the epoch, because `after` subtracts the offset first.
             if let Some(epoch) = from_1970(Duration::ZERO).filter(|epoch| time < *epoch) {
                 return Some(epoch);
             }
@@ -133,13 +133,14 @@ impl Schedule {
 
     /// Sets how long after its tick a run may still start or be retried. Default: one hour.
     ///
-    /// This *window* never extends past the next tick. Values below 0.1 s are raised to 0.1 s. Even
-    /// if the window is shorter than a second, a run delayed by a slow store may start up to 1 s
-    /// late.
+    /// The time in which a run may start is called the *window*. The window closes early if the
+    /// next tick comes first. Values below 0.1 s are raised to 0.1 s. If the store is slow, a run
+    /// may start up to 1 s after its tick, even with a shorter window.
     ///
-    /// A run's lock TTL is capped at half of the window, to leave time for a retry if the process
-    /// is killed. A window under a minute therefore shortens the default TTL, so a long run loses
-    /// its lock sooner during a store outage.
+    /// A short window also shortens the TTL of the job's locks, to half of the window. For example,
+    /// a 20 s window gives a TTL of at most 10 s. If the process is killed, its locks then expire
+    /// in time for a retry. The drawback is that a long run loses its lock sooner during a store
+    /// outage. The default TTL is affected only by windows under a minute.
     ///
     /// A killed run is retried only if its locks expire within the window. The job never reduces
     /// the TTL below 3 s, so a window of a few seconds often leaves no time for a retry.
@@ -154,9 +155,10 @@ impl Schedule {
     /// partial run must not be repeated, such as one that has sent half of its emails. Zero is
     /// logged as an error and treated as 1.
     ///
-    /// Clock skew can cause a limit above 1 to be exceeded, because the store keeps the try count
-    /// for only one tick. If an instance whose clock is ahead starts the next tick, the current
-    /// tick's count is lost, and the other instances assume that it was 1.
+    /// With clock skew, a tick can be tried more often than this, unless the limit is 1. The store
+    /// counts tries only for the newest tick. When an instance with a fast clock starts the next
+    /// tick early, it overwrites the count. The other instances then assume that the current tick
+    /// was tried only once.
     ///
     /// After a failure, the job pauses for a tenth of the [window](Self::start_within). If
     /// `max_tries` is above 10, the pause is shortened to make room for the additional tries.
@@ -199,8 +201,8 @@ impl Schedule {
         Self { not_before: Some(time), ..self }
     }
 
-    /// Returns the cutoff for late starts: at `now`, only ticks after the returned time can still
-    /// run.
+    /// Returns `now` minus `start_within`. A run that was due at or before that time is too late to
+    /// start.
     pub(super) fn earliest(&self, now: WallTime) -> WallTime {
         now.checked_sub(self.start_within).unwrap_or(now)
     }
@@ -243,12 +245,13 @@ impl Schedule {
         ))
     }
 
-    /// Returns the tick to run next, ignoring ticks up to and including `handled`. This is the most
-    /// recent due tick if it is less than `start_within` old, and otherwise the first future tick.
+    /// Returns the next tick (due time) to run. If ticks became due within the last `start_within`,
+    /// returns the newest of them. Otherwise returns the first future tick. Only ticks later than
+    /// `handled` are considered.
     pub(super) fn current(&self, handled: WallTime, now: WallTime) -> Result<Tick, NoTick> {
         let earliest = handled.max(self.earliest(now));
-        // Search backwards in growing steps, because the start window can contain millions of
-        // ticks.
+        // Find a recent tick by looking back 1 ms from `now`, then 2 ms, 4 ms and so on. Stepping
+        // forward from `earliest` instead could visit millions of ticks.
         let mut span = MILLISECOND;
         let mut due = loop {
             let from = now.checked_sub(span).unwrap_or(earliest).max(earliest);
@@ -265,7 +268,7 @@ impl Schedule {
         Ok(self.tick(due))
     }
 
-    /// The first tick at or after `time`, even if its window has closed.
+    /// Returns the first tick (due time) at or after `time`, even if it is too late to run it.
     pub(super) fn first_from(&self, time: WallTime) -> Option<Tick> {
         self.after(just_before(time)).ok().map(|due| self.tick(due))
     }

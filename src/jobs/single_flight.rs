@@ -164,9 +164,9 @@ impl Locker {
             // The future for a cache miss is boxed, so that it does not enlarge the future of every
             // call. Most calls find the value in the cache.
             None => match Box::pin(self.after_miss(key, &mut look_up, fill)).await {
-                // The value may have been cached despite the error (a store failure, for example),
-                // so check once more. Skip this if the lock was merely busy, because in that case
-                // the cache has only just been checked.
+                // Another caller may have cached the value even though locking failed, so check the
+                // cache once more. If the error only says that the lock is busy, skip the check:
+                // the cache was read just before that error.
                 Err(error) if !error.is_busy() => look_up().await.ok().flatten().map(Ok).ok_or(error),
                 result => result,
             },
@@ -217,8 +217,9 @@ impl Locker {
             match self.wait_until(give_up, caller.wait(engine, has_waited)).await? {
                 Some(Woken::Filled(announced)) => filled = announced,
                 Some(woken) => {
-                    // A caller that was woken by a store outage has no permit. Let it try the lock
-                    // anyway: the attempt fails immediately with the store's error.
+                    // Normally only one caller per process tries the lock: the one with the permit.
+                    // A store outage wakes the others too. They try without a permit, so that each
+                    // of them fails immediately with the store's error.
                     let permit = if let Woken::Permit(permit) = woken { Some(permit) } else { None };
                     let options = self.context.skipping(give_up.since(engine.clock.now()));
                     match self.run_acquisition(key, options).await {
@@ -228,9 +229,9 @@ impl Locker {
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
                     match self.wait_until(until, until_vacant(&self.context, key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
-                        // This caller's turn to watch the lock has ended, but `max_wait` has not
-                        // elapsed. The lock holder is still computing the value, so go back to
-                        // waiting without checking the cache.
+                        // Callers in this process take turns waiting for the lock's release, and
+                        // this caller's turn ran out before `max_wait` did. The lock is still held,
+                        // so skip the cache lookup and keep waiting.
                         None if until < give_up => continue,
                         None => {}
                     }

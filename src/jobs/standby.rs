@@ -1,9 +1,11 @@
 //! A standby: a leader candidate or scheduled job that waits for another process to release a lock.
 //!
-//! A failover can lose a lock while its holder is still working. The store normally suspects a
-//! failover when a connection closes, and applies a *start delay* to new holders so that the old
-//! holder has time to stop. However, it ignores idle connections that close, and a standby sends so
-//! few commands that its connection counts as idle.
+//! A Redis failover can lose a lock while its holder is still working. When a connection closes,
+//! the store therefore suspects a failover, and makes new holders wait until the old holder has had
+//! time to stop. This wait is the *start delay*.
+//!
+//! The store does not suspect a failover when an idle connection closes. A standby sends so few
+//! commands that its connection counts as idle, so a failover could go unnoticed.
 //!
 //! To close this gap, **a standby always waits out the start delay if it acquired the lock on a new
 //! connection,** meaning one first used after the standby began waiting. Other callers are not
@@ -30,7 +32,8 @@ impl Standby {
         Self { locker: locker.clone(), key: key.clone(), found_held_at: OnceLock::new() }
     }
 
-    /// Acquires the lock, then waits out the start delay if a failover may have happened.
+    /// Acquires the lock. If Redis may have failed over, waits before returning, so that a previous
+    /// holder has time to stop.
     pub(super) async fn acquire(&self, mut options: AcquireOptions) -> Result<LockGuard, AcquireError> {
         let context = &self.locker.context;
         loop {

@@ -19,22 +19,23 @@ use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
 use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
 
-/// The status returned when it is too late to start the run. The zero-length pause makes the job
-/// re-read its stored record immediately. The tick then counts as missed, unless the record shows
-/// that another instance ran it.
+/// The status of a job that has passed the deadline for starting its run. Pausing for zero time
+/// makes the job check the store once more, in case another instance did the run, before it reports
+/// the run as missed.
 const TOO_LATE: Status = Status::Paused(Duration::ZERO);
-/// How often a job re-reads its record while waiting for a `max_concurrent` permit. An instance
-/// remembers the successful runs that it reads about, so it will not repeat them even if Redis
-/// later loses its data. The interval grows with the number of jobs, to cap the total at 200 reads
-/// per second.
+/// How often a job that is waiting for a `max_concurrent` permit checks whether another instance
+/// has done the run. Finding out early matters: if Redis lost its data before the check, this
+/// instance would repeat the run.
+///
+/// With more than 2,000 jobs, a longer interval keeps the total at 200 checks per second.
 const READ_AT_LIMIT_EVERY: Duration = Duration::from_secs(10);
 const READ_INTERVAL_PER_JOB: Duration = Duration::from_millis(5);
 
 pub(super) struct Admitted {
     pub(super) key: LockGuard,
     pub(super) run_permit: Permit,
-    /// The permit to send store commands. `None` if the job acquired its key by queueing alongside
-    /// requests, because that path does not take a permit.
+    /// A permit from the limiter that caps how many jobs send store commands concurrently. `None`
+    /// if the job waited in the lock's request queue, which bypasses that limiter.
     pub(super) store_permit: Option<Permit>,
 }
 
@@ -103,9 +104,10 @@ impl Job {
         if let Some(run_permit) = self.group.runs.try_acquire(self.run_limit()) {
             return Continue(Admitted { key, run_permit, store_permit: None });
         }
-        // No `max_concurrent` permit is free. Release the key while waiting for one, so that
-        // requests are not blocked. Then queue for the key again, keeping the permit for up to
-        // `READ_EVERY`. A job that always gave up one to wait for the other might never get both.
+        // The job has its lock, but no `max_concurrent` permit is free. Release the lock, so that
+        // requests can use it while the job waits for a permit. The job then keeps the permit while
+        // it waits up to `READ_EVERY` for the lock. If it gave up the permit too, it might never
+        // hold both at once.
         drop(key);
         let run_permit = self.run_permit(followed).await?;
         let key = self.queue_for_key(followed, READ_EVERY).await?;
@@ -123,9 +125,9 @@ impl Job {
         // Ignore `max_waiters`, because requests may have filled the queue already. The job adds
         // only one extra waiter.
         let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
-        // The `queueing` semaphore lets only a few jobs queue for their keys at a time. Check it
-        // periodically, and stop waiting if it has no permits left. Otherwise a few jobs stuck on
-        // long-held keys could prevent all the others from queueing.
+        // Only a few jobs may wait in lock queues at a time, and each holds a `queueing` permit. If
+        // all permits are in use at a periodic check, leave the queue to make room for another job.
+        // Otherwise a few long waits could keep all other jobs from queueing.
         let queueing = Arc::clone(&self.group.queueing);
         let turn_ends = async {
             sleep(READ_EVERY).await;

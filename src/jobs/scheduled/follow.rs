@@ -27,9 +27,9 @@ use crate::lock::{Locker, Permit, Priority};
 use crate::store::StoreError;
 use crate::telemetry::{Details, Event};
 
-/// The lower bound when a job shortens its lock TTL to fit a short start window. Any lower, and a
-/// brief Redis stall would make runs lose their locks. A third of this TTL is long enough for two
-/// renewal attempts to hit the default `command_timeout`.
+/// A job may shorten its lock TTL so that a crashed run can be retried sooner, but not below this
+/// value. With a lower TTL, a brief Redis stall would make runs lose their locks. With 3 s, two
+/// renewal attempts fit in a third of the TTL, even if both take the default `command_timeout`.
 const SHORTEST_TTL: Duration = Duration::from_secs(3);
 const AT_LIMIT: &str = "the job waited for max_concurrent until start_within had passed: raise one of them";
 
@@ -72,9 +72,10 @@ impl Job {
                 self.time_left(&tick).map(|_| Status::Paused(followed.retries.pause))
             });
             let Some(next) = next else { return };
-            // Drop to routine priority once the outcome of the first attempt is known. Otherwise
-            // jobs that are merely polling would keep overtaking jobs that have yet to make an
-            // attempt.
+            // A job's store commands have priority only until it knows how its first attempt to run
+            // turned out. The two transitions below are part of that attempt. After any other,
+            // lower the priority, so that this job's polling does not delay the first attempts of
+            // other jobs.
             if !matches!(
                 (status, next),
                 (Status::Unread, Status::Open) | (Status::Open, Status::HolderUnknown)
@@ -134,8 +135,8 @@ impl Job {
             return timeout(limit.min(time_left), vacant).await.is_ok();
         }
         followed.standby.found_held();
-        // Limit the sleep so that, if the run fails on another instance, this instance still has
-        // time to retry it.
+        // Too many jobs are already watching their locks for a release, so this job polls instead.
+        // Wake up early enough to retry the run if it fails on another instance.
         sleep(limit.min(followed.retries.pause.max(followed.retry_after)).min(time_left)).await;
         false
     }
@@ -147,13 +148,13 @@ impl Job {
             _ => self.group.store_permit(followed.priority).await,
         };
         match Box::pin(self.read_status(followed, permit)).await {
-            // The key was locked, but not by a scheduled run, so assume that requests are using it.
-            // Queue for the key even if it is free now, because another request could get there
-            // first.
+            // The job found its key locked, yet the store shows no scheduled run, so the holder was
+            // probably a request. Join the lock's wait queue next. Without queueing, the job could
+            // keep losing the race to new requests.
             Ok(Status::Open) if status == Status::HolderUnknown => Status::HeldByNonJob,
-            // The job's key is free, but the run still appears active: its process was killed, and
-            // its per-tick lock (the mark) expires slightly after the key. Pause, or the job would
-            // spin until then.
+            // A run holds two locks: the job's key and a per-tick lock. If its process is killed,
+            // the key expires slightly earlier, so the key is free while the run still looks
+            // active. Sleep, to avoid a busy loop until the second lock expires.
             Ok(next @ (Status::ThisTickRunning | Status::OtherTickRunning)) if is_vacant => {
                 sleep(
                     followed.retries.poll_interval().min(self.time_left(&followed.tick).unwrap_or_default()),
@@ -185,8 +186,8 @@ impl Job {
         if !matches!(status, Status::Open | Status::Paused(_)) {
             return Ok(status);
         }
-        // Also check the per-tick lock (the mark). Instances still running version 0.1.3 of this
-        // crate take that lock, but do not write the job's record.
+        // The job's record shows no run in progress, but version 0.1.3 of this crate does not write
+        // records. To detect a run by such an instance, check the per-tick lock (the mark).
         Ok(match self.record.mark(unix_millis(due)).await? {
             MarkState::Free => status,
             MarkState::Held => Status::ThisTickRunning,
@@ -217,15 +218,15 @@ impl Job {
         Some(tick.time_left(self.ticker.now())).filter(|left| !left.is_zero())
     }
 
-    /// Returns a copy of the locker whose TTL is half of the tick's start window, so that the locks
-    /// of a killed instance expire in time for another try. The TTL is at least `SHORTEST_TTL` and
-    /// three `command_timeout`s, but never longer than the locker's own.
+    /// Returns a copy of the locker with a TTL short enough that a crashed run can be retried. For
+    /// example, if the run must start within 20 s, the TTL is capped at half of that, 10 s. The cap
+    /// is never below `SHORTEST_TTL` or three times `command_timeout`.
     fn locker_for(&self, tick: &Tick) -> Locker {
         let settings = self.locker.settings();
         let shortest = SHORTEST_TTL.max(settings.command_timeout() * 3);
-        // If the start window is too short for even the minimum TTL, a killed run cannot be retried
-        // in time. Base the TTL on the period instead, so that stale locks do not block later
-        // ticks.
+        // If even the shortest TTL lasts past the deadline for starting this run, a retry after a
+        // crash is impossible. In that case, use the time between runs instead, so that a crashed
+        // run's locks do not block later runs too.
         let span = if tick.window > shortest { tick.window } else { tick.period.unwrap_or(Duration::MAX) };
         let ttl = (span / 2).max(shortest);
         if ttl >= settings.ttl() {

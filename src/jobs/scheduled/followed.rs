@@ -10,7 +10,7 @@ use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, ProvisionalLocks};
 /// The tick (due time) that this instance is trying to run, or whose result it is waiting for.
 pub(super) struct Followed {
     pub(super) tick: Tick,
-    /// The job's locker, with the TTL for this tick.
+    /// The job's locker. Its TTL may be shortened, so that a crashed run can be retried in time.
     pub(super) locker: Locker,
     pub(super) standby: Standby,
     pub(super) retries: RetryPolicy,
@@ -35,7 +35,7 @@ pub(super) enum Status {
     HeldByNonJob,
     /// Another instance is running the job for this tick.
     ThisTickRunning,
-    /// The job is running for a different tick.
+    /// A run of this job that was due at a different time is in progress.
     OtherTickRunning,
     /// The job reads its status again after this delay.
     Paused(Duration),

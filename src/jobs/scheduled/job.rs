@@ -27,16 +27,17 @@ const ABORT_GRACE: Duration = Duration::from_millis(50);
 
 pub(super) struct Job {
     pub(super) locker: Locker,
-    /// The key that each run holds, without the prefix and without an `at_most` limit.
+    /// The key that each run locks. The locker's prefix and any semaphore limit (`at_most`) are
+    /// removed.
     pub(super) key: LockKey,
     pub(super) metrics: JobMetrics,
     pub(super) ticker: Ticker,
     pub(super) record: Reconciler,
     /// Cancelled at shutdown, after which no new run may start.
     pub(super) signalled: CancellationToken,
-    /// Whether the last run on this instance failed. If so, the instance starts the next tick
-    /// slightly late to let another instance go first. With `max_tries(1)`, a broken instance could
-    /// otherwise take and fail every tick.
+    /// Whether the job's last run on this instance failed. If so, this instance delays the next run
+    /// slightly, so that a healthy instance can get the lock first. With `max_tries(1)`, a broken
+    /// instance that always won the lock would make every run fail.
     pub(super) has_failed: bool,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
@@ -46,7 +47,8 @@ pub(super) struct Job {
 impl Job {
     pub(super) fn new(locker: Locker, key: &LockKey, schedule: Schedule) -> Self {
         let engine = &locker.context.engine;
-        // `without_prefix` also removes an `at_most` limit, which would allow runs to overlap.
+        // Runs must not overlap, so the key must not be a semaphore. `without_prefix` removes any
+        // `at_most` limit along with the prefix.
         let key = locker.context.prefixed(key).without_prefix();
         let signalled = engine.shutdown.signalled.clone();
         let metrics = JobMetrics::new(
@@ -78,7 +80,8 @@ impl Job {
         let mut is_first = true;
         while let Some(next) = signalled.run_until_cancelled(self.ticker.next()).await {
             let Some(next @ (NextTick::Due(tick) | NextTick::Ahead(tick))) = next else {
-                // The last tick may still be running on another instance.
+                // The schedule has ended. Wait for the result of the final run, which may still be
+                // in progress on another instance.
                 signalled.run_until_cancelled(Box::pin(catch_up(&mut self.record, &self.group, None))).await;
                 return self.metrics.write(Event::ScheduleEnded, Details::default());
             };

@@ -13,8 +13,8 @@
 //! succeeded,** so changing the schedule does not repeat past runs.
 //!
 //! Every instance tracks a tick until it knows the result. All instances therefore export the same
-//! gauges, and any of them can retry a run that was killed. Version 0.1.3 uses only the job's key
-//! and the per-tick locks (marks).
+//! gauges, and any of them can retry a run that was killed. During a rolling upgrade, some
+//! instances may run version 0.1.3 of this crate, which takes both locks but ignores the record.
 //!
 //! # The states of a tick on one instance
 //!
@@ -37,8 +37,8 @@
 //! When the tick's start window closes, the job reads the record one last time. The tick counts as
 //! missed unless a try has succeeded, or is still running and goes on to succeed.
 //!
-//! Three other enums drive these transitions: `NextTick` is derived from the clock, `TryState` from
-//! the record, and `MarkState` from the mark. `RunOutcome` is a metric label.
+//! The transitions depend on three inputs: the clock (`NextTick`), the record (`TryState`) and the
+//! per-tick lock (`MarkState`). The similar enum `RunOutcome` labels a run's result in the metrics.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -74,9 +74,13 @@ use crate::clock::WallTime;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, Locker};
 
-/// The maximum tolerated clock skew between instances. After a success, the per-tick lock (the
-/// mark) outlives the start window by this long, so that an instance whose clock is behind does not
-/// repeat the run. A record dated more than this far ahead is assumed to come from a faulty clock.
+/// The maximum tolerated clock skew between instances. It is used in two ways.
+///
+/// A successful run keeps its per-tick lock for this long after the deadline for starting the run,
+/// so that an instance with a slow clock does not repeat the run.
+///
+/// A job's record is ignored if it is dated more than this far in the future, because the clock of
+/// its writer must have been wrong.
 const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 
 impl Locker {
@@ -121,10 +125,12 @@ impl Locker {
     /// | the schedule has no more ticks | the future ends |
     ///
     /// A run must start within its tick's *window*, which lasts for `start_within` or until the
-    /// next tick, whichever is shorter. To leave time for a retry if the process is killed, the job
-    /// caps its lock TTL at half of the window. However, it never reduces the TTL below 3 s or
-    /// three `command_timeout`s. If the window does not exceed that minimum, a killed run is not
-    /// retried, and the cap is half of the schedule's period instead.
+    /// next tick, whichever is shorter. If a process is killed, its run can be retried only after
+    /// its locks expire. The job therefore caps the lock TTL at half of the window.
+    ///
+    /// The cap is at least 3 s, and at least three times `command_timeout`. A very short window,
+    /// such as 2 s, closes before the locks expire, so a killed run is not retried. For such a
+    /// window, the cap is half of the schedule's period instead.
     ///
     /// A run holds two locks: the job's key, and a lock for its tick. A drain or a lock loss
     /// therefore logs two lines for one run.

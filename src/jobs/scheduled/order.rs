@@ -9,18 +9,18 @@ use crate::key::LockKey;
 
 /// Returns a pseudorandom sort key for jobs that are due at the same time.
 ///
-/// All instances go through the jobs in the same order, so each instance learns of another's
-/// successful run soon after it happens. Once an instance knows of a success, it will not repeat
-/// that run even if Redis loses its data.
+/// The order is the same on all instances, so they reach each job at about the same time. One runs
+/// the job, and the others soon see that it succeeded. From then on, they will not repeat the run
+/// even if Redis loses its data.
 pub(super) fn order_of(key: &LockKey, tick: &Tick) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((key.as_bytes(), unix_millis(tick.due)))
 }
 
 /// Returns how long after its tick this job should wake up, given `jobs` jobs in total.
 ///
-/// If 30,000 tasks woke together, requests would wait behind them in tokio's run queue for most of
-/// a second. Staggered jobs still wake faster than the store can process their commands, so the
-/// last job starts no later than it otherwise would.
+/// Spreading out the wakeups protects requests: if 30,000 tasks woke together, requests would wait
+/// behind them in tokio's run queue for most of a second. The last job still starts just as soon,
+/// because the store is the bottleneck.
 pub(super) fn stagger(key: &LockKey, tick: &Tick, jobs: usize) -> Duration {
     const WAKE_TOGETHER: usize = 1000;
     const PER_JOB: Duration = Duration::from_micros(100);

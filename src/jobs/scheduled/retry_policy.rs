@@ -12,13 +12,14 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// the job's key is not enough to detect the end of the run, because another caller may lock the
 /// key as soon as the run releases it.
 pub(super) const READ_EVERY: Duration = Duration::from_secs(5);
-/// The minimum pause between retries, however high `max_tries` is. For start windows under a
-/// second, the minimum is a tenth of the window instead.
+/// The minimum pause between retries, however high `max_tries` is. The exception is a run that must
+/// start within less than a second: it pauses for a tenth of that time.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
-/// Bounds on the extra retry delay for the instance whose try failed. That instance waits 10%
-/// longer so that another instance retries first, in case the cause is local, such as a full disk.
-/// The minimum gives the others a head start of a few round trips. The maximum ensures that a lone
-/// instance can still fit all its tries into the start window.
+/// After a run fails, the instance that ran it waits 10% longer than the others before retrying.
+/// Another instance then goes first, which helps if the cause is local, such as a full disk.
+///
+/// These constants bound the extra delay. The minimum covers a few round trips to the store. The
+/// maximum leaves time for all retries when there is only one instance.
 const MIN_EXTRA_DELAY: Duration = Duration::from_millis(25);
 const MAX_EXTRA_DELAY: Duration = Duration::from_secs(2);
 
@@ -50,9 +51,9 @@ impl RetryPolicy {
         self.pause.clamp(MIN_EXTRA_DELAY, POLL_INTERVAL)
     }
 
-    /// Like [`poll_interval`](Self::poll_interval), but scaled to 1 ms per job when many `jobs`
-    /// share a name. At a fixed interval, their combined retries would keep the CPU busy throughout
-    /// an outage.
+    /// Like [`poll_interval`](Self::poll_interval), but longer when many `jobs` share a name: up to
+    /// 1 ms per job, or 3 s for 3,000 jobs. At a fixed interval, thousands of polling jobs would
+    /// keep the CPU busy throughout an outage.
     pub(super) fn poll_interval_among(&self, jobs: usize) -> Duration {
         Duration::from_millis(jobs as u64).min(self.pause).clamp(self.poll_interval(), READ_EVERY)
     }
@@ -64,8 +65,8 @@ impl RetryPolicy {
 
     /// Returns how many tries have been started for this tick, across all instances.
     pub(super) fn count(&self, record: Option<Record>) -> u32 {
-        // The record holds a try count for one tick only. If it has moved on to a later tick, the
-        // count for `self.tick` is lost, so assume one try.
+        // The record counts attempts only for the newest scheduled run. If a newer run has
+        // overwritten the count for this one, assume that there was one attempt.
         let recorded =
             record.map_or(0, |record| if record.tick > self.tick { 1 } else { record.tries_of(self.tick) });
         recorded.max(self.own.map_or(0, |own| own.number))
@@ -86,12 +87,12 @@ impl RetryPolicy {
     /// is running.
     pub(super) fn wait(&self, record: Option<Record>, age: Duration, clock: &Clock) -> Duration {
         let count = self.count(record);
-        // Abandon this tick once a later tick has been tried. The record holds only one try count,
-        // which the two ticks would keep resetting.
+        // Give up on this run if a later scheduled run has already started. The record has only one
+        // attempt counter, so the two runs would keep resetting each other's count.
         //
-        // As an exception, allow one local try if the later tick is not yet due by the local clock.
-        // Otherwise a broken instance whose clock is ahead could start and fail every tick early,
-        // and the healthy instances would never run the job.
+        // However, if the later run started too early according to the local clock, this instance
+        // still gets one attempt. Otherwise a broken instance with a fast clock could start every
+        // run early and fail it, and the healthy instances would never run the job.
         let is_superseded = record.is_some_and(|record| {
             record.tick > self.tick && (self.own.is_some() || record.tick <= unix_millis(clock.wall_time()))
         });

@@ -1,9 +1,9 @@
 //! One try to run a job: acquires the per-tick lock (the *mark*), counts the try in the job's
 //! record, runs the work, and stores the result.
 //!
-//! Before and after the work, the locks are [`ProvisionalLocks`]. If the job's runtime is blocked
-//! in either phase, the background task releases the locks, so that the other instances can
-//! continue.
+//! While the job prepares a run or stores its result, it keeps its locks in [`ProvisionalLocks`].
+//! If the job's tokio runtime stalls during those steps, the background task releases the locks, so
+//! that other instances can take over.
 
 use std::future::Future;
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -27,12 +27,13 @@ use crate::jobs::schedule::Tick;
 use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, ProvisionalLocks};
 use crate::telemetry::{Details, Event, RunOutcome};
 
-/// The indexes of the job's key and of the per-tick lock (the mark) in `ProvisionalLocks`.
+/// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
+/// `MARK` locks one tick (due time) of the job.
 const KEY: usize = 0;
 const MARK: usize = 1;
-/// The minimum time allowed between a tick and the start of its work, even if the configured start
-/// window is shorter. With a high-latency store, acquiring the locks could otherwise use up the
-/// whole window, and the job would never run.
+/// Once a job begins to acquire its locks, its work may start up to this long after the due time,
+/// even if `start_within` or the period is shorter. Otherwise a slow store could make the job miss
+/// every deadline.
 const MIN_START_WINDOW: Duration = Duration::from_secs(1);
 /// Jobs with a period shorter than this log their successful runs at `debug` level, to avoid
 /// flooding the log.
@@ -236,7 +237,9 @@ impl Job {
         } else {
             self.metrics.write(event, details);
         }
-        // Count the miss now, because during a shutdown the job ends before it reads the status again.
+        // If it is too late for a retry, report the run as missed now. The job's loop would
+        // normally do so at its next status check, but during a shutdown it exits before that
+        // check.
         if time_left.is_none() {
             self.record.miss(tick.due, LATE_END);
         }
@@ -251,9 +254,9 @@ impl Job {
         closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
     }
 
-    /// Writes the result to the record, and then releases the per-tick lock (the mark) and the
-    /// job's key. In any other order, another instance could mistake the run for a crash, or find
-    /// the key free before the result is stored. Returns whether the store had lost the mark.
+    /// Stores the run's result, then releases the per-tick lock (the mark), then the job's key. The
+    /// order matters: another instance must not find a lock free before the result is stored, or it
+    /// could assume a crash. Returns `true` if the per-tick lock turned out to be lost.
     async fn finish(&mut self, locks: &ProvisionalLocks) -> bool {
         let finish = async {
             let _permit = self.permit_to_finish().await;
@@ -271,9 +274,9 @@ impl Job {
         locks.while_polled(finish).await.unwrap_or(false)
     }
 
-    /// Recreates the per-tick lock (the mark) if the store lost it during a successful run.
-    /// Instances running version 0.1.3 ignore the record, so without the mark they would repeat the
-    /// tick.
+    /// Acquires the per-tick lock (the mark) again, if it was lost during a successful run. For
+    /// instances on version 0.1.3 of this crate, that lock is the only evidence of success, so
+    /// without it they would repeat the run.
     async fn mark_again(&mut self, followed: &Followed) {
         let _permit = self.permit_to_finish().await;
         let context = &followed.locker.context;
@@ -287,9 +290,11 @@ impl Job {
     }
 }
 
-/// Keeps the per-tick lock (the mark) in the store as proof of success, until it is too late for
-/// any instance to start that tick. The background task extends the lock's TTL if the job is
-/// dropped after this call or the store does not reply.
+/// Keeps a successful run's per-tick lock (the mark) in the store, so that no instance repeats the
+/// run. The lock expires once it is too late for any instance to start the run.
+///
+/// This takes effect even if the job is then dropped or the store does not reply, because the
+/// background task takes over setting the TTL.
 fn keep_mark(mark: &HeldLock, time_left: Option<Duration>) {
     let held_for = mark.hold().context().engine.clock.now().since(mark.hold().starts_at());
     mark.hold_at_least(held_for + time_left.unwrap_or_default() + CLOCK_DIFFERENCE);

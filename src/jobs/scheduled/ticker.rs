@@ -15,9 +15,9 @@ const READ_EVERY: Duration = Duration::from_secs(1);
 /// If the wall clock and the monotonic clock diverge by at least this much between two readings,
 /// the wall clock is assumed to have been adjusted.
 const SET_BY: Duration = Duration::from_secs(1);
-/// The longest that a job waits for the wall clock to catch up after being set back. Normally the
-/// job pauses until the clock passes the last handled tick, so that no tick runs twice. After a
-/// larger jump, the job assumes that the old time was wrong, and resumes from the new time.
+/// Decides what a job does when the system clock is set back. After a jump of up to this size, the
+/// job waits for the clock to catch up, so that no run is repeated. After a larger jump, the job
+/// assumes that the old time was wrong, and follows its schedule from the new time.
 const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Copy)]
@@ -38,12 +38,12 @@ pub(super) struct Ticker {
     schedule: Schedule,
     clock: Clock,
     metrics: JobMetrics,
-    /// This process has handled all ticks up to this timestamp and never queries Redis for them
-    /// again, so it repeats none of them if Redis loses its data.
+    /// This process is done with all runs that were due up to this time. The time is kept in
+    /// memory, so the process does not repeat those runs even if Redis loses its data.
     handled: WallTime,
-    /// Ticks up to this timestamp are not counted as missed. The initial value is the ticker's
-    /// creation time, because other processes may have run the earlier ticks. The timestamp
-    /// advances whenever missed ticks are counted, so that none is counted twice.
+    /// Only runs that were due after this time can be reported as missed. Starts at the ticker's
+    /// creation time, because other processes may have done the earlier runs. Advances after each
+    /// report, so that no run is reported twice.
     started: WallTime,
     /// The previous wall-clock and monotonic readings, used to detect wall-clock adjustments.
     read: (WallTime, Moment),
@@ -76,9 +76,9 @@ impl Ticker {
             self.metrics.log(Event::ClockSet, &format_args!("{direction} by {distance:.1?}"));
         }
         if self.handled.duration_since(wall).is_ok_and(|ahead| ahead > LONGEST_CATCH_UP) {
-            // The clock was set back at some unknown point since the previous reading. Rewind
-            // `handled` by that whole interval, so that no tick due after the adjustment is
-            // skipped.
+            // The clock was set far back, so restart the schedule from the new time. The jump may
+            // have happened as long as `unobserved` ago. Restart from that point, to include any
+            // run that has become due since.
             self.handled = wall.checked_sub(unobserved).unwrap_or(wall);
             self.started = self.started.min(self.handled);
         }
@@ -114,8 +114,8 @@ impl Ticker {
         }
     }
 
-    /// Requeues an unfinished tick that is in the future again because the clock was set back.
-    /// [`next`](Self::next) will return the tick again once it is due.
+    /// Makes [`next`](Self::next) return `tick` again. Used when the system clock is set back to
+    /// before the tick's due time while the job is still handling the tick.
     pub(super) fn put_back(&mut self, tick: &Tick) {
         self.handled = self.handled.min(just_before(tick.due));
     }
@@ -138,9 +138,9 @@ impl Ticker {
     /// tick may then be due first.
     pub(super) async fn sleep_until(&mut self, due: WallTime, stagger: impl Fn() -> Duration) {
         loop {
-            // On the first iteration, `previous` is the reading that `next` used to choose the
-            // tick, so a backward jump just before this call is detected too. Missing a large jump
-            // could leave the job sleeping for years.
+            // Keep the previous clock reading, to detect that the clock was set back. This also
+            // catches a jump between `next` choosing `due` and this call. If a large jump went
+            // unnoticed, the job could sleep for years.
             let previous = self.read.0;
             let now = self.now();
             let wake_at = due.checked_add(stagger()).unwrap_or(due);
@@ -151,9 +151,9 @@ impl Ticker {
             // Republish the job's gauges before each sleep, so that a newly installed metrics
             // recorder does not have to wait for the next tick to receive them.
             self.metrics.publish();
-            // Sleep for the fractional second first, then in one-second steps. Each job has a
-            // different `wake_at`, so this keeps jobs from all checking the clock at the same
-            // instant.
+            // Wake up every second to check the clock. Sleep the fraction first: 2.3 s becomes
+            // 0.3 s, 1 s and 1 s. Jobs with different `wake_at` times then do their checks at
+            // different instants.
             let slice = match rest.subsec_nanos() {
                 _ if !self.clock.can_be_set() => rest,
                 0 => READ_EVERY,

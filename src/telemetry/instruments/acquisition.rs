@@ -126,9 +126,10 @@ impl<'a> AcquisitionMetrics<'a> {
     }
 
     /// Sets the outcome when a scheduled job fails to acquire its lock. Finding the lock held is
-    /// normal for a job, so nothing is logged. Store errors are left out of the acquisition
-    /// metrics: they affect no request, yet a single run's retries could use up a day's error
-    /// budget.
+    /// normal for a job, so nothing is logged.
+    ///
+    /// Store errors are not counted as failed acquisitions. A job retries throughout an outage, so
+    /// counting them could use up a day's SLO error budget even though no request failed.
     #[cold]
     pub(crate) fn stood_by(&mut self, error: &AcquireError) {
         match error {

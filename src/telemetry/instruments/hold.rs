@@ -22,9 +22,9 @@ const LOG_TARGET: &str = "tower_redis_lock::telemetry::hold_metrics";
 /// The metrics and span for one held lock. The lock is included in the held-locks gauge until this
 /// value is dropped.
 pub(crate) struct HoldMetrics {
-    /// The span `lock.hold`, a child of the caller's span. If `lock.hold` is disabled, this is the
-    /// caller's span instead, so that a lock loss detected by the background thread is still logged
-    /// in the context of the request. Boxed, so that a lock without any span needs no space for it.
+    /// The span in which the lock's release or loss is logged. Normally `lock.hold`, a child of the
+    /// caller's span. If `lock.hold` is disabled, the caller's span is used, so that lines from the
+    /// background thread still identify the request. Boxed to save space when there is no span.
     span: Option<Box<HoldSpan>>,
     role: Role,
     _held: RaisedGauge,
@@ -32,7 +32,8 @@ pub(crate) struct HoldMetrics {
 
 struct HoldSpan {
     span: Span,
-    /// Whether `span` is `lock.hold`. The outcome must not be recorded in the caller's span.
+    /// `true` if `span` is this crate's `lock.hold` span, and `false` if it is the caller's. The
+    /// `outcome` field is set only on `lock.hold`.
     is_own: bool,
 }
 
@@ -40,8 +41,8 @@ enum Role {
     /// Any lock other than a leader's. The lock is added to the oldest-lock age gauge only at its
     /// first renewal, so short-lived locks avoid the cost of that tracking.
     Ordinary(Age),
-    /// A leader's lock. Holds one incremented leader gauge per recorder id, because the application
-    /// may install a new recorder while this process is the leader.
+    /// A leader's lock, which adds 1 to the leader gauge while it is held. The list has one entry
+    /// per metrics recorder, because the application may install a new recorder in the meantime.
     Leader(Vec<(usize, RaisedGauge)>),
 }
 
@@ -104,8 +105,8 @@ impl HoldMetrics {
         let (span, is_own_span) =
             self.span.take().map_or((Span::none(), false), |hold| (hold.span, hold.is_own));
         if line.is_some() || !span.is_none() {
-            // Drop the span inside `log::write` even if there is no line to log. Closing a span
-            // calls the subscriber, which could otherwise block the lock renewal thread.
+            // Pass the span to `log::write` even if there is no line to log. Dropping the span here
+            // would call the `tracing` subscriber, and a slow subscriber would delay lock renewals.
             log::write(move || {
                 if is_own_span {
                     span.record("outcome", outcome.as_str()).record("reason", reason.map(LostReason::as_str));

@@ -76,8 +76,8 @@ impl JobMetrics {
         CountedRun::new(&self.metrics)
     }
 
-    /// Records the job's current or upcoming run. If an earlier run has not succeeded, the gauge
-    /// keeps that earlier deadline, so the job still shows as overdue.
+    /// Sets the job's deadline gauge from `run`, the current or next run. If an earlier run has yet
+    /// to succeed, its deadline stays in the gauge, so that the job still shows as overdue.
     pub(crate) fn awaits(&self, run: ExpectedRun) {
         self.change(|gauges| gauges.awaits(run));
     }
@@ -90,8 +90,8 @@ impl JobMetrics {
         });
     }
 
-    /// Records the latest scheduled run that succeeded on any instance, and the earliest one that
-    /// is still outstanding.
+    /// Updates the job's gauges. `success` is the due time of the last successful run on any
+    /// instance. `owed` is the oldest run that has yet to succeed.
     pub(crate) fn progress(&self, success: Option<WallTime>, owed: Option<ExpectedRun>) {
         self.change(|gauges| {
             if let Some(due) = success {

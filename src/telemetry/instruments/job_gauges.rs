@@ -16,8 +16,8 @@ use crate::telemetry::names::{JOB_DEADLINE, JOB_LAST_SUCCESS, JOB_PERIOD};
 use crate::telemetry::recorder::series_key::gauge;
 use crate::telemetry::recorder::versions::current_recorder;
 
-/// The current gauge values of all jobs, as a multiset: each entry counts the jobs that are
-/// reporting the same values for the same series.
+/// The gauge values of every job in this process, sorted so that each series' earliest deadline
+/// comes first. The `u32` is the number of jobs that have identical values.
 static REPORTS: Mutex<BTreeMap<(Series, Values), u32>> = Mutex::new(BTreeMap::new());
 
 /// The id of a recorder, and the name of the job.
@@ -49,7 +49,7 @@ pub(crate) struct JobGauges {
     /// moves forward only on success, so an alert fires if the job fails, hangs, crashes or cannot
     /// start.
     owed: Option<ExpectedRun>,
-    /// The scheduled run that this process is tracking or waiting for.
+    /// The job's current run or, between runs, its next one.
     awaited: Option<ExpectedRun>,
     reported: Option<(Series, Values)>,
     /// Cancelled when the process is about to end.
@@ -63,8 +63,8 @@ impl JobGauges {
 
     pub(crate) fn awaits(&mut self, run: ExpectedRun) {
         self.awaited = Some(run);
-        // A zero period marks the placeholder deadline that is set when the schedule function
-        // fails. The function is working again, so clear the placeholder.
+        // When the user's schedule function fails, a dummy run with a zero period is stored to make
+        // the job show as overdue. The function has now returned a real run, so remove the dummy.
         self.owed.take_if(|owed| owed.period.is_zero());
         self.owes(run);
     }
@@ -123,9 +123,9 @@ impl JobGauges {
         }
         match new {
             Some(new) => *reports.entry(new).or_default() += 1,
-            // Leave the gauges unchanged during shutdown: the process is exiting, but the job is
-            // still scheduled. Clearing the deadline would make the final scrapes look as if the
-            // job had been removed on purpose.
+            // The job is being dropped because the process is exiting, so leave its gauges
+            // unchanged. If the deadline were cleared, the last scrapes would suggest that the job
+            // was removed on purpose and no more runs are expected.
             None if self.shutdown.is_cancelled() => return,
             None => {}
         }

@@ -205,7 +205,8 @@ impl LockMetrics {
         counter(RENEWALS, &[("lock", self.name()), ("outcome", outcome.as_str())]).increment(1);
     }
 
-    /// Records which fraction of the lease, from 0 to 1, was left when a renewal succeeded.
+    /// Records how close a lock was to expiring when it was renewed, as the fraction of its lease
+    /// that was left (0 to 1).
     pub(crate) fn renewed_with(&self, fraction_left: f64) {
         histogram(RENEWAL_MARGIN, &[("lock", self.name())]).record(fraction_left);
     }

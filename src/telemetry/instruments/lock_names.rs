@@ -26,8 +26,8 @@ pub(crate) struct LockNames {
     names: Mutex<BTreeMap<&'static str, Name>>,
 }
 
-/// A lock name's settings, and the features that use the name. These determine which series are
-/// registered.
+/// What is known about one lock name: its settings, and whether it is used for leader election or
+/// jobs. Each of these uses needs additional metric series.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct Name {
     ttl: Duration,
@@ -61,17 +61,18 @@ impl LockNames {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         process_wide::add_locker(Arc::<Self>::downgrade(&names));
-        // Call this after `add_locker` to avoid a race with `prometheus::install`. In this order,
-        // either `install` sees the new locker or `collect_now` sees the flag set by `install`, so
-        // at least one of them installs the `metrics` 0.25 recorder.
+        // If `prometheus::install` was called, install the `metrics` 0.25 recorder that it
+        // deferred. This must come after `add_locker`, because `install` may be running on another
+        // thread. If `install` has not set its flag yet, it later finds the locker and installs the
+        // recorder itself.
         #[cfg(feature = "prometheus")]
         later::collect_now();
         names
     }
 
-    /// Records a new locker's settings, unless a locker with this name has already been used. The
-    /// used locker takes precedence because the new one may be just an intermediate value in a
-    /// builder chain.
+    /// Stores a new locker's `ttl` and `max_wait`, which are exported as gauges. Does nothing if a
+    /// locker with the same name is already in use, because the new locker may be only a temporary
+    /// in a chain of `with_*` calls.
     pub(crate) fn built(&self, lock: &'static str, ttl: Duration, max_wait: Duration) {
         self.change(lock, |name| if name.is_used { name } else { Name { ttl, max_wait, ..name } });
     }
@@ -95,8 +96,8 @@ impl LockNames {
         self.change(lock, |name| Name { runs_jobs: true, has_schedule: true, ..name });
     }
 
-    /// Warns about a cancelled handler, once per lock name. Throttling in `log` is not enough,
-    /// because layers with the same name have separate `LockLog`s.
+    /// Warns about a cancelled handler, once per lock name. The rate limiter in `log` cannot ensure
+    /// this, because several layers can share a name and each has its own limiter.
     pub(crate) fn warn_of_cancelled_handler(&self, log: &LockLog, key: &LockKey) {
         let (before, _) =
             self.replace(log.lock, |name| Name { has_warned_of_cancelled_handler: true, ..name });

@@ -1,9 +1,9 @@
 //! Metric state that all lockers of this process share, because lockers with the same name write to
 //! the same series.
 //!
-//! Some gauges combine values from several lockers or locks. Each source submits its value through
-//! a [`Report`] or an [`Age`], and the minimum wins. The age gauge therefore follows the lock with
-//! the earliest start time, and the store shows as down (0) if any locker reports it down.
+//! Some gauges combine values from several lockers or locks. Each submits its value through a
+//! [`Report`] or an [`Age`], and the lowest value is used. For example, the store shows as down (0)
+//! if any locker reports it down, and the lock age is computed from the earliest acquisition time.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -74,7 +74,8 @@ impl Series {
         }
     }
 
-    /// Sets the gauge to the result of calling `show` with the lowest reported value.
+    /// Sets the gauge from the lowest value that any locker or lock has reported. `show` converts
+    /// that value, for example from an acquisition time to an age.
     fn publish(self, show: impl FnOnce(Option<u64>) -> f64) {
         // Hold the mutex until the gauge is set, so that this call cannot overwrite another
         // thread's newer value with a stale one.

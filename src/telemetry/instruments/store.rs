@@ -133,8 +133,8 @@ impl StoreMetrics {
         counter(STORE_ERRORS, &[("store", store), ("operation", label), ("kind", kind.as_str())])
             .increment(1);
         if operation == Operation::Watch {
-            // Do not log a failed watch. Locks still work without change notifications, and the
-            // notification connection logs its own disconnects.
+            // Do not log a failure to subscribe to key change notifications. Locks still work
+            // without them, and the notification connection logs its own disconnects.
             return;
         }
         self.0.failures[kind as usize].log(|suppressed| {

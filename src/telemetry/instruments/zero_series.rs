@@ -24,8 +24,9 @@ fn describe() {
     }
 }
 
-/// Registers each metric that passes `is_wanted` and has `subject` as its first label. That label
-/// is set to `value`, and one series is created for every combination of the other labels' values.
+/// Creates the series for one lock name or store, at zero. `subject` and `value` are the label that
+/// identifies it, such as `lock="orders"`. Each metric that `is_wanted` accepts gets one series for
+/// every combination of its other labels.
 fn register(subject: &'static str, value: &'static str, is_wanted: impl Fn(&str) -> bool) {
     describe();
     for metric in CATALOGUE.iter().filter(|metric| metric.subject == subject && is_wanted(metric.name)) {

@@ -15,8 +15,8 @@ pub(crate) enum Rate {
     OneIn10s,
     /// For events that can continue for hours.
     FiveInAMinute,
-    /// For events that can be normal, but help to identify a lock's holder or an application bug.
-    /// Additional lines are logged at the debug level.
+    /// For events that are often harmless but useful for diagnosis, such as finding a lock held.
+    /// Lines over the limit are logged at `debug` level.
     OneInAMinute,
     /// For rare events that clients cannot cause.
     Unlimited,

@@ -52,7 +52,8 @@ mod tests {
         }
     }
 
-    /// A panic in `drop` during another panic would end the process.
+    /// Destructors that record metrics must catch recorder panics. A destructor can run during
+    /// unwinding, where a second panic would abort the process.
     #[test]
     fn panicking_recorder_causes_no_panic_in_drop() {
         let metrics = LockMetrics::new("orders", KeyDisplay::Hashed, Clock::system());

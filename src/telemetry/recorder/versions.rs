@@ -16,8 +16,9 @@ use metrics::Recorder;
 /// until one is installed.
 ///
 /// `metrics` has no API for this check, so we rely on memory layout. The no-op recorder is a
-/// zero-sized static with a real address. An installed global recorder is boxed, so it either has a
-/// nonzero size or is a dangling pointer whose address equals its alignment.
+/// zero-sized static, so any recorder with a nonzero size is a real one. A real global recorder can
+/// be zero-sized too, but it is boxed. The address of a zero-sized `Box` equals its alignment,
+/// whereas a static has an ordinary address.
 fn address_if_installed<R: ?Sized>(recorder: &R) -> Option<usize> {
     let address = std::ptr::from_ref(recorder).cast::<()>().addr();
     (size_of_val(recorder) > 0 || address == align_of_val(recorder)).then_some(address)
@@ -38,9 +39,9 @@ macro_rules! forward_metric {
             let labels =
                 key.labels().map(|label| $to::Label::new(label.key().to_owned(), label.value().to_owned()));
             let key = $to::Key::from_parts(key.name().to_owned(), labels.collect::<Vec<_>>());
-            // Hardcoding `INFO` is safe in both directions. This crate's metrics all use `INFO`,
-            // and the application's metrics are forwarded to the Prometheus recorder, which ignores
-            // levels.
+            // The metric's original level is replaced with `INFO`, which loses nothing. This
+            // crate's metrics all use `INFO` anyway. The application's metrics are forwarded only
+            // to the Prometheus recorder, which ignores levels.
             let origin = $to::Metadata::new(origin.target(), $to::Level::INFO, origin.module_path());
             Arc::new(Handle($to::with_recorder(|to| to.$register(&key, &origin)))).into()
         }
@@ -175,7 +176,8 @@ pub(crate) mod later {
         }
     }
 
-    /// Calls [`collect`] if [`collect_soon`] was called before, and otherwise does nothing.
+    /// Installs the `metrics` 0.25 recorder with [`collect`], but only if [`collect_soon`] has
+    /// requested it.
     pub(crate) fn collect_now() {
         if IS_WANTED.load(Ordering::SeqCst) {
             collect();

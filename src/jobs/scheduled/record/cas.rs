@@ -63,8 +63,9 @@ pub(crate) async fn replace(
     if let Some(old) = &old.token {
         return Ok(store.hand_over(Owned::new(key, old, timeout), token, ttl).await? == Release::Released);
     }
-    // Unlike a lock acquisition, this write needs no cleanup if it gets no reply. Even if it
-    // arrives late, it cannot overwrite an existing record.
+    // `Attempt` requires a tracker for commands that got no reply, so that a lock acquired by such
+    // a command can be released. A record needs no such cleanup: a write that arrives late cannot
+    // overwrite an existing record.
     let unanswered = Unanswered::new();
     // `next()` flags the attempt as a retry. The store then reports success if an earlier call has
     // already stored this token.

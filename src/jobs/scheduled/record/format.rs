@@ -39,22 +39,22 @@ labelled! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     pub(crate) state: TryState,
-    /// The newest tick that was tried.
+    /// The due time of the newest run that any instance has attempted, in Unix milliseconds.
     pub(crate) tick: u64,
     /// How many tries of `tick` have begun, and how many of them have crashed.
     pub(crate) tries: u32,
     pub(crate) crashes: u8,
     /// The newest tick that has succeeded.
     pub(crate) success: Option<u64>,
-    /// The first tick after the last success, whether overdue or still in the future. A new process
-    /// computes the job's deadline from this field, so an overdue job stays overdue across
-    /// restarts. The value cannot be derived from `success`, because the schedule may have changed.
+    /// When the first run after the last success was due, or will be due. A new process computes
+    /// the job's deadline from this time, so an overdue job stays overdue across restarts. The time
+    /// is stored instead of computed from `success`, because the schedule may have changed.
     pub(crate) owed: Option<u64>,
 }
 
 impl Record {
-    /// Returns a copy of `earlier` in which the latest try has the given `tick`, `number` and
-    /// `state`.
+    /// Builds a record saying that attempt `number` of the run due at `tick` is in `state`. The
+    /// last success is carried over from the previous record, `earlier`.
     pub(crate) fn of_try(earlier: Option<Self>, tick: u64, number: u32, state: TryState) -> Self {
         Self {
             state,
@@ -66,8 +66,9 @@ impl Record {
         }
     }
 
-    /// Returns the record `earlier`, updated to show that `tick` succeeded. `next` is the following
-    /// tick. If the record already counts tries of a later tick, that count is kept.
+    /// Builds a record saying that the run due at `tick` succeeded. `next` is when the following
+    /// run is due. If the previous record, `earlier`, already describes a newer run, the newer
+    /// run's state and attempt count are kept.
     pub(crate) fn of_success(earlier: Option<Self>, tick: u64, next: Option<u64>) -> Self {
         match earlier {
             Some(earlier) if earlier.has_succeeded(tick) => earlier,
@@ -109,8 +110,9 @@ impl Record {
         format!("{FORMAT},{},{tick},{tries},{crashes},{success},{owed},{days}", state.as_str())
     }
 
-    /// Parses a label into the record and its original TTL in days. Trailing fields are ignored, so
-    /// that future versions can extend the format.
+    /// Parses a record from the owner label in which it is stored. Also returns the record's
+    /// original TTL in days. Extra fields at the end are ignored, so that future versions can add
+    /// some.
     pub(crate) fn from_label(label: &str) -> Option<(Self, u32)> {
         let fields: Vec<_> = label.split(',').collect();
         let [FORMAT, state, tick, tries, crashes, success, owed, days, ..] = fields[..] else { return None };

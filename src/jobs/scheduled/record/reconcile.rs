@@ -1,10 +1,11 @@
 //! Keeps a job's record in the store consistent with what this instance knows about the job's runs.
 //!
-//! Every instance corrects the record when it reads it, because the instance that ran the work may
-//! be gone. The per-tick lock (the *mark*) is the source of truth: a try counts as running as long
-//! as it holds the mark, and has succeeded if the mark's token is flagged as finished. Only the
-//! holder of the job's key increments the try count. Corrections need no lock, because each write
-//! fails if another instance has changed the record since it was read.
+//! The record can be wrong, for example if a process died before writing its result. Every instance
+//! therefore checks the record against the per-tick lock (the *mark*), and corrects it. A run is in
+//! progress while it holds that lock, and has succeeded if the lock is flagged as finished.
+//!
+//! An instance must hold the job's key to increment the record's attempt count. Corrections need no
+//! lock, because every write is a compare-and-swap.
 
 use std::time::Duration;
 
@@ -18,14 +19,13 @@ use crate::lock::{LockContext, Locker, ProvisionalLocks};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
 use crate::telemetry::{Details, Event, JobMetrics};
 
-/// How many extra days the record is kept after the next tick's start window closes. The margin
-/// lets the record survive even if all instances are down for days.
+/// The days added to the TTL of a job's record, beyond the deadline for starting the next run. This
+/// margin lets the record survive even if all instances are down for days.
 const SPARE_DAYS: u32 = 7;
 /// The longest TTL that a store must support. `HeldLock::hold_at_least` has the same limit.
 const MAX_DAYS: u32 = 400;
-/// The maximum number of read-and-update rounds per call. A round is repeated only when the record
-/// changes, which means that the job made progress, so only a misbehaving store should hit this
-/// limit.
+/// The maximum number of iterations in a compare-and-swap loop on the job's record. The loop
+/// repeats only when the record changes, so only a misbehaving store should reach this limit.
 const MAX_READS: usize = 8;
 
 /// The state of a tick's *mark*: the lock that is held while the tick runs, and kept after it
@@ -51,9 +51,9 @@ enum Checked {
 /// confirms the write.
 #[derive(Clone)]
 enum PendingWrite {
-    /// This instance may have incremented the try count, but has not started the work. If the work
-    /// never starts, the increment must be undone. The token identifies the record version that
-    /// contains the increment.
+    /// Undoes an increment of the record's attempt count, for an attempt whose work never started.
+    /// The token identifies the write that made the increment. If the stored record has a different
+    /// token, there is nothing to undo.
     NotBegun(OwnerToken),
     Ended {
         tick: u64,
@@ -77,13 +77,12 @@ pub(crate) struct Reconciler {
     pending: Option<PendingWrite>,
     /// The newest tick that this instance has seen succeed.
     success: Option<u64>,
-    /// A tick that was still running when its start window closed. It counts as missed unless that
-    /// run succeeds.
+    /// The due time of a run that was still in progress when the deadline for retries passed. If
+    /// this run fails, it is reported as missed.
     overrun: Option<u64>,
     /// The last tick that this instance counted as missed. Prevents counting the same tick twice.
     missed: Option<u64>,
-    /// The last future-dated success that this instance warned about, so that the warning is not
-    /// repeated.
+    /// The timestamp that `warn_of_future_success` last warned about. Prevents duplicate warnings.
     future_success: Option<u64>,
 }
 
@@ -126,8 +125,8 @@ impl Reconciler {
     /// Warns if the last successful tick is in the future, which means that an instance whose clock
     /// was ahead ran it early. The job will skip all ticks up to that one.
     pub(crate) fn warn_of_future_success(&mut self) {
-        // Tolerate 1 s of clock skew. Successes dated after `latest()` need no warning here,
-        // because the job ignores them and therefore skips no ticks.
+        // Warn only if the success is between 1 s and `CLOCK_DIFFERENCE` in the future. Less is
+        // normal clock skew. A success further ahead is ignored, so it causes no skipped runs.
         let future = unix_millis(self.now() + Duration::from_secs(1))..=self.latest();
         if let Some(success) = self.success
             && future.contains(&success)
@@ -144,9 +143,11 @@ impl Reconciler {
         self.overrun.is_some() || record.is_some_and(|record| record.state == TryState::Running)
     }
 
-    /// Reads the record and corrects it. In the result, a try is `Running` only if it still holds
-    /// its per-tick lock (the mark). `awaited` is the tick that this instance is tracking or
-    /// waiting for; earlier ticks can no longer start.
+    /// Reads the job's record, corrects it if it is out of date, and returns it. For example,
+    /// `Running` becomes `Crashed` if the run's per-tick lock is gone.
+    ///
+    /// `awaited` is the due time of this instance's current or next run. Runs that were due earlier
+    /// can no longer start.
     pub(crate) async fn reconcile(&mut self, awaited: Option<WallTime>) -> Result<Version, StoreError> {
         for _ in 0..MAX_READS {
             self.known = None;
@@ -231,8 +232,8 @@ impl Reconciler {
             return Ok(Checked::UpToDate);
         };
         let is_past = awaited.is_none_or(|awaited| record.tick < unix_millis(awaited));
-        // Only ticks in this instance's schedule can count as missed. The recorded tick may come
-        // from an instance with a different schedule, or may be earlier than `not_before`.
+        // Check that the recorded run is on this instance's own schedule, because only such a run
+        // may be reported as missed. Another instance may use a different schedule or `not_before`.
         let own = self.schedule.first_from(from_unix_millis(record.tick));
         if is_past && own.is_some_and(|own| unix_millis(own.due) == record.tick) {
             self.overrun.get_or_insert(record.tick);
@@ -240,9 +241,10 @@ impl Reconciler {
         match self.mark(record.tick).await? {
             MarkState::Held => return Ok(Checked::UpToDate),
             MarkState::Finished => self.succeeded(from_unix_millis(record.tick)),
-            // A run writes its result before releasing its per-tick lock (the mark). The lock is
-            // gone, so if the record is still unchanged, the run crashed. The compare-and-swap
-            // checks this, and also ensures that only one instance logs the crash.
+            // The run's lock is gone, so the run either crashed or ended just now. A run that ends
+            // normally updates the record before unlocking, which makes this compare-and-swap fail.
+            // If the swap succeeds, the run crashed. Only the instance that wins the swap logs
+            // this.
             MarkState::Free => {
                 if self.replace(version, &self.new_version(record.crashed())).await? {
                     self.log_crash(record);
@@ -307,9 +309,9 @@ impl Reconciler {
         const PAUSE: Duration = Duration::from_millis(50);
         let counted = Record::of_try(version.record, tick, number, TryState::Running);
         let new = self.new_version(counted);
-        // If the job's runtime is blocked from here on, the background task releases the locks.
-        // That task must then also undo the try count, or other instances would report a crash for
-        // work that never started.
+        // Register a rollback for the attempt count. If the job's tokio runtime stalls before the
+        // work starts, the background task runs this rollback and releases the job's locks.
+        // Otherwise other instances would see a `Running` record with no lock, and report a crash.
         let (key, timeout) = (self.record_key(), self.context().settings.command_timeout());
         let (old, uncounted) = (new.clone(), self.new_version(counted.uncounted()));
         locks.undo_with(Box::new(move |store| {
@@ -349,7 +351,8 @@ impl Reconciler {
         self.metrics.progress(Some(due), next.map(Into::into));
     }
 
-    /// Remembers that the tick at `due` was still running when its start window closed.
+    /// Remembers that the run due at `due` is still in progress, but can no longer be retried. If
+    /// the run fails, `reconcile` reports it as missed.
     pub(crate) fn overruns(&mut self, due: WallTime) {
         self.overrun = Some(unix_millis(due));
     }
@@ -397,8 +400,8 @@ impl PendingWrite {
                 record.uncounted()
             }
             (Self::NotBegun(_), _) => return None,
-            // This result is outdated: a later try has started or succeeded, for example after this
-            // instance lost its lock.
+            // Do not overwrite newer information. Another attempt has started or succeeded since
+            // this one began, for example because this instance lost its lock.
             (&Self::Ended { tick, number, .. }, Some(record))
                 if record.has_succeeded(tick) || (record.tick, record.tries) > (tick, number) =>
             {
