@@ -102,6 +102,11 @@ async fn call_waits_no_longer_than_its_deadline() {
     let status = tokio::time::timeout(Duration::from_secs(1), client.debit(call)).await.unwrap().unwrap_err();
     assert!([Code::Aborted, Code::Cancelled, Code::DeadlineExceeded].contains(&status.code()), "{status}");
 
+    // The server counts the deadline from the call's arrival, so it can still be waiting after the
+    // client gave up. Another call on the same connection shows that the first one has arrived.
+    debit(&client, "8").await.unwrap();
+    tokio::time::sleep(Duration::from_millis(200)).await;
+
     // The call was not handled later.
     drop(entries);
     assert_eq!(debit(&client, "7").await.unwrap(), -3);

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use redis::{Client, Cmd, FromRedisValue, aio::ConnectionManager};
 use test_support::eventually::{eventually, secs};
-use test_support::lockers::default_locker;
+use test_support::lockers::{default_locker, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -61,7 +61,7 @@ async fn compute_prices() -> Result<String, Error> {
 }
 
 async fn instance(redis: &RedisServer) -> (Locker, Cache) {
-    for_prices(&default_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap()
+    for_prices(&tolerant_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap()
 }
 
 fn request(instance: &(Locker, Cache)) -> Running<Result<String, Error>> {
@@ -80,7 +80,7 @@ fn recipe_and_its_dependency_are_those_of_the_guide() {
 #[tokio::test]
 async fn ttl_is_3_s_unless_the_command_timeout_is_longer() {
     let redis = RedisServer::start().await;
-    let (locker, _) = instance(&redis).await;
+    let (locker, _) = for_prices(&default_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap();
     assert_eq!(locker.settings().ttl(), secs(3));
     let distant = LockSettings::builder().command_timeout(secs(2)).build().unwrap();
     let (locker, _) = for_prices(&locker.with_settings(distant), &redis.url()).await.unwrap();

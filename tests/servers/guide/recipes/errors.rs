@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use axum::response::IntoResponse;
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::{
     AcquireError, LockError, Locker, LostReason, Rejection, StoreError, StoreErrorKind, lock_key,
@@ -12,7 +12,7 @@ use tower_redis_lock::{
 #[tokio::test]
 async fn message_tells_a_busy_lock_from_an_outage_and_the_source_has_the_details() {
     let mut redis = RedisServer::start().await;
-    let (locker, key) = (default_locker(&redis.url(), "shop:"), lock_key!("order", 42).unwrap());
+    let (locker, key) = (tolerant_locker(&redis.url(), "shop:"), lock_key!("order", 42).unwrap());
     redis.rival_takes("shop:order:42").await;
     let busy = locker.with_lock(&key, |_| async {}).await.unwrap_err();
     assert_eq!(busy.to_string(), "lock was not acquired: lock is already held");
@@ -49,7 +49,7 @@ async fn holder_in_a_handler_answers_503_without_retry_after_in_an_outage() {
     }
 
     let mut redis = RedisServer::start().await;
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     assert_eq!(is_locked(&locker).await.unwrap(), "false");
     redis.kill();
     let response = is_locked(&locker).await.into_response();
