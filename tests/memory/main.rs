@@ -6,6 +6,7 @@
 mod combined;
 mod http;
 mod inspect;
+mod jobs;
 mod lock;
 #[path = "../scenarios/mod.rs"]
 mod scenarios;

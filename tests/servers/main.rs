@@ -7,6 +7,7 @@ mod combined;
 mod guide;
 mod http;
 mod inspect;
+mod jobs;
 mod lock;
 #[path = "../scenarios/mod.rs"]
 mod scenarios;

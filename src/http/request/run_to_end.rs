@@ -98,7 +98,7 @@ impl<F: Future + Send + 'static> Drop for RunToEnd<'_, F> {
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
         let share = RequestLocks { locks: shares, is_own: false, is_nested: false };
         let finish = finish(handler, share, task).in_current_span();
-        runtime.spawn(self.layer_state.detached.track_future(finish));
+        runtime.spawn(self.layer_state.background_handlers.track_future(finish));
     }
 }
 

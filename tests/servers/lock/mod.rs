@@ -3,7 +3,6 @@
 mod background;
 mod claim;
 mod hold;
-mod jobs;
 mod locker;
 mod outage;
 mod table;

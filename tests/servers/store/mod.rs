@@ -16,7 +16,7 @@ mod pem;
 mod proxies;
 mod replies;
 mod sentinels;
-mod set_ups;
+mod setups;
 mod stalls;
 mod tls;
 mod trust;

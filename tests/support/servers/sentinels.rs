@@ -148,7 +148,7 @@ impl Sentinels {
 
     /// Starts a planned failover. A sentinel refuses it until a replica has answered recently.
     pub async fn fail_over(&self) {
-        eventually("the sentinel to accept the fail-over", secs(30), async || {
+        eventually("the sentinel to accept the failover", secs(30), async || {
             self.command::<()>(&["SENTINEL", "FAILOVER", "m"]).await.is_ok()
         })
         .await;

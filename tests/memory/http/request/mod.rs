@@ -5,7 +5,7 @@ mod cancellation;
 mod cancelled_handlers;
 mod disconnect;
 mod kept_lock;
-mod life_cycle;
+mod lifecycle;
 mod random;
 mod release_with_limit;
 mod work_after_loss;

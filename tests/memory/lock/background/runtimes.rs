@@ -130,7 +130,7 @@ fn clean_up_that_is_cut_off_by_the_end_of_its_runtime_continues_in_another_one_i
     let runtime = one_thread();
     runtime.block_on(async {
         locker.acquire(&key("k")).await.unwrap_err();
-        eventually("the clean-up to be sent", secs(5), async || store.count(Op::CleanUp) == 1).await;
+        eventually("the cleanup to be sent", secs(5), async || store.count(Op::CleanUp) == 1).await;
     });
     drop(runtime);
     drop(one_thread().block_on(locker.acquire_within(&key("k"), secs(5))).unwrap());

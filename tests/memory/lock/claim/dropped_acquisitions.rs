@@ -79,7 +79,7 @@ async fn clean_up_continues_after_an_outage() {
     store.always(Op::Release, Act::Do);
     eventually("the key to be free", secs(2), async || store.is_free(&key("/k"))).await;
     recorded.check_settled(1).await;
-    eventually("the clean-up to be counted", secs(5), async || {
+    eventually("the cleanup to be counted", secs(5), async || {
         recorded.sum(CLEANUPS, &[("outcome", "removed")]) == 1.0
     })
     .await;

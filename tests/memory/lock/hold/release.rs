@@ -106,7 +106,7 @@ async fn lock_whose_release_failed_is_free_when_the_store_works_again() {
     store.always(Op::Release, Act::Do);
     eventually("the next attempt in the background", secs(5), async || store.is_free(&key("k"))).await;
     drop(locker.acquire(&key("k")).await.unwrap());
-    eventually("the clean-up to be counted", secs(5), async || {
+    eventually("the cleanup to be counted", secs(5), async || {
         recorded.sum(CLEANUPS, &[("outcome", "removed")]) == 1.0
     })
     .await;
@@ -287,7 +287,7 @@ async fn earlier_attempt_without_an_answer_is_cleaned_up_although_the_release_fa
     store.next(Op::Acquire, [Act::LoseReply]);
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect)]);
     assert!(locker.acquire(&key("k")).await.unwrap().release().await.is_err());
-    eventually("a clean-up in the order of the attempts", secs(1), async || store.count(Op::CleanUp) == 1)
+    eventually("a cleanup in the order of the attempts", secs(1), async || store.count(Op::CleanUp) == 1)
         .await;
     assert!(store.is_free(&key("k")));
 }

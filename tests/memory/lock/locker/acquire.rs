@@ -254,7 +254,7 @@ async fn lock_that_may_have_been_granted_is_cleaned_up_after_an_error() {
         store.next(Op::Acquire, [act]);
         let error = locker(store.clone(), waiting(0)).acquire(&key("k")).await.unwrap_err();
         assert!(store_error(&error).is_some(), "never contention: {error:?}");
-        eventually("a clean-up", secs(5), async || store.count(Op::CleanUp) == 1).await;
+        eventually("a cleanup", secs(5), async || store.count(Op::CleanUp) == 1).await;
         assert!(store.is_free(&key("k")), "after {act:?}");
     }
 }

@@ -27,7 +27,7 @@ async fn labelled_attempt_that_was_dropped_is_cleaned_up() {
     store.next(Op::Acquire, [Act::LateReply(secs(60))]);
     let locker = locker_builder(store.clone(), quick()).owner(owner("us-1")).build().unwrap();
     assert!(timeout(ms(100), locker.acquire(&key("k"))).await.is_err(), "no answer yet");
-    eventually("the clean-up", secs(10), async || store.count(Op::CleanUp) == 1).await;
+    eventually("the cleanup", secs(10), async || store.count(Op::CleanUp) == 1).await;
     let cleaned_up = &store.calls(Op::CleanUp)[0];
     assert_eq!(cleaned_up.token.label(), Some("us-1"));
     eventually("a free lock", secs(10), async || store.is_free(&key("k"))).await;

@@ -58,7 +58,7 @@ async fn waiter_dropped_during_an_unanswered_hand_over_leaves_no_lock() {
     let locker = locker(store.clone(), quick().ttl(secs(60)).max_wait(secs(50)));
     let (guard, waiter) = holder_and_waiter(&locker, &recorded).await;
     let release = Running::start(guard.release());
-    eventually("the hand-over to be sent", secs(5), async || store.count(Op::HandOver) == 1).await;
+    eventually("the handover to be sent", secs(5), async || store.count(Op::HandOver) == 1).await;
     drop(waiter);
     release.end().await.unwrap_err();
     // After every time limit, and before the TTL.

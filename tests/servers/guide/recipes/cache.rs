@@ -104,7 +104,7 @@ async fn cache_is_filled_again_after_each_restart_of_redis() {
 
 /// One address leads to another server, and `retire` does something to the old one that closes no
 /// connection.
-async fn check_recovers_from_a_fail_over(retire: impl AsyncFnOnce(&mut RedisServer, &RedisServer)) {
+async fn check_recovers_from_a_failover(retire: impl AsyncFnOnce(&mut RedisServer, &RedisServer)) {
     let (mut old, new) = (RedisServer::start().await, RedisServer::start().await);
     let address = Proxy::to(old.addr()).await;
     let instance = for_prices(&default_locker(&address.url(), "shop:"), &address.url()).await.unwrap();
@@ -113,12 +113,12 @@ async fn check_recovers_from_a_fail_over(retire: impl AsyncFnOnce(&mut RedisServ
         Work::end(End::Success);
         request(&instance).end().await.is_ok()
     };
-    eventually("a request before the fail-over", secs(60), works).await;
+    eventually("a request before the failover", secs(60), works).await;
     let () = old.command(&["DEL", "cache:prices"]).await;
 
     address.repoint(new.addr());
     retire(&mut old, &new).await;
-    eventually("a request after the fail-over", secs(60), works).await;
+    eventually("a request after the failover", secs(60), works).await;
     assert_eq!(new.get("cache:prices").await.as_deref(), Some("9.99"));
     // This is why the recipe needs its `Cache`.
     for _ in 0..3 {
@@ -128,7 +128,7 @@ async fn check_recovers_from_a_fail_over(retire: impl AsyncFnOnce(&mut RedisServ
 
 #[tokio::test]
 async fn cache_recovers_after_its_master_has_become_a_replica() {
-    check_recovers_from_a_fail_over(async |old, new| {
+    check_recovers_from_a_failover(async |old, new| {
         let () = old.command(&["REPLICAOF", "127.0.0.1", &new.addr().port().to_string()]).await;
     })
     .await;
@@ -136,7 +136,7 @@ async fn cache_recovers_after_its_master_has_become_a_replica() {
 
 #[tokio::test]
 async fn cache_recovers_after_its_master_has_stopped_answering() {
-    check_recovers_from_a_fail_over(async |old, _| old.pause().await).await;
+    check_recovers_from_a_failover(async |old, _| old.pause().await).await;
 }
 
 #[tokio::test]

@@ -2,9 +2,9 @@
 //!
 //! Recipes that need actix-web or a database are in `tests/recipes`.
 
-mod by_hand;
+mod manual_runs;
 mod cache;
-mod cool_down;
+mod cooldown;
 mod errors;
 mod handler;
 mod import;

@@ -1,4 +1,4 @@
 //! A held lock: its renewal, loss and release.
 
-mod loss_in_fail_over;
+mod loss_in_failover;
 mod release;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tower_redis_lock::telemetry::names::STORE_DELAYED;
 use tower_redis_lock::{KeeperMode, Locker, RedisStore};
 
-use crate::store::set_ups::haproxy;
+use crate::store::setups::haproxy;
 
 const DELAY: Duration = ms(500);
 

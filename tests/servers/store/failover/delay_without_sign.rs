@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 use tower_redis_lock::telemetry::names::STORE_DELAYED;
 use tower_redis_lock::{Locker, Schedule};
 
-use crate::store::set_ups::haproxy;
+use crate::store::setups::haproxy;
 
 const DELAY: Duration = ms(500);
 

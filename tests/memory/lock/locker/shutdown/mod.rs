@@ -1,5 +1,5 @@
 //! Shutdown and drain.
 
-mod further_locks;
+mod additional_locks;
 mod immediate;
 mod report;

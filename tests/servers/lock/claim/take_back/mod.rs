@@ -1,4 +1,4 @@
 //! Locks of requests that are not polled.
 
-mod hand_over;
+mod handover;
 mod polled_again;

@@ -29,7 +29,7 @@ fn hourly_job() -> (Service, Running<()>) {
 
 #[test]
 fn recipe_is_that_of_the_guide() {
-    check_recipe(JOBS, "fn bill_by_hand", include_str!("by_hand.rs"));
+    check_recipe(JOBS, "fn bill_by_hand", include_str!("manual_runs.rs"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,7 +43,7 @@ async fn check_cools_down(server: &Server) {
 
 #[test]
 fn recipe_is_that_of_the_guide() {
-    check_recipe(LAYERS, "fn send_code", include_str!("cool_down.rs"));
+    check_recipe(LAYERS, "fn send_code", include_str!("cooldown.rs"));
 }
 
 #[tokio::test]
@@ -68,7 +68,7 @@ async fn disconnect_does_not_skip_the_cool_down() {
     Work::end(End::Success);
     let key = lock_key!("code", 7).unwrap();
     let is_kept = async || locker.holder(&key).await.unwrap().is_some_and(|holder| holder.is_finished());
-    eventually("the cool-down", secs(60), is_kept).await;
+    eventually("the cooldown", secs(60), is_kept).await;
     check_cools_down(&instance(&redis).await.1).await;
 }
 

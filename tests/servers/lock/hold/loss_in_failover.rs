@@ -187,7 +187,7 @@ async fn start_group_with_cut_replication() -> (Sentinels, Rivals) {
 #[tokio::test]
 async fn holders_notice_a_planned_sentinel_failover_before_new_work_starts() {
     let (group, rivals) = start_group_with_cut_replication().await;
-    let failover = eventually("the sentinel to accept the fail-over", secs(20), async || {
+    let failover = eventually("the sentinel to accept the failover", secs(20), async || {
         group.command::<()>(&["SENTINEL", "FAILOVER", "m"]).await.is_ok()
     });
     tokio::join!(rivals.check_holders_notice_first(), failover);
