@@ -65,7 +65,7 @@ def until_open(port, what):
 
 
 class Service:
-    """Each instance costs processor time for its scrapes, so there are as few as the causes need."""
+    """Each instance costs CPU time for its scrapes, so there are as few as the causes need."""
     program, count = "orders", 2
     more_options: tuple[str, ...] = ("--max-wait", "1s", "--inspect")
     namespace = ""  # a label of the targets; Prometheus drops an empty one

@@ -827,7 +827,7 @@ tests:
               description: a of shop cannot use store main, so its requests fail or run without a lock.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoredown
       - {eval_time: 22m, alertname: TowerLockStoreDown}
-  - name: errors that do not heal page after two minutes, a single one and a fail-over do not
+  - name: errors that do not heal page after two minutes, a single one and a failover do not
     interval: 30s
     input_series:
       - {series: 'tower_lock_store_errors_total{job="shop",instance="a",store="main",operation="acquire",kind="oom"}', values: '0x10 0+5x40'}

@@ -110,7 +110,7 @@ tests:
       - expr: count_over_time(ALERTS{alertname="TowerLockJobOverdue",alertstate="firing"}[30m])
         eval_time: 30m
         exp_samples: []
-  - name: run that is under way pages only a period after its deadline
+  - name: run that is in progress pages only a period after its deadline
     interval: 1m
     input_series:
       - {series: 'tower_lock_job_last_success_timestamp_seconds{job="shop",instance="a",lock="bills"}', values: '600x150'}

@@ -54,11 +54,11 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     let head = [
         "places",
         "clients",
-        "their work, ms",
+        "hold time, ms",
         "jobs",
         "wait, ms",
         "worst, ms",
-        "ratio to the work",
+        "ratio to hold time",
         "clients refused",
     ];
     report.table("all_places", head.map(str::to_owned).into(), rows);

@@ -33,7 +33,7 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
 struct Sample {
     /// For each request that was served.
     scripts: f64,
-    /// Processor time of Redis for each request that was served, in ms.
+    /// Redis CPU time for each request that was served, in ms.
     server_cpu: f64,
     /// The share of the time for which a handler ran.
     used: f64,
@@ -58,7 +58,7 @@ async fn loops(plan: &Plan, report: &mut Report) {
         "instances",
         "scripts per request",
         "ratio",
-        "processor time of Redis per request, ms",
+        "Redis CPU time per request, ms",
         "ratio",
         "share of the time in a handler",
         "ratio",
@@ -140,7 +140,7 @@ async fn uneven_loads(plan: &Plan, report: &mut Report) {
     let works = [5, 5, 5, 5, 200].map(Duration::from_millis);
     let mixed = || poisson(0.7, &works).take(plan.samples(450));
     let (bursts, mixed) = join(row("bursts of 10", bursts), row("holds of 5 ms and 200 ms", mixed)).await;
-    let head = ["load", "p99 of waiting on 1 instance, ms", "on 8 instances, ms", "ratio"];
+    let head = ["load", "p99 wait on 1 instance, ms", "on 8 instances, ms", "ratio"];
     report.table("crowd uneven", head.map(str::to_owned).into(), vec![bursts, mixed]);
 }
 

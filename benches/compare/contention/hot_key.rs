@@ -82,7 +82,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         ],
     );
     let [ours_p99, rslock_p99, ideal_p99] = contenders.map(|contender| contender.each(|sample| sample.p99));
-    report.ratio("64 tasks, one key: p99 of waiting, ratio to rslock", ratio(&ours_p99, &rslock_p99));
+    report.ratio("64 tasks, one key: p99 wait, ratio to rslock", ratio(&ours_p99, &rslock_p99));
 
     // Commands are counted in separate runs, which are not timed.
     let (ours_sample, ours_commands) = counting(server, "ours:counted", run(ours, "counted", turns)).await;
@@ -92,7 +92,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     println!("    ours    {}", ours_commands.show(ours_sample.turns));
     println!("    rslock  {}", rslock_commands.show(rslock_sample.turns));
     let ours_per_turn = ours_commands.total() / ours_sample.turns;
-    report.ratio("64 tasks, one key: p99 of waiting, ratio to a local mutex", ratio(&ours_p99, &ideal_p99));
+    report.ratio("64 tasks, one key: p99 wait, ratio to a local mutex", ratio(&ours_p99, &ideal_p99));
     report.figure("64 tasks, one key: commands per turn", ours_per_turn);
 }
 

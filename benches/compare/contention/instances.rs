@@ -83,7 +83,7 @@ fn gap(requests: &[Request]) -> f64 {
     gaps.iter().sum::<Duration>().as_secs_f64() * 1e3 / gaps.len() as f64
 }
 
-/// Per cent refused, p99 of waiting in ms, per cent overtaken, and the [`gap`].
+/// Per cent refused, p99 wait in ms, per cent overtaken, and the [`gap`].
 fn figures(requests: &[Request]) -> [f64; 4] {
     let per_cent = |count: usize| 100.0 * count as f64 / requests.len() as f64;
     let is_overtaken = |request: &&Request| {
@@ -131,10 +131,10 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         }
     }
     let head = [
-        "key wanted",
+        "offered load",
         "instances",
         "refused, %",
-        "p99 of waiting, ms",
+        "p99 wait, ms",
         "ratio of p99",
         "overtaken, %",
         "gap between turns, ms",
@@ -168,7 +168,7 @@ async fn delays(server: &Server, report: &mut Report) {
             second.expect("acquired").release().await.expect("released");
         }
         report.figure(
-            format!("delay by a waiter that was {cause}, worst of 10, ms"),
+            format!("delay caused by a waiter that was {cause}, worst of 10, ms"),
             worst.as_secs_f64() * 1e3,
         );
     }

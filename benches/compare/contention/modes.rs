@@ -195,7 +195,7 @@ async fn limits(server: &Server, plan: &Plan, report: &mut Report) {
         }
     }
     report.figure("limit, 1 process: holders above it", most_excess);
-    report.figure("limit, 1 process: least share of places in use", least_used);
+    report.figure("limit, 1 process: lowest share of places in use", least_used);
 }
 
 /// Three processes share a limit of three.
@@ -217,7 +217,7 @@ async fn shared_limit(server: &Server, plan: &Plan, report: &mut Report) {
         least_used = least_used.min(used);
         most_commands = most_commands.max(commands.total() / turns);
     }
-    report.figure("limit, 3 processes: least share of places in use", least_used);
+    report.figure("limit, 3 processes: lowest share of places in use", least_used);
     report.figure("limit, 3 processes: most commands per turn", most_commands);
 }
 

@@ -95,7 +95,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     let mut contenders = [
         Contender::new("`single_flight`", || last_caller(&instances, Way::SingleFlight)),
         Contender::new("`with_lock`", || last_caller(&instances, Way::WithLock)),
-        Contender::new("hand-written, asks every 50 ms", || last_caller(&instances, Way::Polling)),
+        Contender::new("hand-written, polls every 50 ms", || last_caller(&instances, Way::Polling)),
     ];
     warm_up(&contenders).await;
     interleave(&mut contenders, plan.rounds(9)).await;

@@ -23,15 +23,9 @@ const PANELS: [Panel; 5] = [
     Panel { title: "locks per second", value: |sample| sample.per_second, is_logarithmic: false },
     Panel { title: "p50, µs", value: |sample| sample.p50, is_logarithmic: true },
     Panel { title: "p99, µs", value: |sample| sample.p99, is_logarithmic: true },
+    Panel { title: "client's CPU time per lock, µs", value: |sample| sample.cpu, is_logarithmic: false },
     Panel {
-        title: "client's processor time per lock, µs",
-        value: |sample| sample.cpu,
-        is_logarithmic: false,
-    },
-    Panel {
-        title: "Redis' processor time per lock, µs",
-        value: |sample| sample.server_cpu,
-        is_logarithmic: false,
+        title: "Redis' CPU time per lock, µs", value: |sample| sample.server_cpu, is_logarithmic: false
     },
 ];
 

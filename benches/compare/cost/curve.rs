@@ -17,7 +17,7 @@ const NAMES: [&str; 4] = [Ours::NAME, Handwritten::NAME, Rslock::NAME, Bare::NAM
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Sample {
     pub(crate) per_second: f64,
-    /// Processor time of this process for each lock, in µs.
+    /// CPU time of this process for each lock, in µs.
     pub(crate) cpu: f64,
     /// The same of Redis.
     pub(crate) server_cpu: f64,

@@ -71,7 +71,7 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
         "ran more than once",
         "last start after the tick, ms",
         "requests refused",
-        "their p99, ms",
+        "request p99, ms",
         "peak memory, ratio to idle",
         "series",
     ];

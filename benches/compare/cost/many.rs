@@ -84,6 +84,6 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         let [memory, another, lost] = process.ask().await;
         rows.push([locks as f64, memory, another, per_second, lost].map(short).into());
     }
-    let head = ["locks", "bytes for each", "one more, µs", "commands per second", "lost"];
+    let head = ["locks", "bytes per lock", "one more, µs", "commands per second", "lost"];
     report.table("many", head.map(str::to_owned).into(), rows);
 }

@@ -104,7 +104,7 @@ struct Service(Mutex<Child>);
 #[derive(Debug)]
 struct Sample {
     per_second: f64,
-    /// Processor time of the server process for each request, in µs.
+    /// CPU time of the server process for each request, in µs.
     cpu: f64,
     /// In µs.
     p50: f64,
@@ -198,10 +198,10 @@ async fn compare(
         "connections",
         "lock",
         "requests per second",
-        "processor time, µs",
+        "CPU time, µs",
         "p50, µs",
         "p99, µs",
-        "ratio of requests",
+        "throughput ratio",
         "ratio of added p50",
     ];
     report.table(table, head.map(str::to_owned).into(), rows);

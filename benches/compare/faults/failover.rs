@@ -19,7 +19,7 @@ const PROCESSES: usize = 3;
 /// Runs under load at the same time, each with its own servers. More would fill two cores, and
 /// delay the holders whose reaction is measured.
 pub(crate) const LOADED: usize = 6;
-/// Further runs meanwhile start their servers, or wait for their last handlers.
+/// Meanwhile, other runs start their servers, or wait for their last handlers.
 pub(crate) const STARTED: usize = 16;
 /// How long the load continues when Redis works again.
 const AFTERWARDS: Duration = Duration::from_secs(2);
@@ -29,8 +29,8 @@ const CLEAN_UP: Duration = Duration::from_secs(1);
 const COLUMNS: [&str; 7] = [
     "overlapping pairs",
     "longest overlap, ms",
-    "cut off",
-    "locks that stay",
+    "cancelled",
+    "leftover locks",
     "5xx",
     "delays",
     "slowest free key, ms",

@@ -60,7 +60,7 @@ pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     interleave(&mut contenders, plan.rounds(5)).await;
     let [frozen, healthy] = contenders.map(|contender| contender.samples);
     report.ratio(
-        "beside a frozen master: locks per second, ratio to a healthy cluster",
+        "with one master frozen: locks per second, ratio to a healthy cluster",
         ratio(&frozen, &healthy),
     );
 }

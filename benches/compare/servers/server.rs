@@ -132,7 +132,7 @@ impl Server {
         kill_process(pid, signal).expect("a signal is sent");
     }
 
-    /// Processor time that it has used so far.
+    /// CPU time that it has used so far.
     pub(crate) fn cpu(&self) -> Duration {
         cpu_of_process(self.redis.pid())
     }
@@ -147,7 +147,7 @@ impl Server {
     }
 }
 
-/// Processor time of all threads of a process, to the nanosecond where the kernel reports it.
+/// CPU time of all threads of a process, to the nanosecond where the kernel reports it.
 fn cpu_of_process(pid: u32) -> Duration {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return Duration::ZERO };
     let nanos = threads.filter_map(|thread| {
@@ -157,7 +157,7 @@ fn cpu_of_process(pid: u32) -> Duration {
     Duration::from_nanos(nanos.sum())
 }
 
-/// Processor time of this process.
+/// CPU time of this process.
 #[inline(never)]
 pub(crate) fn own_cpu() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);

@@ -107,7 +107,7 @@ impl Job {
         // The job has its lock, but no `max_concurrent` permit is free. Release the lock, so that
         // requests can use it while the job waits for a permit. The job then keeps the permit while
         // it waits up to `READ_EVERY` for the lock. If it gave up the permit too, it might never
-        // hold both at once.
+        // hold both at the same time.
         drop(key);
         let run_permit = self.run_permit(followed).await?;
         let key = self.queue_for_key(followed, READ_EVERY).await?;

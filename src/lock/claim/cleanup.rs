@@ -353,7 +353,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Sleeps for `pause`, and then for as long as the store is known to be down. During an outage,
-    /// only the health probe sends commands.
+    /// the health probe tests the store, so retries would only add load.
     async fn pause(&self, pause: Duration) {
         sleep(pause).await;
         let cleanup = self.cleanup;
