@@ -12,8 +12,8 @@ use tower_redis_lock::Locker;
 use tower_redis_lock::telemetry::names::STORE_DELAYED;
 
 /// Returns an instance that has locked one key on the first master, the only host in its URL.
-async fn seeded_instance(cluster: &Cluster, host: &str) -> Locker {
-    let locker = instance(&format!("redis-cluster://{host}:{}", cluster.nodes[0].addr().port()));
+async fn seeded_instance(cluster: &Cluster) -> Locker {
+    let locker = instance(&format!("redis-cluster://localhost:{}", cluster.nodes[0].addr().port()));
     take_turn(&locker, &key("{b}")).await;
     locker
 }
@@ -24,11 +24,11 @@ async fn check_next_lock_is_delayed(locker: &Locker, recorded: &Recorded) {
     assert!(recorded.sum(STORE_DELAYED, &[]) > before, "new work started immediately");
 }
 
-async fn check_empty_restart(host: &str, idle: Duration) {
+async fn check_empty_restart(idle: Duration) {
     let recorded = Recorded::start();
     let mut cluster = Cluster::without_replicas().await;
     cluster.nodes[0].use_connection_ids(200).await;
-    let locker = seeded_instance(&cluster, host).await;
+    let locker = seeded_instance(&cluster).await;
     sleep(idle).await;
     cluster.nodes[0].restart().await;
     check_next_lock_is_delayed(&locker, &recorded).await;
@@ -36,19 +36,29 @@ async fn check_empty_restart(host: &str, idle: Duration) {
 
 #[tokio::test]
 async fn restart_of_a_seed_that_announces_another_name_delays_new_work() {
-    check_empty_restart("localhost", Duration::ZERO).await;
+    check_empty_restart(Duration::ZERO).await;
 }
 
 #[tokio::test]
 async fn restart_of_a_seed_delays_new_work_of_an_idle_process() {
-    check_empty_restart("localhost", ms(1500)).await;
+    check_empty_restart(ms(1500)).await;
+}
+
+#[tokio::test]
+async fn restart_of_a_seed_delays_new_work_even_if_another_master_is_used_first() {
+    let recorded = Recorded::start();
+    let mut cluster = Cluster::without_replicas().await;
+    let locker = seeded_instance(&cluster).await;
+    cluster.nodes[0].restart().await;
+    take_turn(&locker, &key("{c}")).await;
+    check_next_lock_is_delayed(&locker, &recorded).await;
 }
 
 #[tokio::test]
 async fn first_redirect_from_a_healthy_seed_delays_nothing() {
     let recorded = Recorded::start();
     let cluster = Cluster::without_replicas().await;
-    let locker = seeded_instance(&cluster, "localhost").await;
+    let locker = seeded_instance(&cluster).await;
     for tag in KEYS {
         take_turn(&locker, &key(&format!("{{{tag}}}"))).await;
     }

@@ -151,9 +151,9 @@ impl Cluster {
         loop {
             let request = if importing.is_some() { request.asking() } else { *request };
             let server = {
-                let mut state = self.state();
-                let server = importing.take().unwrap_or_else(|| state.slots.owner(slot));
-                state.seeds.note_target(&server);
+                let State { slots, seeds, .. } = &mut *self.state();
+                let server = importing.take().unwrap_or_else(|| slots.owner(slot));
+                seeds.note_target(&server, slot, slots);
                 server
             };
             server.note_use();
