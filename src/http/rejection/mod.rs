@@ -268,7 +268,7 @@ impl Rejection {
     pub fn to_response(&self) -> Response<Bytes> {
         let Answer { status, slug, title, .. } = self.answer();
         if status == StatusCode::NOT_FOUND {
-            // Send an empty 404, as the router does for a route without a lock.
+            // No route matched. Send the router's usual empty 404.
             let mut response = Response::new(Bytes::new());
             *response.status_mut() = status;
             return response;

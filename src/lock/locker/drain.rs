@@ -39,7 +39,7 @@ impl Locker {
     ///
     /// The drain logs the locks that it is waiting for, and its outcome.
     ///
-    /// The work that continues in step 2 is a handler behind a lock layer (including its
+    /// The work that may acquire more locks is a handler behind a lock layer (including its
     /// response body), or a future run by [`with_lock`](Self::with_lock),
     /// [`HeldLock::run`](crate::HeldLock::run) or a similar method. A spawned task that acquired a
     /// guard itself also qualifies. Owning a guard is not enough for code that runs directly in

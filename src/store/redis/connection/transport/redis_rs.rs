@@ -81,9 +81,9 @@ impl Multiplexed {
         Ok(Self(connection, ReplyCount::default()))
     }
 
-    /// Takes a snapshot of the reply count, which later shows whether this connection has answered
-    /// anything in the meantime. The `redis` crate hides the replies to cancelled commands, so a
-    /// slow connection can be mistaken for an unresponsive one.
+    /// Takes a snapshot of the reply count, so that the caller can later check for new replies. The
+    /// count misses replies to cancelled commands, which the `redis` crate discards, so a slow
+    /// connection may look unresponsive.
     pub(crate) fn silence(&self) -> ReplySnapshot {
         ReplySnapshot::new(&self.1, self.1.get())
     }
