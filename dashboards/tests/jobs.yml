@@ -72,6 +72,14 @@ tests:
       - expr: count by (lock) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
         eval_time: 31m
         exp_samples: [{labels: '{lock="first"}', value: 1}, {labels: '{lock="ended"}', value: 1}]
+  - name: runs count from zero if the process restarted while it was not scraped
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="bills",outcome="failed"}', values: '5x4 _x20 2x10'}
+    promql_expr_test:
+      - expr: round(job_lock_outcome:tower_lock_job_runs:increase15m)
+        eval_time: 30m
+        exp_samples: [{labels: '{job="shop",lock="bills",outcome="failed"}', value: 2}]
   - name: runs of old and new instances add up
     interval: 1m
     input_series:
