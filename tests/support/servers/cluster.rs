@@ -66,8 +66,21 @@ impl Cluster {
             })
             .await;
         }
+        cluster.until_roles_are_known().await;
         cluster.until_replicating().await;
         cluster
+    }
+
+    /// Waits until every node knows which nodes are replicas. A master does not vote for a node
+    /// that it still considers a master, so an earlier failover would stall.
+    async fn until_roles_are_known(&self) {
+        for node in &self.nodes {
+            eventually("all nodes to know the replicas", secs(60), async || {
+                let known: String = node.command(&["CLUSTER", "NODES"]).await;
+                known.matches("slave").count() == self.nodes.len() - 3
+            })
+            .await;
+        }
     }
 
     /// Introduces the nodes to each other, and gives them their slots and masters.
