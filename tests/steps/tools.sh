@@ -9,6 +9,7 @@ releases=(
   774e89d6f21eee7ea89a9dc22435aee42a72033e # 0.1.2
   b4054152f88ba820ca67a62e8c3b25ecc16a5aca # 0.1.3
   15cca8eb63c750030a0f1f6b943aff50a2fbb8d9 # 0.1.4
+  49044cb340130ac8f4d99d3dff7106978e2f100f # 0.1.5
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
