@@ -1,4 +1,4 @@
-//! The instructions that the server executes for one request, counted by valgrind.
+//! The instructions and atomic operations that the server executes for one request, counted by valgrind.
 
 use super::service::{BACKGROUND, RUN_TO_END, WITHOUT_DELAY};
 use crate::contenders::peers::{Ours, Peer};
@@ -11,41 +11,46 @@ const REQUESTS: u32 = 2_000;
 const WARM_UP: u32 = 500;
 
 /// For one request. The profile stays in the target folder, for `callgrind_annotate`.
-async fn count(url: &str, lock: &str) -> f64 {
-    let name = format!("{}-{lock}", url.split(':').next().expect("a scheme")).replace(", ", "-");
+async fn count(url: &str, lock: &str, body: usize) -> [f64; 2] {
+    let name = format!("{}-{lock}-{body}", url.split(':').next().expect("a scheme")).replace(", ", "-");
     let file = format!("{}/callgrind.{name}", env!("CARGO_TARGET_TMPDIR"));
     // The server calls `own_cpu` when it is asked, and each call ends one profile.
     let valgrind = [
         "valgrind",
         "--quiet",
         "--tool=callgrind",
+        "--collect-bus=yes",
         "--dump-before=*own_cpu*",
         &format!("--callgrind-out-file={file}"),
     ];
     let mut service = Child::start_under(&valgrind, &["service", url, "0", lock]).await;
     for requests in [WARM_UP, REQUESTS, 0] {
         let [port, _] = service.ask().await;
-        load::send(&format!("127.0.0.1:{port}"), requests);
+        load::send(&format!("127.0.0.1:{port}"), requests, &"a".repeat(body));
     }
     service.end().await;
     let profile = std::fs::read_to_string(file + ".3").expect("a profile");
-    profile.lines().find_map(|line| line.strip_prefix("totals: ")?.parse::<f64>().ok()).expect("a total")
-        / f64::from(REQUESTS)
+    let totals = profile.lines().find_map(|line| line.strip_prefix("totals: ")?.split_once(' '));
+    <[&str; 2]>::from(totals.expect("two totals"))
+        .map(|total| total.parse::<f64>().expect("a number") / f64::from(REQUESTS))
 }
 
 pub(crate) async fn measure(server: &Server, report: &mut Report) {
     let mut rows = Vec::new();
     for (kind, scheme, port) in server.kinds() {
-        let (url, mut reference) = (format!("{scheme}://127.0.0.1:{port}/"), None);
-        for lock in [WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND] {
-            let each = count(&url, lock).await;
-            let ratio = each / *reference.get_or_insert(each);
-            rows.push(vec![kind.to_owned(), lock.to_owned(), format!("{each:.0}"), format!("{ratio:.2}")]);
+        let bodies: &[usize] = if scheme == "redis" { &[0, 1000] } else { &[0] };
+        for &body in bodies {
+            let (url, mut reference) = (format!("{scheme}://127.0.0.1:{port}/"), None);
+            for lock in [WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND] {
+                let counts = count(&url, lock, body).await;
+                let mut row = vec![kind.to_owned(), body.to_string(), lock.to_owned()];
+                for (each, theirs) in counts.into_iter().zip(*reference.get_or_insert(counts)) {
+                    row.extend([format!("{each:.0}"), format!("{:.2}", each / theirs)]);
+                }
+                rows.push(row);
+            }
         }
     }
-    report.table(
-        "instructions",
-        ["connection", "lock", "instructions", "ratio"].map(str::to_owned).into(),
-        rows,
-    );
+    let head = ["connection", "body, bytes", "lock", "instructions", "ratio", "atomic operations", "ratio"];
+    report.table("instructions", head.map(str::to_owned).into(), rows);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::Router;
+use axum::body::{Body, HttpBody, to_bytes};
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
@@ -35,14 +36,18 @@ const POOL: &str = "ours, from a pool";
 const ONE_WAY: Duration = Duration::from_micros(500);
 
 const ROUTE: &str = "/orders/{id}/ship";
-const LOADS: [Load; 4] = [
+const LOADS: [Load; 5] = [
     Load { connections: 1, rate: None },
+    Load { connections: 4, rate: None },
     Load { connections: 16, rate: None },
     Load { connections: 64, rate: None },
     Load { connections: 64, rate: Some(4_000) },
 ];
 
-async fn ship(Path(id): Path<String>) -> String {
+async fn ship(Path(id): Path<String>, body: Body) -> String {
+    if !body.is_end_stream() {
+        to_bytes(body, usize::MAX).await.expect("a complete body");
+    }
     format!("order {id} shipped")
 }
 
@@ -133,7 +138,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         let is_plain = scheme == "redis";
         let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND, POOL]
             [..if is_plain { 6 } else { 5 }];
-        let loads = &LOADS[..if is_plain { 4 } else { 3 }];
+        let loads = &LOADS[..if is_plain { 5 } else { 4 }];
         compare(
             &format!("service {kind}"),
             &format!("{scheme}://127.0.0.1:{port}/"),
@@ -151,7 +156,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         compare(
             &format!("network {kind}"),
             &format!("{scheme}://127.0.0.1:{port}/"),
-            &LOADS[..2],
+            &[LOADS[0], LOADS[2]],
             locks,
             plan,
             report,

@@ -52,9 +52,9 @@ impl Load {
 }
 
 /// Sends a number of requests, one after the other.
-pub(crate) fn send(address: &str, requests: u32) {
+pub(crate) fn send(address: &str, requests: u32, body: &str) {
     let mut connection = Connection::open(address);
-    (0..requests).for_each(|_| connection.exchange());
+    (0..requests).for_each(|_| connection.exchange(body));
 }
 
 struct Connection(TcpStream);
@@ -71,7 +71,7 @@ impl Connection {
         let mut due = first;
         while due < end {
             thread::sleep(due.saturating_duration_since(Instant::now()));
-            self.exchange();
+            self.exchange("");
             let answered = Instant::now();
             latencies.push((answered - due).as_secs_f64() * 1e6);
             due = pause.map_or(answered, |pause| due + pause);
@@ -80,10 +80,11 @@ impl Connection {
     }
 
     /// Each request is for another order, so the locks are free.
-    fn exchange(&mut self) {
-        let order = fastrand::u64(..);
-        let request =
-            format!("POST /orders/{order}/ship HTTP/1.1\r\nhost: shop\r\ncontent-length: 0\r\n\r\n");
+    fn exchange(&mut self, body: &str) {
+        let (order, length) = (fastrand::u64(..), body.len());
+        let request = format!(
+            "POST /orders/{order}/ship HTTP/1.1\r\nhost: shop\r\ncontent-length: {length}\r\n\r\n{body}"
+        );
         self.0.write_all(request.as_bytes()).expect("sent");
         let (mut response, mut length) = ([0; 1024], 0);
         while !response[..length].ends_with(b"shipped") {
