@@ -3,3 +3,4 @@
 mod layer;
 mod request;
 mod unread;
+mod with_and_without;

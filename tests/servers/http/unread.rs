@@ -1,6 +1,7 @@
-//! Uploads that wait or are refused, behind nginx and on one HTTP/2 connection.
+//! Uploads that wait or are refused, behind proxies and on one HTTP/2 connection.
 
 use std::net::SocketAddr;
+use std::process::Command;
 
 use axum::{Router, routing::post};
 use bytes::Bytes;
@@ -12,11 +13,14 @@ use test_support::eventually::{ms, secs};
 use test_support::http::{HttpClient, Version};
 use test_support::lockers::{patient_locker, waiting_locker};
 use test_support::nginx::Nginx;
+use test_support::process::output_of;
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::net::TcpListener;
 use tower_redis_lock::{HeldLock, LockKey, LockLayer, Locker, OnStoreError};
+
+use crate::store::setups::haproxy;
 
 async fn length(_lock: HeldLock, body: Bytes) -> String {
     body.len().to_string()
@@ -115,9 +119,26 @@ async fn refused_client_gets_no_100_continue() {
     let redis = RedisServer::start().await;
     redis.rival_takes("p:k").await;
     let (addr, _server) = serve(app(waiting_locker(&redis.url(), secs(0)))).await;
-    for (path, status) in [("/waits", 409), ("/forbidden", 403), ("/small", 413)] {
+    let check = async |path, status: u16| {
         let headers = [("expect", "100-continue"), ("content-length", "500000")];
         let response = RawRequest::send_with(addr, "POST", path, &headers).await.until_closed().await;
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
-    }
+    };
+    tokio::join!(check("/waits", 409), check("/forbidden", 403), check("/small", 413));
+}
+
+/// curl sends its body after 1 s without `100 Continue`, which is also the default `max_wait`. Both
+/// are shorter here.
+#[tokio::test]
+async fn curl_that_stops_waiting_for_100_continue_gets_409_through_haproxy() {
+    let redis = RedisServer::start().await;
+    redis.rival_takes("p:k").await;
+    let (addr, _server) = serve(app(waiting_locker(&redis.url(), secs(0)))).await;
+    let (proxy, _haproxy) = haproxy(&format!("mode http\n retries 0\n server app {addr}")).await;
+    let curl = format!(
+        "head -c 1900000 /dev/zero | curl --silent --noproxy '*' --data-binary @- --expect100-timeout 0.02 \
+         --write-out '%{{stderr}}%{{http_code}} ' 'http://{proxy}/waits?[1-100]'"
+    );
+    let output = tokio::task::spawn_blocking(move || output_of(Command::new("sh").args(["-c", &curl])));
+    assert_eq!(String::from_utf8(output.await.unwrap().stderr).unwrap(), "409 ".repeat(100));
 }

@@ -16,7 +16,7 @@ mod pem;
 mod proxies;
 mod replies;
 mod sentinels;
-mod setups;
+pub(crate) mod setups;
 mod stalls;
 mod tls;
 mod trust;

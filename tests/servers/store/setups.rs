@@ -22,7 +22,7 @@ async fn balancer(servers: &[std::net::SocketAddr]) -> (String, Process) {
 }
 
 /// The address of a HAProxy with these lines in its section, and its process.
-pub(super) async fn haproxy(lines: &str) -> (String, Process) {
+pub(crate) async fn haproxy(lines: &str) -> (String, Process) {
     let address = format!("127.0.0.1:{}", free_port());
     let timeouts = " timeout connect 60s\n timeout client 60s\n timeout server 60s";
     let lines = format!("listen locks\n bind {address}\n mode tcp\n maxconn 100\n{timeouts}\n {lines}\n");

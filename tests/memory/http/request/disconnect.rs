@@ -281,30 +281,6 @@ async fn detached_handler_that_panics_releases_the_lock() {
     assert_eq!(recorded.releases("released"), 1.0);
 }
 
-#[test]
-fn request_dropped_outside_a_runtime_drops_the_handler_and_releases_the_lock() {
-    let store = tower_redis_lock::MemoryStore::new();
-    let locker = Locker::builder(store.clone(), "lock:").settings(quick().build().unwrap()).build().unwrap();
-    let service = to_the_end(locker).layer(service_fn(|_: Request<TestBody>| async {
-        std::future::pending::<()>().await;
-        done()
-    }));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let mut request = Box::pin(service.oneshot(post("/k")));
-    runtime.block_on(async {
-        eventually("the lock to be taken", secs(5), async || {
-            let ended = tokio::time::timeout(ms(0), request.as_mut()).await;
-            assert!(ended.is_err());
-            store.len() == 1
-        })
-        .await;
-    });
-    drop(runtime);
-    drop(request);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(eventually("the lock to be free", secs(5), async || store.is_empty()));
-}
-
 #[tokio::test(start_paused = true)]
 async fn task_with_a_kept_lock_holds_it_after_the_response() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());

@@ -3,7 +3,9 @@
 mod background_release;
 mod cancellation;
 mod cancelled_handlers;
+mod detached;
 mod disconnect;
+mod end_of_runtime;
 mod kept_lock;
 mod lifecycle;
 mod random;

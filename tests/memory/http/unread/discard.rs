@@ -61,19 +61,24 @@ async fn every_kind_of_refusal_reads_the_body_to_its_end() {
     ]);
     for (row, (app, expected)) in refusals.into_iter().enumerate() {
         let uploads = Uploads::default();
-        assert_eq!(status(&app, upload(uploads.body(10 * MIB))).await, expected, "row {row}");
+        assert_eq!(status(&app, upload(uploads.body(6 * MIB))).await, expected, "row {row}");
         sleep(ms(1)).await;
-        assert_eq!((uploads.bytes_read(), uploads.open()), (10 * MIB, 0), "row {row}");
+        assert_eq!((uploads.bytes_read(), uploads.open()), (6 * MIB, 0), "row {row}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_that_expects_100_continue_is_not_asked_for_its_body() {
+async fn body_of_a_client_that_expects_100_continue_is_discarded_only_after_the_response() {
     for (row, (app, expected)) in early_refusals().await.into_iter().enumerate() {
         let uploads = Uploads::default();
         let request = Request::post("/").header("expect", "100-continue").body(uploads.body(MIB));
-        assert_eq!(status(&app, request.unwrap()).await, expected, "row {row}");
-        assert_eq!((uploads.bytes_read(), uploads.open()), (0, 0), "row {row}");
+        let response = app.oneshot(request.unwrap()).await.unwrap();
+        sleep(secs(1)).await;
+        assert_eq!((response.status().as_u16(), uploads.bytes_read()), (expected, 0), "row {row}");
+        assert_eq!(response.headers()["connection"], "close", "row {row}");
+        drop(response);
+        sleep(ms(1)).await;
+        assert_eq!((uploads.bytes_read(), uploads.open()), (MIB, 0), "row {row}");
     }
 }
 
@@ -117,13 +122,25 @@ async fn stalled_bodies_delay_no_refusal_and_1024_are_kept_for_2_s() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn endless_body_is_dropped_after_64_mib_even_if_its_frames_are_empty() {
+async fn body_of_unknown_length_is_dropped_after_8_mib_even_if_its_frames_are_empty() {
     let (uploads, app) = (Uploads::default(), app().layer(busy().1));
     for body in [uploads.body(usize::MAX), uploads.of(stream::repeat(Bytes::new()))] {
         assert_eq!(status(&app, upload(body)).await, 409);
     }
     sleep(ms(1)).await;
-    assert_eq!((uploads.bytes_read(), uploads.open()), (64 * MIB, 0));
+    assert_eq!((uploads.bytes_read(), uploads.open()), (8 * MIB, 0));
+}
+
+/// An outer layer can hide the size hint, or decompress a body without removing the header.
+#[tokio::test(start_paused = true)]
+async fn endless_body_is_dropped_after_64_mib_only_if_it_declares_a_large_length() {
+    for (declared, expected) in [(100 * MIB, 64 * MIB), (71_000, 8 * MIB)] {
+        let uploads = Uploads::default();
+        let request = Request::post("/").header("content-length", declared).body(uploads.body(usize::MAX));
+        assert_eq!(status(&app().layer(busy().1.max_wait(secs(1))), request.unwrap()).await, 409);
+        sleep(ms(1)).await;
+        assert_eq!((uploads.bytes_read(), uploads.open()), (expected, 0));
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,222 @@
+//! Runs the same application with and without the layer, on real sockets, and compares the results.
+//!
+//! Every difference must be one of [`INTENDED`]. Pauses are random, so that repeated runs try other
+//! races.
+
+mod app;
+mod client;
+mod streams;
+
+use futures_util::{StreamExt, stream};
+use h2::Reason;
+use test_support::doubles::{key, subscribe};
+use test_support::eventually::ms;
+use test_support::lockers::patient_locker;
+use test_support::redis_server::RedisServer;
+use tokio::time::sleep;
+use tower_redis_lock::{Locker, OnDisconnect};
+
+use self::app::{App, Keys, Locks, serve};
+use self::client::{Client, Wire};
+
+const NO_DEADLINE: &str = "1H";
+
+/// Words of the guide, and how they change the result of the application without the layer.
+type Difference = (&'static str, fn(&Case, &mut Seen));
+
+const INTENDED: [Difference; 4] = [
+    ("A body that was cut off never ends normally", |_, seen| {
+        if seen.read == Read::PartAsIfWhole {
+            seen.read = Read::Unfinished;
+        }
+    }),
+    ("The handler then finishes under its lock", |case, seen| {
+        if case.on_disconnect == OnDisconnect::RunToEnd && seen.read == Read::Whole {
+            seen.committed_in = Some("request");
+        }
+    }),
+    ("A request whose client leaves while it waits is cancelled", |case, seen| {
+        if case.upload.leaves == Leaves::Waiting {
+            (seen.read, seen.committed_in) = (Read::Unfinished, None);
+        }
+    }),
+    ("| 409 | another request holds the lock", |case, seen| {
+        if case.key == Key::StaysBusy {
+            let refusal = if case.upload.wire == Wire::Grpc { "Aborted" } else { "409" };
+            *seen = Seen { read: Read::Unfinished, committed_in: None, response: Some(refusal.to_owned()) };
+        }
+    }),
+];
+
+/// What the client does.
+#[derive(Clone, Copy, Debug)]
+struct Upload {
+    wire: Wire,
+    /// Without a declared length, the client sends 50 kB.
+    length: Option<usize>,
+    leaves: Leaves,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Leaves {
+    Never,
+    /// After sending the whole body, before the key is free.
+    Waiting,
+    /// After sending a part of the body, at about the time when the key becomes free.
+    Uploading,
+    /// After sending a part of the body, which is being read.
+    UploadingToHandler,
+    /// Between the end of the body and the commit.
+    Served,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Key {
+    Free,
+    Busy,
+    StaysBusy,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Case {
+    upload: Upload,
+    key: Key,
+    keys: Keys,
+    on_disconnect: OnDisconnect,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct Seen {
+    read: Read,
+    committed_in: Option<&'static str>,
+    response: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Read {
+    Whole,
+    PartAsIfWhole,
+    /// The handler got an error, was dropped, or never started.
+    Unfinished,
+}
+
+/// Ends before or after the layer begins to read ahead.
+async fn pause() {
+    sleep(ms(fastrand::u64(..12))).await;
+}
+
+async fn run(Upload { wire, length, leaves }: Upload, layer: Option<(&Locker, Case)>) -> Seen {
+    let (app, key) = (App::default(), key(&fastrand::u64(..).to_string()));
+    let (mut locks, mut rival, mut _lasting_rival) = (None, None, None);
+    if let Some((locker, Case { key: state, keys, on_disconnect, .. })) = layer {
+        let mut settings = locker.settings().to_builder();
+        match state {
+            Key::Free => {}
+            Key::Busy => rival = Some(locker.acquire(&key).await.unwrap()),
+            Key::StaysBusy => {
+                _lasting_rival = Some(locker.acquire(&key).await.unwrap());
+                settings = settings.max_wait(ms(fastrand::u64(..12)));
+            }
+        }
+        let locker = locker.with_settings(settings.build().unwrap());
+        locks = Some(Locks { locker, key: key.clone(), keys, on_disconnect });
+    }
+    let (address, _server) = serve(wire, app.router(wire, locks)).await;
+    let mut body = vec![0; length.unwrap_or(50_000)];
+    fastrand::fill(&mut body);
+
+    let mut client = Client::start(wire, address, length, NO_DEADLINE).await;
+    if matches!(leaves, Leaves::Uploading | Leaves::UploadingToHandler) {
+        client.send(&body[..body.len() * 2 / 5]);
+    } else {
+        client.send(&body);
+        client.end_body();
+    }
+    app.until(|events| events.arrived).await;
+    pause().await;
+    if leaves != Leaves::Waiting {
+        rival = None;
+    }
+    let reads_before_handler = layer.is_some_and(|(_, case)| case.keys == Keys::Function);
+    match leaves {
+        Leaves::UploadingToHandler if !reads_before_handler => app.until(|events| events.started).await,
+        Leaves::Served => app.until(|events| events.body.is_some()).await,
+        _ => {}
+    }
+    if leaves != Leaves::Never {
+        client.leave();
+        app.until(|events| events.request_ended).await;
+    }
+    drop(rival);
+    app.set(|events| events.may_commit = true);
+    let response = client.response().await;
+
+    _lasting_rival = None;
+    if let Some((locker, _)) = layer {
+        drop(locker.acquire(&key).await.expect("the request releases its lock"));
+    }
+    let events = app.events();
+    assert_eq!(events.started, events.handler_ended, "the handler outlives its lock: {layer:?}");
+    let read = match events.body {
+        Some(read) if read == body => Read::Whole,
+        Some(_) => Read::PartAsIfWhole,
+        None => Read::Unfinished,
+    };
+    Seen { read, committed_in: events.committed_in, response }
+}
+
+/// Returns the unintended differences that any kind of layer makes to this upload.
+async fn differences(upload: Upload, locker: &Locker) -> Vec<String> {
+    let without = run(upload, None).await;
+    assert_eq!(without.committed_in, (upload.leaves == Leaves::Never).then_some("request"), "{upload:?}");
+    let states: &[Key] = match upload.leaves {
+        Leaves::Never => &[Key::Free, Key::Busy, Key::StaysBusy],
+        Leaves::Waiting => &[Key::Busy],
+        _ => &[Key::Free, Key::Busy],
+    };
+    let mut differences = Vec::new();
+    for &key in states {
+        for keys in [Keys::Extractor, Keys::Function, Keys::FunctionWithoutBody] {
+            for on_disconnect in [OnDisconnect::Stop, OnDisconnect::RunToEnd] {
+                let (case, mut expected) = (Case { upload, key, keys, on_disconnect }, without.clone());
+                for (_, apply) in INTENDED {
+                    apply(&case, &mut expected);
+                }
+                let with = run(upload, Some((locker, case))).await;
+                if with != expected {
+                    differences.push(format!("{case:?}: {with:?} instead of {expected:?}"));
+                }
+            }
+        }
+    }
+    differences
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn layer_changes_only_what_the_guide_says_for_any_protocol_body_and_disconnect() {
+    // Enables spans on all threads.
+    drop(subscribe(tracing_subscriber::registry()));
+    let redis = RedisServer::start().await;
+    let locker = patient_locker(&redis.url());
+    let resets = [Reason::CANCEL, Reason::NO_ERROR].map(Wire::Http2Reset);
+    let mut uploads = Vec::new();
+    for wire in [Wire::Http1, Wire::Http2Close, Wire::Grpc].into_iter().chain(resets) {
+        for length in [Some(0), Some(1000), Some(20_000), Some(300_000), None] {
+            let mut moments = vec![Leaves::Never, Leaves::Waiting, Leaves::Served];
+            if length != Some(0) {
+                moments.extend([Leaves::Uploading, Leaves::UploadingToHandler]);
+            }
+            uploads.extend(moments.into_iter().map(|leaves| Upload { wire, length, leaves }));
+        }
+    }
+    let found = stream::iter(uploads).map(|upload| differences(upload, &locker));
+    let found = found.buffer_unordered(4).concat().await;
+    assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
+}
+
+#[test]
+fn guide_states_each_intended_difference() {
+    for (words, _) in INTENDED {
+        assert!(include_str!("../../../../guide/layers.md").contains(words), "{words}");
+    }
+}

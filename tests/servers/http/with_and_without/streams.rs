@@ -1,0 +1,173 @@
+//! HTTP/2 uploads with handlers that read late, deadlines, outages and outer layers.
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use http_body_util::BodyExt;
+use test_support::eventually::secs;
+use test_support::lockers::waiting_locker;
+use test_support::redis_server::free_port;
+use test_support::running::{Running, ends};
+use tokio::net::TcpStream;
+use tower::util::MapRequestLayer;
+use tower_http::timeout::RequestBodyTimeoutLayer;
+use tower_redis_lock::{LockLayer, MemoryStore};
+
+use super::app::Events;
+use super::client::{call, connect_grpc};
+use super::*;
+
+const QUIET_RESET: Wire = Wire::Http2Reset(Reason::NO_ERROR);
+
+/// Grants a lock without yielding, so the server cannot drop a reset request in between.
+fn in_memory() -> Locker {
+    Locker::new(MemoryStore::new(), "p:").unwrap()
+}
+
+fn to_the_end(wire: Wire, locker: Locker, keys: Keys) -> (App, Router) {
+    let app = App::default();
+    app.set(|events| events.may_commit = true);
+    let locks = Locks { locker, key: key("k"), keys, on_disconnect: OnDisconnect::RunToEnd };
+    let router = app.router(wire, Some(locks));
+    (app, router)
+}
+
+/// Sends 400 bytes to a handler that does not read yet.
+async fn begin(
+    app: &App,
+    router: Router,
+    wire: Wire,
+    length: Option<usize>,
+    deadline: &str,
+) -> (Client, Running<()>) {
+    app.set(|events| events.delays_reading = true);
+    let (address, server) = serve(wire, router).await;
+    let mut client = Client::start(wire, address, length, deadline).await;
+    client.send(&[7; 400]);
+    app.until(|events| events.arrived).await;
+    (client, server)
+}
+
+async fn read_after_the_request(app: &App) -> Events {
+    app.until(|events| events.request_ended).await;
+    app.set(|events| events.delays_reading = false);
+    app.until(|events| events.started == events.handler_ended).await;
+    app.events()
+}
+
+/// The body of this layer has no size hint, and never reports its end in advance.
+fn opaque() -> RequestBodyTimeoutLayer {
+    RequestBodyTimeoutLayer::new(secs(60))
+}
+
+#[tokio::test]
+async fn complete_body_stays_complete_if_the_handler_reads_it_after_a_reset() {
+    for wire in [QUIET_RESET, Wire::Http2Reset(Reason::CANCEL), Wire::Grpc] {
+        for (length, is_opaque) in [(None, false), (Some(400), false), (Some(400), wire != Wire::Grpc)] {
+            let (app, router) = to_the_end(wire, in_memory(), Keys::Extractor);
+            let router = if is_opaque { router.layer(opaque()) } else { router };
+            let (mut client, _server) = begin(&app, router, wire, length, NO_DEADLINE).await;
+            client.end_body();
+            sleep(ms(20)).await; // a reset discards the frames that the client has not written yet
+            client.leave();
+            assert_eq!(read_after_the_request(&app).await.body, Some(vec![7; 400]), "{wire:?} {length:?}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn complete_body_behind_an_opaque_layer_ends_normally_while_its_client_stays() {
+    for wire in [QUIET_RESET, Wire::Grpc] {
+        for keys in [Keys::Extractor, Keys::Function] {
+            let (app, router) = to_the_end(wire, in_memory(), keys);
+            let (mut client, _server) = begin(&app, router.layer(opaque()), wire, None, NO_DEADLINE).await;
+            client.end_body();
+            app.set(|events| events.delays_reading = false);
+            assert_eq!(client.response().await.unwrap(), "400 bytes");
+        }
+    }
+}
+
+#[tokio::test]
+async fn cut_off_body_is_not_committed_behind_other_layers_or_without_a_lock() {
+    let outer_layers: [fn(Router) -> Router; 4] = [
+        |router| router,
+        |router| router.layer(opaque()),
+        |router| router.layer(LockLayer::from_fn(in_memory(), async || key("outer"))),
+        |router| {
+            router.layer(LockLayer::new(in_memory(), key("outer")).on_disconnect(OnDisconnect::RunToEnd))
+        },
+    ];
+    let down = waiting_locker(&format!("redis://127.0.0.1:{}", free_port()), secs(0));
+    for (wire, length) in [(QUIET_RESET, None), (QUIET_RESET, Some(1000)), (Wire::Grpc, None)] {
+        for (row, outer) in outer_layers.iter().enumerate() {
+            for locker in [in_memory(), down.clone()] {
+                let (app, router) = to_the_end(wire, locker, Keys::FunctionWithoutBody);
+                let (address, _server) = serve(wire, outer(router)).await;
+                let mut client = Client::start(wire, address, length, NO_DEADLINE).await;
+                client.send(&[7; 400]);
+                let outer_reads_first = row == 2;
+                if !outer_reads_first {
+                    app.until(|events| events.started).await;
+                }
+                sleep(ms(20)).await;
+                client.leave();
+                sleep(ms(20)).await;
+                app.until(|events| events.started == events.handler_ended).await;
+                let Events { body, read_error, .. } = app.events();
+                assert_eq!(
+                    (body, read_error.is_none()),
+                    (None, outer_reads_first),
+                    "{wire:?} {length:?} {row}"
+                );
+            }
+        }
+    }
+}
+
+/// A tonic client that gets an error drops its sender, which ends the stream normally.
+#[tokio::test]
+async fn grpc_stream_that_ends_after_its_deadline_is_not_committed() {
+    for reads_late in [false, true] {
+        let (app, router) = to_the_end(Wire::Grpc, in_memory(), Keys::FunctionWithoutBody);
+        let (mut client, _server) = begin(&app, router, Wire::Grpc, None, "100m").await;
+        app.set(|events| events.delays_reading = reads_late);
+        assert_eq!(client.response().await.unwrap(), "Cancelled");
+        client.end_body();
+        sleep(ms(20)).await;
+        let events = read_after_the_request(&app).await;
+        assert_eq!(events.body, None);
+        assert!(events.read_error.unwrap().contains("request body was cut off"));
+    }
+}
+
+#[tokio::test]
+async fn grpc_body_error_of_an_outer_layer_keeps_its_status() {
+    let (app, router) = to_the_end(Wire::Grpc, in_memory(), Keys::Extractor);
+    let limit = |body| {
+        let limited = http_body_util::Limited::new(body, 100);
+        Body::new(limited.map_err(|_| tonic::Status::resource_exhausted("too many rows")))
+    };
+    let router = router.layer(MapRequestLayer::new(move |call: Request| call.map(limit)));
+    let (mut client, _server) = begin(&app, router, Wire::Grpc, None, NO_DEADLINE).await;
+    app.set(|events| events.delays_reading = false);
+    assert_eq!(client.response().await.unwrap(), "ResourceExhausted");
+}
+
+#[tokio::test]
+async fn streams_that_read_body_if_excludes_all_succeed_on_one_connection() {
+    let redis = RedisServer::start().await;
+    let locker = waiting_locker(&redis.url(), secs(20));
+    for (calls, rows, bytes) in [(6, 30, 10_000), (6, 500, 10)] {
+        let (_, router) = to_the_end(Wire::Grpc, locker.clone(), Keys::FunctionWithoutBody);
+        let (address, _server) = serve(Wire::Grpc, router).await;
+        let (client, _connection) = connect_grpc(TcpStream::connect(address).await.unwrap()).await;
+        // The pause gives each row its own frame.
+        let row = move |_| async move {
+            sleep(ms(1)).await;
+            vec![7; bytes]
+        };
+        let replies = (0..calls).map(|_| call(client.clone(), stream::iter(0..rows).then(row), NO_DEADLINE));
+        assert_eq!(ends(replies.collect()).await, vec![format!("{} bytes", rows * bytes); calls]);
+    }
+}
