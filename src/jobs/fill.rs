@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::error::LostReason;
-use crate::lock::HeldLock;
+use crate::lock::{HeldLock, MustFinish};
 use crate::telemetry::Event;
 
 /// A cache fill is logged as slow after this duration or `max_wait`, whichever is longer. The value
@@ -77,7 +77,11 @@ where
         let mut work = pin!(held.run_as_set(reported(held, fill)));
         timeout(limit, &mut work).await.unwrap_or_else(|_| Err(held.hold().lose(LostReason::MaxHold)))
     };
-    match Handle::current().spawn(task.in_current_span()).await.map_err(JoinError::try_into_panic) {
+    match Handle::current()
+        .spawn(MustFinish::new(task).in_current_span())
+        .await
+        .map_err(JoinError::try_into_panic)
+    {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
         // The task was cancelled, which happens only when the runtime shuts down. Report this as

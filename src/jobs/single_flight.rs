@@ -92,7 +92,7 @@ impl Locker {
     ///
     /// Use this in handlers, where one client's disconnect would otherwise cancel the fill for all
     /// waiting callers. The fill runs as a task, so it must own its data. [`drain`](Self::drain)
-    /// waits for it.
+    /// waits for it. If the runtime ends before the fill does, the lock stays until it expires.
     ///
     /// Losing the lock still cancels the fill. If the fill must not be interrupted, for example
     /// because it uses a one-time refresh token, also set

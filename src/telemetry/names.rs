@@ -81,8 +81,10 @@ catalogue! {
         "Handlers stopped because their lock was lost.";
     HANDLERS_CANCELLED = "tower_lock_handlers_cancelled_total", Counter(lock),
         "Handlers dropped while they held a lock, by a disconnect or an outer timeout.";
+    HANDLERS_DETACHED = "tower_lock_handlers_detached_total", Counter(lock, outcome: DetachedOutcome),
+        "Handlers that RunToEnd kept running without a client, counted when they end. rejected: 4xx. failed: 5xx or an error. stopped: the lock was lost. abandoned: the runtime ended first.";
     RELEASES = "tower_lock_releases_total", Counter(lock, outcome: ReleaseOutcome),
-        "Locks that are not held any more, each counted once. skipped: the lock was lost before.";
+        "Locks that are not held any more, each counted once. skipped: the lock was lost, or left to expire.";
     CLEANUPS = "tower_lock_cleanups_total", Counter(lock, outcome: CleanupOutcome),
         "Clean-ups after commands with an unknown result. dropped: too many were waiting.";
     FORCED_RELEASES = "tower_lock_forced_releases_total", Counter(lock, outcome: ForcedReleaseOutcome),

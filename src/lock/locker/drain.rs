@@ -48,7 +48,12 @@ impl Locker {
     /// Step 3 cannot stop work that uses [`OnLost::Notify`](crate::OnLost::Notify), merely owns a
     /// guard, or blocks its thread. The locks held by such work are logged, reported as
     /// [`unfinished`](ShutdownReport::unfinished), and renewed until the work finishes or the
-    /// process exits. `drain` does not track child tasks started with `spawn` or `spawn_blocking`,
+    /// process exits. An exit leaves the locks of [`RunToEnd`](crate::OnDisconnect::RunToEnd) and
+    /// [`single_flight_to_end`](Self::single_flight_to_end) to expire. For other work, a runtime
+    /// that ends drops the guards, which can release their locks while a write is in flight. To
+    /// prevent that, call `std::process::exit` if locks are unfinished.
+    ///
+    /// `drain` does not track child tasks started with `spawn` or `spawn_blocking`,
     /// even those that feed a stream. To make the drain wait for such a task, move the handle
     /// returned by [`keep`](crate::HeldLock::keep) into the task.
     ///
@@ -79,7 +84,7 @@ impl Locker {
                 tracing::warn!(
                     unfinished,
                     stopped,
-                    "locker not drained: the locks that are left expire after their ttl"
+                    "locker not drained: the remaining locks expire after their TTL, unless the exit drops their guards first"
                 )
             }
         });
@@ -133,7 +138,7 @@ impl Locker {
     ///
     /// **Before exiting the process, prefer [`drain`](Self::drain).** After `shutdown`, a running
     /// job cannot acquire any more locks. Work that outlasts `limit` is not stopped: its locks are
-    /// renewed until the process exits, and then remain in the store until they expire.
+    /// renewed until the process exits. They then expire or are released, as described for `drain`.
     ///
     /// This affects all clones of this locker, including those with other settings or names.
     ///
@@ -174,7 +179,7 @@ pub struct ShutdownReport {
 
 impl ShutdownReport {
     /// How many locks are still held or not confirmed as released. If the process ends, they expire
-    /// after their TTL.
+    /// after their TTL, unless their guards are dropped first. See [`Locker::drain`].
     ///
     /// The count can also include handlers that keep running after their client disconnected
     /// ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)). Such a handler is counted if it

@@ -211,6 +211,12 @@ impl TokenState {
         self.state.lock().traces.stored_until = OptionalMoment::NONE;
     }
 
+    /// Forgets unanswered attempts, which would make a cleanup remove the token. If one of them
+    /// still arrives, its lock expires after the TTL.
+    pub(crate) fn forget_attempts(&self) {
+        self.state.lock().traces.may_arrive = false;
+    }
+
     /// Records that the request is done with its token, and returns whether to start a background
     /// cleanup. A cleanup is needed if the token may be in the store or may still be written.
     ///

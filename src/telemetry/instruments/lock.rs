@@ -301,6 +301,11 @@ impl LockMetrics {
         contain_panic(|| counter(HANDLERS_CANCELLED, &[("lock", self.name())]).increment(1));
     }
 
+    pub(crate) fn detached_handler_ended(&self, outcome: DetachedOutcome) {
+        let labels = [("lock", self.name()), ("outcome", outcome.as_str())];
+        contain_panic(|| counter(HANDLERS_DETACHED, &labels).increment(1));
+    }
+
     pub(crate) fn handler_aborted(&self) {
         counter(HANDLERS_ABORTED, &[("lock", self.name())]).increment(1);
     }

@@ -83,6 +83,7 @@ events! {
         "handler cancelled by a disconnect or an outer timeout: its lock is released, but a write that it has sent can \
          still complete. Call on_disconnect with OnDisconnect::RunToEnd to let handlers finish, or with \
          OnDisconnect::Stop to accept this";
+    DetachedFailed: WARN, FiveIn10s, "handler failed after its client had disconnected, so no client saw the error";
     KeyNotDerived: ERROR, FiveIn10s, "lock key cannot be derived";
 
     // A request is refused. The level is `WARN` if the cause may be a limit that is set too low.
@@ -137,6 +138,9 @@ events! {
     // Graceful shutdown.
     ServerDropped: WARN, Unlimited,
         "server dropped by serve_until, because it has not ended: let it stop at its StopSignal, or increase the limit";
+    LeftToExpire: WARN, FiveIn10s,
+        "lock left to expire, because the runtime ended before the work had finished: shut down with \
+         Locker::serve_until or Locker::drain, and give it a timeout that is longer than the work";
     DrainWaitsForWork: INFO, FiveInAMinute, "drain waits for the work of this lock";
     DrainWaitsForRelease: INFO, FiveInAMinute, "drain waits until the store confirms that this lock is released";
     UsedAfterDrain: WARN, FiveInAMinute,

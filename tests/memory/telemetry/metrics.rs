@@ -77,6 +77,11 @@ const CATALOGUE: &[Entry] = &[
     ),
     (HANDLERS_ABORTED, MetricKind::Counter, &[LOCK]),
     (HANDLERS_CANCELLED, MetricKind::Counter, &[LOCK]),
+    (
+        HANDLERS_DETACHED,
+        MetricKind::Counter,
+        &[LOCK, ("outcome", &["succeeded", "rejected", "failed", "panicked", "stopped", "abandoned"])],
+    ),
     (STORE_ERRORS, MetricKind::Counter, &[STORE, ("operation", OPERATIONS), ("kind", KINDS)]),
     (
         STORE_OPERATION_DURATION,

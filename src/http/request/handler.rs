@@ -1,0 +1,123 @@
+//! Calls the inner service, with or without locks.
+
+use std::future::{Future, poll_fn};
+use std::task::Poll;
+
+use futures_util::FutureExt;
+use http::request::Parts;
+use http::{Method, Request, Response};
+use tower::Service;
+
+use super::acquire::Unguarded;
+use super::cancelled::{Cancellable, Report};
+use super::disconnect::while_connected;
+use super::locks::RequestLocks;
+use super::open_body::{BodyAccess, DiscardWhen, OpenBody};
+use super::run_to_end::RunToEnd;
+use crate::http::options::LayerState;
+use crate::http::options::policy::OnDisconnect;
+use crate::http::rejection::Rejection;
+
+/// Why the inner service has not responded.
+pub(super) enum Failure<E> {
+    Rejected(Rejection),
+    Service(E),
+}
+
+impl<E> From<Rejection> for Failure<E> {
+    fn from(rejection: Rejection) -> Self {
+        Self::Rejected(rejection)
+    }
+}
+
+/// Waits until the inner service is ready, unless the lock is lost or the client disconnects.
+pub(super) async fn until_ready<S: Service<Request<B>>, B>(
+    inner: &mut S,
+    locks: &RequestLocks,
+    head: &Parts,
+) -> Result<(), Failure<S::Error>> {
+    // The loss signal is created only if the service is not ready immediately. Most services are
+    // always ready, so most requests avoid that cost.
+    let mut loss = None;
+    let ready = poll_fn(|cx| {
+        let ready = inner.poll_ready(cx).map_err(Failure::Service);
+        if ready.is_ready() && loss.is_none() {
+            return ready;
+        }
+        match loss.get_or_insert_with(|| locks.loss_signal()).poll(cx) {
+            Poll::Ready(reason) => Poll::Ready(Err(Rejection::LockLost(reason).into())),
+            Poll::Pending => ready,
+        }
+    });
+    // Stop on a disconnect only if this layer acquired a lock itself. A layer that only reuses
+    // outer locks is part of the outer handler's work, which `RunToEnd` must let finish.
+    let client = locks.is_own.then_some(&head.extensions);
+    while_connected(client, ready).await?
+}
+
+/// Calls a service that is ready, and runs its handler until it responds or a lock is lost.
+pub(super) fn call_with_locks<'a, S, B: 'static, R>(
+    layer_state: &'a LayerState,
+    inner: &mut S,
+    locks: &'a RequestLocks,
+    head: Parts,
+    mut body: B,
+    access: BodyAccess,
+) -> impl Future<Output = Result<Response<R>, Failure<S::Error>>> + use<'a, S, B, R>
+where
+    S: Service<Request<B>, Response = Response<R>, Future: Send + 'static>,
+{
+    if let Some(body) = OpenBody::of(&mut body, access) {
+        body.discard_later(DiscardWhen::LockLost, &head, layer_state);
+    }
+    let running = match layer_state.on_disconnect.unwrap_or_default() {
+        OnDisconnect::Stop => {
+            let report = report_for(layer_state, &head.method);
+            let handler = inner.call(Request::from_parts(head, body));
+            locks.run(Cancellable::new(handler, locks, report)).left_future()
+        }
+        OnDisconnect::RunToEnd => {
+            Box::pin(locks.run(RunToEnd::call(inner, head, body, Some(locks), layer_state))).right_future()
+        }
+    };
+    running.map(|ended| match ended {
+        Ok(result) => result.map_err(Failure::Service),
+        Err(reason) => {
+            locks.handler_aborted();
+            Err(Rejection::LockLost(reason).into())
+        }
+    })
+}
+
+/// Decides whether cancelling this request's handler logs a warning or only increments a metric.
+fn report_for(layer_state: &LayerState, method: &Method) -> Report {
+    let may_write = !matches!(*method, Method::GET | Method::HEAD);
+    if may_write && layer_state.on_disconnect.is_none() { Report::CountAndWarn } else { Report::Count }
+}
+
+pub(super) async fn call_without_lock<S, B: 'static, R>(
+    layer_state: &LayerState,
+    inner: &mut S,
+    head: Parts,
+    mut body: B,
+    access: BodyAccess,
+) -> Result<Response<R>, Failure<S::Error>>
+where
+    S: Service<Request<B>, Response = Response<R>, Future: Send + 'static>,
+{
+    // `on_disconnect` still applies to a request running unlocked because of a store outage. All
+    // other unlocked requests pass through as if the layer were not there.
+    let is_unguarded = head.extensions.get::<Unguarded>().is_some();
+    if is_unguarded && let Some(body) = OpenBody::of(&mut body, access) {
+        body.discard_later(DiscardWhen::Dropped, &head, layer_state);
+    }
+    let client = is_unguarded.then_some(&head.extensions);
+    while_connected(client, poll_fn(|cx| inner.poll_ready(cx))).await?.map_err(Failure::Service)?;
+    let result = match layer_state.on_disconnect {
+        Some(OnDisconnect::RunToEnd) if is_unguarded => {
+            RunToEnd::call(inner, head, body, None, layer_state).await
+        }
+        _ => inner.call(Request::from_parts(head, body)).await,
+    };
+    result.map_err(Failure::Service)
+}
