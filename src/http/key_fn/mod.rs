@@ -113,7 +113,7 @@ impl<B> FromFn<B> {
         let keys = self.call(head, &mut upload).await;
         if let Err(refusal) = &keys {
             self.log(refusal, metrics);
-            upload.discard(head);
+            upload.discard();
         }
         let derived = match keys? {
             Some(mut keys) => {

@@ -19,7 +19,8 @@ use crate::http::BoxBody;
 ///
 /// With hyper or tonic, you can also wrap a body in this type before it reaches
 /// [`LockLayer::new`](crate::LockLayer::new), so that the layer
-/// [can read it](crate::LockLayer#request-bodies) while the request waits.
+/// [can read it](crate::LockLayer#request-bodies) while the request waits, and fail it if the upload
+/// is cut off.
 #[derive(Default)]
 pub struct RequestBody {
     pub(super) data: Bytes,

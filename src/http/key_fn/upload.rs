@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::request::Parts;
 use http_body::Body;
 use http_body_util::BodyExt;
 
@@ -11,7 +10,6 @@ use super::limited_body::{Failure, LimitedBody, SizeLimit};
 use super::memory::{Memory, Reservation};
 use super::request_body::RequestBody;
 use crate::http::rejection::Rejection;
-use crate::http::unread::awaits_continue;
 use crate::http::unread::discard::Discarder;
 use crate::telemetry::{Event, LockMetrics};
 
@@ -97,10 +95,8 @@ impl Upload {
     }
 
     /// Discards the unread remainder of a rejected request's body.
-    pub(super) fn discard(&mut self, head: &Parts) {
-        if let (Some(body), Some(discarder)) = (self.body.unread.take(), &self.discarder)
-            && !awaits_continue(head)
-        {
+    pub(super) fn discard(&mut self) {
+        if let (Some(body), Some(discarder)) = (self.body.unread.take(), &self.discarder) {
             discarder.discard(body);
         }
     }

@@ -73,9 +73,8 @@ impl<B> LockLayer<FromFn<B>> {
     ///
     /// Return `false` for large uploads and gRPC client streams when the key does not depend on the
     /// body. The key function then sees an empty body, and the handler reads the real one under the
-    /// lock. The layer applies no size or time limit to such a body. The body stays unread while
-    /// the request is waiting, which can [delay other requests](LockLayer#request-bodies) over
-    /// HTTP/2.
+    /// lock. The layer applies no size or time limit to such a body. While the request is waiting,
+    /// the layer [buffers what arrives](LockLayer#request-bodies), without waiting for the end.
     #[must_use]
     pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
         self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))

@@ -86,26 +86,39 @@ use crate::lock::Locker;
 /// | if the request … | its body is | for one request | for a layer and its clones |
 /// |---|---|---|---|
 /// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
-/// | is refused | discarded in the background | 64 MiB and 2 s | 1,024 bodies at a time |
+/// | is refused | discarded in the background | 2 s and 64 MiB, or 8 MiB if the length is unknown | 1,024 bodies at a time |
 ///
 /// When a limit is reached, the rest of the body stays unread. Reaching a limit never causes a
 /// rejection or delays a response. The handler gets the same frames, trailers and errors as without
 /// the layer. The limits exclude the server's per-connection memory, so also limit the number of
 /// connections.
 ///
-/// - A body whose declared length is at most 1 KiB (32 KiB over HTTP/1), or over 8 MiB, is not
-///   buffered. A body over 8 MiB therefore blocks its HTTP/2 connection while the request is
-///   waiting.
+/// - A body whose declared length is over 8 MiB is not buffered, and blocks its HTTP/2 connection
+///   while the request is waiting.
 /// - If an HTTP/1.1 client sends `Expect: 100-continue`, the layer does not trigger `100 Continue`,
-///   and does not discard a body that the client sends anyway.
+///   so it does not buffer the body. After a refusal, it discards what the client sends anyway, and
+///   closes the connection.
+/// - Over HTTP/1, the server notices a disconnect only after the body. If the body is not buffered
+///   completely, the handler can start although the client left while waiting.
 /// - The stream of a refused gRPC call is reset instead of discarded.
 /// - Discarding stops 0.25 s after the locker begins shutting down, and does not delay
 ///   `Locker::drain`.
 /// - The timer of a `RequestBodyTimeoutLayer` outside this layer starts when buffering begins.
 /// - A layer with a key function reads the body before waiting for the lock, within
-///   [`max_buffered`](Self::max_buffered). Only the limits for discarding apply to such a layer.
+///   [`max_buffered`](Self::max_buffered). The limits for buffering above apply only to bodies
+///   that [`read_body_if`](Self::read_body_if) excludes.
 ///
-/// [`new`](Self::new) accepts any type of body, but reads only `axum::body::Body` and
+/// **If an upload is cut off, the handler reads an error,** even where hyper or tonic would report
+/// a normal end. For HTTP/2 bodies without a `content-length`, this has three limits:
+///
+/// - The check ends when the handler returns its response, as in a bidirectional stream.
+/// - A gRPC stream counts as cut off unless its end arrived before the call was cancelled or timed
+///   out.
+/// - Some outer layers, such as decompression, hide whether the client has ended the body. If the
+///   handler reaches the end only after a disconnect or an outer timeout, even a complete body then
+///   counts as cut off. Read the body before the work, or use a key function.
+///
+/// [`new`](Self::new) accepts any type of body, but reads and checks only `axum::body::Body` and
 /// [`RequestBody`](crate::RequestBody). With hyper or tonic, or after a layer in the same
 /// `ServiceBuilder` that changes the type, convert the body first:
 ///

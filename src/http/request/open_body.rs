@@ -1,4 +1,5 @@
-//! Decides when the body of a request is [read ahead or discarded](crate::http::unread).
+//! Decides when the body of a request is [checked](crate::http::cut_off), [read ahead or
+//! discarded](crate::http::unread).
 //!
 //! `LockService` accepts any body type and must pass the same type to the inner service. To read or
 //! discard a body, the layer has to replace it with another value of that type. This is possible
@@ -22,31 +23,26 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tower::BoxError;
 
-use crate::http::BoxBody;
+use crate::http::cut_off::declared::DeclaredLength;
+use crate::http::cut_off::stream::{CheckedStream, Witness};
 use crate::http::key_fn::request_body::RequestBody;
 use crate::http::options::LayerState;
-use crate::http::unread::awaits_continue;
 use crate::http::unread::discard::Discarder;
+use crate::http::unread::expect::awaits_continue;
 use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
+use crate::http::{BoxBody, is_grpc};
 use crate::lock::is_being_stopped;
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
-/// Bodies up to this length are not buffered or wrapped, because they cannot stall an HTTP/2
-/// connection. Even 200 of them (hyper's stream limit) fill only a fifth of the flow control
-/// window.
-const SMALL_BODY: u64 = 1024;
-/// Like [`SMALL_BODY`], for HTTP/1: such a body fits into the socket's buffer and blocks no other
-/// request.
-const SMALL_HTTP1_BODY: u64 = 32 * 1024;
 
 /// What the layer may do with the body of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyAccess {
     ReadAheadOrDiscard,
-    /// The layer may discard the body of a rejected request, but must not buffer it. Used when a
-    /// layer with a key function has chosen to stream the body to the handler.
+    /// The layer may discard the body of a rejected request, but must not buffer it. Used for a
+    /// body that did not fit into `max_buffered`.
     Discard,
     /// The body needs no handling: a layer with a key function has already buffered all of it.
     None,
@@ -61,7 +57,7 @@ pub(crate) enum OpenBody<'a> {
 
 impl<'a> OpenBody<'a> {
     #[inline]
-    pub(super) fn of<B: 'static>(body: &'a mut B, access: BodyAccess) -> Option<Self> {
+    pub(crate) fn of<B: 'static>(body: &'a mut B, access: BodyAccess) -> Option<Self> {
         if access == BodyAccess::None {
             return None;
         }
@@ -95,23 +91,36 @@ impl<'a> OpenBody<'a> {
         }
     }
 
-    fn put(self, new: impl Body<Data = Bytes, Error = BoxError> + Send + 'static) {
+    fn put(&mut self, new: impl Body<Data = Bytes, Error = BoxError> + Send + 'static) {
         match self {
             #[cfg(feature = "axum")]
-            Self::Axum(body) => *body = ::axum::body::Body::new(new),
-            Self::Own(body) => *body = RequestBody::new(new),
+            Self::Axum(body) => **body = ::axum::body::Body::new(new),
+            Self::Own(body) => **body = RequestBody::new(new),
         }
     }
 
-    fn is_small(&self, head: &Parts) -> bool {
-        let small = if head.version < Version::HTTP_2 { SMALL_HTTP1_BODY } else { SMALL_BODY };
-        self.size_hint().exact().is_some_and(|length| length <= small)
+    /// Wraps the body so that it fails if it is [cut off](crate::http::cut_off). The caller must let
+    /// a returned witness observe the request's future.
+    pub(crate) fn fail_if_cut_off(mut self, head: &Parts) -> Option<Witness> {
+        let length = self.size_hint().exact();
+        if let Some(length) = length {
+            let body = DeclaredLength::new(self.take(), length);
+            self.put(body);
+        }
+        // Over HTTP/1, the server itself fails a body whose last chunk is missing.
+        let is_stream = is_grpc(head) || (length.is_none() && head.version >= Version::HTTP_2);
+        if !is_stream {
+            return None;
+        }
+        let (body, witness) = CheckedStream::new(self.take(), head);
+        self.put(body);
+        Some(witness)
     }
 
     /// Whether to buffer the body while the request waits. A body that is too large to buffer
     /// completely is skipped: its remainder would fill the HTTP/2 flow control window anyway.
     pub(super) fn is_worth_reading_ahead(&self, head: &Parts) -> bool {
-        !self.is_small(head) && self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
+        self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
     }
 
     /// Awaits `acquiring`, and buffers the body meanwhile if that takes longer than [`READ_AFTER`].
@@ -143,7 +152,7 @@ impl<'a> OpenBody<'a> {
     /// Discards the body of a request that is refused before its handler is called.
     #[cold]
     pub(super) fn discard(mut self, head: &Parts, layer_state: &LayerState) {
-        if let Some(discarder) = layer_state.discarder.for_request(head).filter(|_| !awaits_continue(head)) {
+        if let Some(discarder) = layer_state.discarder.for_request(head) {
             discarder.discard(self.take());
         }
     }
@@ -151,12 +160,9 @@ impl<'a> OpenBody<'a> {
     /// Wraps the body, so that it can still be discarded if the request is refused after the
     /// handler received it.
     pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, layer_state: &LayerState) {
-        if self.is_small(head) {
-            return;
-        }
         if let Some(discarder) = layer_state.discarder.for_request(head) {
             let body = self.take();
-            self.put(DiscardOnDrop { body, is_arriving: !awaits_continue(head), when, discarder });
+            self.put(DiscardOnDrop { body, is_arriving: true, when, discarder });
         }
     }
 }
@@ -173,8 +179,7 @@ pub(super) enum DiscardWhen {
 
 struct DiscardOnDrop {
     body: BoxBody,
-    /// Whether the client is still sending the body. `false` while the client is waiting for
-    /// `100 Continue`, and once the body has ended or failed.
+    /// `false` once the body has ended or failed, and must not be polled again.
     is_arriving: bool,
     when: DiscardWhen,
     discarder: Discarder,

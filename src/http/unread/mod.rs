@@ -7,19 +7,12 @@
 //!   connection can then receive its body, not even the holder of the lock.
 //! - Over HTTP/1, the server resets the connection after the response. A proxy that is still
 //!   sending then answers 502, and takes the instance out of service.
+//! - Over HTTP/1, the server notices a closed connection only after the body. The handler would
+//!   start for a client that has left.
 //!
 //! Buffering and discarding are both best effort: when a limit is reached, the body stays unread,
 //! but the request is not rejected.
 
 pub(super) mod discard;
+pub(super) mod expect;
 pub(super) mod read_ahead;
-
-use http::Version;
-use http::header::EXPECT;
-use http::request::Parts;
-
-/// Whether the client is waiting for `100 Continue` before sending its body. hyper sends that
-/// response when the body is first polled, but only over HTTP/1.1.
-pub(super) fn awaits_continue(head: &Parts) -> bool {
-    head.version == Version::HTTP_11 && head.headers.contains_key(EXPECT)
-}

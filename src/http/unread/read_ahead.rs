@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tower::BoxError;
 
-use crate::http::BoxBody;
+use crate::http::{BoxBody, NextFrame};
 
 /// The memory limit for a layer's buffered bodies, per HTTP version. It equals the default of
 /// `max_buffered`.
@@ -57,8 +57,6 @@ impl Budget {
         if version < Version::HTTP_2 { &self.http1 } else { &self.http2 }
     }
 }
-
-type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
 
 /// A body that returns the same frames, errors and size hints as the one that it wraps.
 pub(crate) struct ReadAhead {

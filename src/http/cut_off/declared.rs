@@ -1,0 +1,50 @@
+//! Detects that a body of known length was cut off.
+
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use http_body::{Body, SizeHint};
+use tower::BoxError;
+
+use super::CutOff;
+use crate::http::{BoxBody, NextFrame, data_length};
+
+/// A body that fails if it ends before its declared length.
+pub(crate) struct DeclaredLength {
+    body: BoxBody,
+    missing: u64,
+}
+
+impl DeclaredLength {
+    pub(crate) fn new(body: BoxBody, length: u64) -> Self {
+        Self { body, missing: length }
+    }
+}
+
+impl Body for DeclaredLength {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<NextFrame> {
+        let next = ready!(Pin::new(&mut self.body).poll_frame(cx));
+        match &next {
+            Some(Ok(frame)) => self.missing = self.missing.saturating_sub(data_length(frame)),
+            // The count alone would fail a complete body if an outer layer shortens the data, but
+            // passes on the server's size hint.
+            None if self.missing > 0 && self.body.size_hint().lower() > 0 => {
+                return Poll::Ready(Some(Err(CutOff.into())));
+            }
+            _ => {}
+        }
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

@@ -1,0 +1,28 @@
+//! Types and facts of HTTP messages that several modules need.
+
+use bytes::Bytes;
+use http::header::{CONTENT_LENGTH, CONTENT_TYPE};
+use http::request::Parts;
+use http::{HeaderMap, Version};
+use http_body::Frame;
+use http_body_util::combinators::UnsyncBoxBody;
+use tower::BoxError;
+
+pub(super) type BoxBody = UnsyncBoxBody<Bytes, BoxError>;
+pub(super) type NextFrame = Option<Result<Frame<Bytes>, BoxError>>;
+
+#[inline]
+pub(super) fn data_length(frame: &Frame<Bytes>) -> u64 {
+    frame.data_ref().map_or(0, |data| data.len() as u64)
+}
+
+#[inline]
+pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
+    headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+/// Whether the request is a gRPC call over HTTP/2.
+pub(super) fn is_grpc(head: &Parts) -> bool {
+    head.version == Version::HTTP_2
+        && head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
