@@ -1,6 +1,7 @@
 //! Metrics, spans and log events.
 
 mod buckets;
+mod calls;
 mod install;
 mod metrics;
 mod panicking_recorder;

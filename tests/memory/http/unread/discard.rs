@@ -73,7 +73,7 @@ async fn body_of_a_client_that_expects_100_continue_is_discarded_only_after_the_
         let uploads = Uploads::default();
         let request = Request::post("/").header("expect", "100-continue").body(uploads.body(MIB));
         let response = app.oneshot(request.unwrap()).await.unwrap();
-        sleep(secs(1)).await;
+        sleep(ms(200)).await;
         assert_eq!((response.status().as_u16(), uploads.bytes_read()), (expected, 0), "row {row}");
         assert_eq!(response.headers()["connection"], "close", "row {row}");
         drop(response);

@@ -1,3 +1,4 @@
 //! Outages of the store.
 
+mod detection;
 mod recovery;

@@ -1,9 +1,12 @@
 //! Locks whose runtime ends or is blocked, in real time.
 
+use futures_util::FutureExt;
 use test_support::doubles::key;
+use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::lockers::{redis_locker, ttl_and_wait};
+use test_support::lockers::{redis_locker, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
+use tower_redis_lock::telemetry::names::STORE_DELAYED;
 
 /// The process is paused before the command is written. Redis then grants the lock too late.
 #[tokio::test]
@@ -17,4 +20,46 @@ async fn lock_that_is_granted_during_a_pause_of_the_runtime_is_acquired_again() 
     // The lock from before the pause was taken back, so this is a new one.
     assert!(late.unwrap().held().remaining() > secs(2));
     eventually("the lock to be free", secs(2), async || locker.holder(&k).await.unwrap().is_none()).await;
+}
+
+/// A runtime drops its tasks in no fixed order. Slow destructors widen the time in which it has
+/// closed its connection, but has not ended yet.
+#[tokio::test]
+async fn short_runtimes_on_four_threads_cause_no_failover_delay() {
+    struct SlowDrop;
+    impl Drop for SlowDrop {
+        fn drop(&mut self) {
+            std::thread::sleep(ms(fastrand::u64(..2)));
+        }
+    }
+    let redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "p:");
+    let lock_and_end = async |name: String| {
+        for _ in 0..fastrand::u8(..8) {
+            let slow = SlowDrop;
+            tokio::spawn(async move { (slow, std::future::pending::<()>().await) });
+        }
+        locker.acquire(&key(&name)).await.unwrap().release().await.unwrap();
+        // Some runtimes end with an attempt in flight.
+        if fastrand::bool() {
+            drop(locker.acquire(&key(&name)).now_or_never());
+        }
+    };
+    let run_thread = |thread| {
+        let recorded = Recorded::start();
+        for round in 0..15 {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(lock_and_end(format!("{thread}-{round}")));
+        }
+        recorded.sum(STORE_DELAYED, &[])
+    };
+    // A thread that does not run for 250 ms looks like a silent server, and does cause the delay.
+    let delayed = || {
+        std::thread::scope(|scope| {
+            [0, 1, 2, 3]
+                .map(|thread| scope.spawn(move || run_thread(thread)))
+                .map(|ended| ended.join().unwrap())
+        })
+    };
+    assert!((0..4).any(|_| delayed() == [0.0; 4]));
 }

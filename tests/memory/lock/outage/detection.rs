@@ -1,0 +1,62 @@
+//! What counts as an outage if callers give up before their attempts time out.
+
+use futures_util::FutureExt;
+use test_support::doubles::recorded::Recorded;
+use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
+use test_support::doubles::{key, locker};
+use test_support::eventually::{ms, secs};
+use tokio::time::{advance, sleep, timeout};
+use tower_redis_lock::telemetry::names::STORE_UP;
+use tower_redis_lock::{AcquireError, LockSettings, Locker};
+
+fn all_commands(store: &ScriptedStore, act: Act) {
+    for op in [Op::Acquire, Op::Release, Op::CleanUp] {
+        store.always(op, act);
+    }
+}
+
+async fn sees_outage(locker: &Locker, name: &str, patience: u64) -> bool {
+    let result = timeout(ms(patience), locker.acquire(&key(name))).await;
+    matches!(result, Ok(Err(AcquireError::Store(error))) if error.is_outage())
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_store_is_down_within_3_s_although_its_only_caller_gave_up() {
+    for patience in [1, 100, 300, 490] {
+        let (store, recorded) = (ScriptedStore::new(), Recorded::start());
+        all_commands(&store, Act::Hang);
+        let locker = locker(store.clone(), LockSettings::builder());
+        assert!(!sees_outage(&locker, "k", patience).await);
+        sleep(secs(3) - ms(patience)).await;
+        assert!(sees_outage(&locker, "k", patience).await, "{patience} ms");
+        assert_eq!(recorded.sum(STORE_UP, &[]), 0.0);
+        all_commands(&store, Act::Do);
+        sleep(secs(2)).await;
+        assert!(!sees_outage(&locker, "k", patience).await);
+        assert_eq!(recorded.sum(STORE_UP, &[]), 1.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_store_with_impatient_callers_a_busy_key_and_process_pauses_is_never_down() {
+    for seed in 0..20 {
+        let (store, mut random) = (ScriptedStore::new(), fastrand::Rng::with_seed(seed));
+        store.rival_takes(&key("0"));
+        all_commands(&store, Act::Distant(ms(random.u64(1..240))));
+        let locker = locker(store.clone(), LockSettings::builder());
+        for _ in 0..50 {
+            assert!(
+                !sees_outage(&locker, &random.u8(..4).to_string(), random.u64(1..300)).await,
+                "seed {seed}"
+            );
+            if random.u8(..8) == 0 {
+                // The commands in flight time out during the pause.
+                store.next(Op::CleanUp, [Act::Hang]);
+                store.next(Op::Release, [Act::Hang]);
+                sleep(ms(random.u64(..900))).await;
+                let _ = advance(ms(random.u64(500..5000))).now_or_never();
+                sleep(ms(1)).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! When `OnStoreError::Proceed` begins to run handlers, and when it must not.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, Request};
+use axum::{Router, routing::post};
+use futures_util::future::join_all;
+use test_support::doubles::key;
+use test_support::eventually::{ms, secs};
+use test_support::lockers::{default_locker, tolerant_locker};
+use test_support::redis_server::{RedisServer, free_port};
+use test_support::running::{Running, ends};
+use tokio::time::{Instant, sleep, timeout};
+use tower::ServiceExt;
+use tower_redis_lock::{LockLayer, Locker, OnStoreError, Unguarded};
+
+const LOCKED: Option<u16> = Some(200);
+const UNLOCKED: Option<u16> = Some(202);
+
+fn app(locker: Locker) -> Router {
+    let keys = async |Path(keys): Path<String>| Vec::from_iter(keys.split(',').map(key));
+    let handler = async |request: Request| match request.extensions().get::<Unguarded>() {
+        Some(_) => http::StatusCode::ACCEPTED,
+        None => http::StatusCode::OK,
+    };
+    let locks = LockLayer::from_fn(locker, keys).on_store_error(OnStoreError::Proceed);
+    Router::new().route("/{keys}", post(handler).route_layer(locks))
+}
+
+/// Returns the status, or `None` if the client gave up.
+fn send(app: &Router, keys: &str, patience: Duration) -> Running<Option<u16>> {
+    let response = app.clone().oneshot(Request::post(format!("/{keys}")).body(Body::empty()).unwrap());
+    Running::start(async move { Some(timeout(patience, response).await.ok()?.unwrap().status().as_u16()) })
+}
+
+/// A test with paused time checks how soon.
+#[tokio::test]
+async fn hung_redis_is_detected_although_every_client_gives_up_before_the_command_timeout() {
+    let check = async |was_connected| {
+        let mut redis = RedisServer::start().await;
+        let app = app(default_locker(&redis.url(), "p:"));
+        while was_connected && send(&app, "k", secs(60)).end().await != LOCKED {}
+        redis.pause().await;
+        let paused = Instant::now();
+        while send(&app, "k", ms(300)).end().await != UNLOCKED {
+            assert!(paused.elapsed() < secs(10), "was connected: {was_connected}");
+        }
+        eprintln!("was connected: {was_connected}, detected after {:?}", paused.elapsed());
+    };
+    tokio::join!(check(true), check(false));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn first_20_requests_to_a_dead_redis_all_proceed() {
+    let url = format!("redis://127.0.0.1:{}", free_port());
+    let round = async |round: u64| {
+        sleep(ms(20 * round)).await;
+        let app = app(tolerant_locker(&url, "p:"));
+        let keys = |number| [format!("{number}"), "same".to_owned(), format!("a{number},b{number}")];
+        ends((0..20).map(|number| send(&app, &keys(number)[round as usize % 3], secs(60))).collect()).await
+    };
+    assert_eq!(join_all((0..12).map(round)).await.concat(), [UNLOCKED; 240]);
+}
+
+#[tokio::test]
+async fn impatient_clients_a_blocked_runtime_and_a_busy_key_are_no_outage() {
+    let redis = RedisServer::start().await;
+    redis.rival_takes("p:busy").await;
+    let app = app(tolerant_locker(&redis.url(), "p:"));
+    let mut requests = Vec::new();
+    for round in 0..300 {
+        for keys in ["busy", &round.to_string()] {
+            requests.push(send(&app, keys, ms(fastrand::u64(..3))));
+            // This client leaves with its attempt in flight.
+            let _leaving = send(&app, keys, secs(60));
+            tokio::task::yield_now().await;
+        }
+        if round == 150 {
+            std::thread::sleep(ms(1500));
+        }
+        sleep(ms(2)).await;
+    }
+    assert!(!ends(requests).await.contains(&UNLOCKED));
+    assert_eq!(send(&app, "free", secs(60)).end().await, LOCKED);
+}
