@@ -35,6 +35,7 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
             "http/unread/",
             "jobs/fill.rs",
             "log.rs",
+            "store/redis/connection/transport/task.rs",
             "telemetry/prometheus.rs",
         ],
     ),

@@ -26,6 +26,7 @@ use tokio::time::sleep;
 use super::replacement::{FailoverSign, Server};
 use crate::clock::{Clock, Moment};
 use crate::store::redis::connection::transport::reply_counter::ReplySnapshot;
+use crate::store::redis::connection::transport::task::HomeRuntime;
 
 /// The maximum time to wait for older connections to receive their replies. Even on a busy machine,
 /// a runtime reads its replies sooner than this.
@@ -46,13 +47,14 @@ pub(crate) trait Older {
     fn forget_silence(&self);
     /// Whether the server or a proxy has just closed the connection, although it was not idle.
     fn was_closed_in_use(&self) -> bool;
+    fn runtime(&self) -> HomeRuntime;
 }
 
 pub(crate) struct FirstAttempt<'a, C> {
     opened_at: Moment,
     older: &'a [Weak<C>],
     /// The older connections that were waiting for a reply when the attempt was sent.
-    waiting: Vec<(Weak<C>, ReplySnapshot)>,
+    waiting: Vec<(Weak<C>, ReplySnapshot, HomeRuntime)>,
     give_up: Moment,
 }
 
@@ -61,8 +63,10 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
     /// Call this before sending the first acquire attempt on a new connection. `opened_at` is when
     /// the new connection was opened, and `timeout` is the attempt's timeout.
     pub(crate) fn begin(opened_at: Moment, older: &'a [Weak<C>], timeout: Duration) -> Self {
-        let silence =
-            |older: &Weak<C>| Some((Weak::clone(older), older.upgrade()?.silence_since(opened_at)?));
+        let silence = |older: &Weak<C>| {
+            let link = older.upgrade()?;
+            Some((Weak::clone(older), link.silence_since(opened_at)?, link.runtime()))
+        };
         // Limit the wait for older connections to half of the timeout. At 60% of the timeout,
         // `Node::run` would resend the acquire attempt on a new connection, and the same wait would
         // start over there.
@@ -85,7 +89,8 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
             is_in_doubt = true;
         }
         loop {
-            waiting.retain(|(_, silence)| silence.lasts());
+            // A runtime that has ended reads no reply, even from a healthy server.
+            waiting.retain(|(_, silence, runtime)| silence.lasts() && !runtime.has_ended());
             if waiting.is_empty() || is_in_doubt {
                 break;
             }
@@ -97,7 +102,7 @@ impl<'a, C: Older> FirstAttempt<'a, C> {
         }
         // Make later checks ignore these unanswered commands. Otherwise a stalled connection that
         // is never used again would look like another failover each time a connection is opened.
-        for silent in waiting.iter().filter_map(|(older, _)| older.upgrade()) {
+        for silent in waiting.iter().filter_map(|(older, ..)| older.upgrade()) {
             silent.forget_silence();
         }
     }

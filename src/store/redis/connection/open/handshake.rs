@@ -21,6 +21,7 @@ use crate::store::redis::connection::failover::replacement::FailoverSign;
 use crate::store::redis::connection::link::{Link, Transport};
 use crate::store::redis::connection::transport::pipe::Pipe;
 use crate::store::redis::connection::transport::redis_rs::Multiplexed;
+use crate::store::redis::connection::transport::task::HomeRuntime;
 use crate::store::redis::connection::transport::tracking::Tracking;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
@@ -104,6 +105,7 @@ impl Connector {
             && error.kind() == StoreErrorKind::Connect
             && error.evidence() == Evidence::StoreFailed
             && !is_full(error)
+            && !HomeRuntime::current().has_ended()
             // With TLS, a server at its connection limit closes the connection without an error
             // message, so `is_full` cannot detect the limit. If the server has just answered on
             // another of our connections, assume that it is full and not restarting.

@@ -29,6 +29,9 @@ impl Predecessor {
     /// Records the state of a connection that is about to be replaced. The caller may call this
     /// again, for example if the connection is closed during the new handshake.
     pub(crate) fn note(&mut self, link: &Link) {
+        if link.runtime.has_ended() {
+            return;
+        }
         let noted_at = *self.noted_at.get_or_insert_with(|| Clock::system().now());
         if link.is_closed() {
             // Remember the id, but do not start waiting for replies on a closed connection. The

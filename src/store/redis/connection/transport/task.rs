@@ -1,7 +1,9 @@
 //! Spawns the Redis client's tasks. Each runs on the caller's runtime, like the connection that it
 //! serves, and ends with that runtime.
 
-use tokio::task::JoinHandle;
+use futures_util::FutureExt;
+use tokio::runtime::Handle;
+use tokio::task::{JoinHandle, unconstrained};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Runs `task` until the handle is dropped.
@@ -19,4 +21,23 @@ pub(crate) fn spawn<T: Send + 'static>(
 )]
 pub(crate) fn detach<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(task)
+}
+
+/// The runtime that drives a connection. Its end closes the connection, which must not be mistaken
+/// for a failover.
+#[derive(Clone)]
+pub(crate) struct HomeRuntime(Option<Handle>);
+
+impl HomeRuntime {
+    pub(crate) fn current() -> Self {
+        Self(Handle::try_current().ok())
+    }
+
+    /// Whether the runtime has begun to shut down. A runtime refuses new tasks before it drops any
+    /// existing one. Watching an existing task would race with the drop of the connection's task.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.0.as_ref().is_some_and(|runtime| {
+            matches!(unconstrained(runtime.spawn(async {})).now_or_never(), Some(Err(_)))
+        })
+    }
 }
