@@ -203,6 +203,14 @@ impl<'a> Pass<'a> {
                 return Err(error);
             }
         }
+        let Cleanup { engine, token_state, .. } = self.cleanup;
+        // Only `RedisStore` has a monitor, and notes the attempts that it has sent.
+        let was_never_sent = engine.monitor.is_some()
+            && token_state.unanswered.is_empty()
+            && !token_state.unanswered.has_reached_redis();
+        if self.traces.may_arrive && was_never_sent {
+            engine.test_store(self.cleanup.key(), self.cleanup.command_timeout);
+        }
         // A semaphore stores each permit under its own key. If a delayed acquire command may still
         // arrive, it could take any permit, so remove the token from all of the keys.
         let key = self.cleanup.key();
@@ -306,10 +314,16 @@ impl<'a> Pass<'a> {
     async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.cleanup.token_state.token.seed());
         loop {
-            let result = match give_back(self.store, owned, kept_until, self.cleanup.now()).await {
+            let sent = self.cleanup.now();
+            let result = match give_back(self.store, owned, kept_until, sent).await {
                 Ok(Release::Missing) => self.keep_after_expiry(owned, kept_until).await,
                 result => result,
             };
+            if let Err(error) = &result
+                && self.traces.may_arrive
+            {
+                self.cleanup.engine.note_silence(sent, error, owned.timeout);
+            }
             match result {
                 Ok(release) => {
                     self.count_removal(owned, release);
