@@ -88,7 +88,7 @@ impl Locker {
         self.context.engine.names.runs_jobs(self.metrics().name());
         let options = self.context.options(self.settings().max_wait());
         let options = AcquireOptions { if_held: IfHeld::Skip, if_down: IfDown::Ask, ..options };
-        let guard = match self.run_acquisition(key, options).await {
+        let guard = match self.run_call(key, options).await {
             Err(error) if error.is_busy() => return Ok(None),
             guard => guard?,
         };

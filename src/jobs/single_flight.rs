@@ -12,7 +12,7 @@ use crate::clock::Moment;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::{Filled, HeldLock, Locker, Woken, until_vacant};
-use crate::telemetry::{AcquisitionOutcome, Details, Event};
+use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
 /// How often a caller waiting for a cache fill polls the lock if the store does not send change
 /// notifications. The interval is short because requests are waiting for the value. Polling is
@@ -163,13 +163,22 @@ impl Locker {
             Some(found) => Ok(found),
             // The future for a cache miss is boxed, so that it does not enlarge the future of every
             // call. Most calls find the value in the cache.
-            None => match Box::pin(self.after_miss(key, &mut look_up, fill)).await {
-                // Another caller may have cached the value even though locking failed, so check the
-                // cache once more. If the error only says that the lock is busy, skip the check:
-                // the cache was read just before that error.
-                Err(error) if !error.is_busy() => look_up().await.ok().flatten().map(Ok).ok_or(error),
-                result => result,
-            },
+            None => {
+                let mut call = CallMetrics::new(self.metrics(), self.context.engine.clock.now());
+                let result = match Box::pin(self.after_miss(key, &mut call, &mut look_up, fill)).await {
+                    // Another caller may have cached the value even though locking failed, so check
+                    // the cache once more. If the error only says that the lock is busy, skip the
+                    // check: the cache was read just before that error.
+                    Err(error) if !error.is_busy() => look_up().await.ok().flatten().map(Ok).ok_or(error),
+                    result => result,
+                };
+                // A caller that acquired the lock was counted before its fill.
+                match &result {
+                    Err(LockError::Acquire(error)) => call.end_with::<()>(Err(error)),
+                    _ => call.end(AcquisitionOutcome::Skipped),
+                }
+                result
+            }
         };
         if !matches!(result, Ok(Ok(_))) {
             yield_now().await;
@@ -180,6 +189,7 @@ impl Locker {
     async fn after_miss<T, E, L, F>(
         &self,
         key: &LockKey,
+        call: &mut CallMetrics<'_>,
         mut look_up: impl FnMut() -> L,
         fill: impl FnOnce(HeldLock) -> F,
     ) -> Result<Result<T, E>, LockError>
@@ -189,10 +199,9 @@ impl Locker {
     {
         let engine = &self.context.engine;
         let key = &self.context.prefixed(key);
-        let started = engine.clock.now();
-        let give_up = started + self.settings().max_wait();
+        let give_up = engine.clock.now() + self.settings().max_wait();
         let Some(caller) = engine.flights.join(key.clone()) else {
-            self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull, started);
+            self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull);
             return Err(AcquireError::QueueFull.into());
         };
         // Whether this call already appears in the acquisition metrics. `run_acquisition` records
@@ -242,7 +251,7 @@ impl Locker {
                 Ok(Some(value)) => {
                     caller.announce(Filled::Found);
                     if !is_counted {
-                        self.metrics().waited_for_fill(AcquisitionOutcome::Skipped, started);
+                        self.metrics().waited_for_fill(AcquisitionOutcome::Skipped);
                     }
                     return Ok(Ok(value));
                 }
@@ -252,6 +261,7 @@ impl Locker {
             }
             has_waited = true;
         };
+        call.end(AcquisitionOutcome::Acquired);
         let held = guard.held();
         let work = async {
             // Another caller may have filled the cache since the last miss.

@@ -45,10 +45,12 @@ macro_rules! catalogue {
 }
 
 catalogue! {
+    CALLS = "tower_lock_calls_total", Counter(lock, outcome: AcquisitionOutcome),
+        "Requests and calls that asked for locks, each counted once. Excludes schedules, leaders and cache hits. skipped: another caller did the work. cancelled: the caller left, or a shutdown began.";
     ACQUISITIONS = "tower_lock_acquisitions_total", Counter(lock, outcome: AcquisitionOutcome),
         "Finished acquisitions, one for each key of a call. skipped: another caller ran the job or filled the cache.";
     ACQUIRE_DURATION = "tower_lock_acquire_duration_seconds", Histogram(lock, outcome: AcquisitionOutcome),
-        "Time from the call to the outcome, including the wait in the queue.";
+        "Time from a request or call to its outcome, including the waits for all its keys. Excludes schedules and leaders.";
     CONTENTION = "tower_lock_contention_total", Counter(lock),
         "Acquisitions that found the lock held, regardless of their outcome.";
     WAITING = "tower_lock_waiting", Gauge(lock),

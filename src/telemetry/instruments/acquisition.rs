@@ -86,12 +86,7 @@ impl<'a> AcquisitionMetrics<'a> {
     /// lock.
     #[cold]
     pub(crate) fn failed(&mut self, key: &LockKey, error: &AcquireError, is_own: bool) {
-        self.outcome = match error {
-            AcquireError::Contended(_) | AcquireError::LimitReached(_) => AcquisitionOutcome::Contended,
-            AcquireError::QueueFull => AcquisitionOutcome::QueueFull,
-            AcquireError::Store(_) => AcquisitionOutcome::Error,
-            AcquireError::ShuttingDown | AcquireError::Lost(_) => AcquisitionOutcome::Cancelled,
-        };
+        self.outcome = AcquisitionOutcome::of(error);
         if let AcquireError::Contended(holder) = error {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
@@ -148,7 +143,18 @@ impl<'a> AcquisitionMetrics<'a> {
                 .record("wait", debug(wait));
         }
         if self.is_counted {
-            self.metrics.acquisition_ended(self.outcome, now, wait);
+            self.metrics.acquisition_ended(self.outcome, now);
+        }
+    }
+}
+
+impl AcquisitionOutcome {
+    pub(super) fn of(error: &AcquireError) -> Self {
+        match error {
+            AcquireError::Contended(_) | AcquireError::LimitReached(_) => Self::Contended,
+            AcquireError::QueueFull => Self::QueueFull,
+            AcquireError::Store(_) => Self::Error,
+            AcquireError::ShuttingDown | AcquireError::Lost(_) => Self::Cancelled,
         }
     }
 }

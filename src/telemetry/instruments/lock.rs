@@ -38,7 +38,8 @@ struct Shared {
     series: CachedHandle<Series>,
     waiting: SeriesKey,
     held: SeriesKey,
-    acquired: TimedKeys,
+    acquired: SeriesKey,
+    called: TimedKeys,
     released: TimedKeys,
 }
 
@@ -46,7 +47,8 @@ struct Shared {
 pub(crate) struct Series {
     pub(crate) waiting: Gauge,
     pub(crate) held: Gauge,
-    acquired: Timed,
+    acquired: Counter,
+    called: Timed,
     released: Timed,
 }
 
@@ -63,12 +65,9 @@ struct TimedKeys {
 }
 
 impl TimedKeys {
-    fn acquisitions(lock: &'static str, outcome: AcquisitionOutcome) -> Self {
+    fn calls(lock: &'static str, outcome: AcquisitionOutcome) -> Self {
         let labels = &[("lock", lock), ("outcome", outcome.as_str())];
-        Self {
-            count: SeriesKey::new(ACQUISITIONS, labels),
-            duration: SeriesKey::new(ACQUIRE_DURATION, labels),
-        }
+        Self { count: SeriesKey::new(CALLS, labels), duration: SeriesKey::new(ACQUIRE_DURATION, labels) }
     }
 
     fn releases(lock: &'static str, outcome: ReleaseOutcome) -> Self {
@@ -81,6 +80,10 @@ impl TimedKeys {
     fn look_up(&self) -> Timed {
         Timed { count: self.count.counter(), duration: self.duration.histogram() }
     }
+}
+
+fn acquisitions(lock: &'static str, outcome: AcquisitionOutcome) -> SeriesKey {
+    SeriesKey::new(ACQUISITIONS, &[("lock", lock), ("outcome", outcome.as_str())])
 }
 
 impl Timed {
@@ -104,7 +107,8 @@ impl LockMetrics {
             series: CachedHandle::default(),
             waiting: SeriesKey::new(WAITING, &[("lock", lock)]),
             held: SeriesKey::new(HELD, &[("lock", lock)]),
-            acquired: TimedKeys::acquisitions(lock, AcquisitionOutcome::Acquired),
+            acquired: acquisitions(lock, AcquisitionOutcome::Acquired),
+            called: TimedKeys::calls(lock, AcquisitionOutcome::Acquired),
             released: TimedKeys::releases(lock, ReleaseOutcome::Released),
         }))
     }
@@ -145,21 +149,29 @@ impl LockMetrics {
 
     #[inline(never)]
     pub(crate) fn series(&self, now: Moment) -> Arc<Entry<Series>> {
-        let Shared { series, waiting, held, acquired, released, .. } = &*self.0;
+        let Shared { series, waiting, held, acquired, called, released, .. } = &*self.0;
         series.get(now, || Series {
             waiting: waiting.gauge(),
             held: held.gauge(),
-            acquired: acquired.look_up(),
+            acquired: acquired.counter(),
+            called: called.look_up(),
             released: released.look_up(),
         })
     }
 
-    pub(crate) fn acquisition_ended(&self, outcome: AcquisitionOutcome, now: Moment, took: Duration) {
+    pub(crate) fn acquisition_ended(&self, outcome: AcquisitionOutcome, now: Moment) {
         match outcome {
-            AcquisitionOutcome::Acquired if self.is_leader() => self.series(now).acquired.count.increment(1),
+            AcquisitionOutcome::Acquired => self.series(now).acquired.increment(1),
             _ if self.is_leader() => {}
-            AcquisitionOutcome::Acquired => self.series(now).acquired.record(took),
-            _ => TimedKeys::acquisitions(self.name(), outcome).look_up().record(took),
+            _ => acquisitions(self.name(), outcome).counter().increment(1),
+        }
+    }
+
+    pub(super) fn call_ended(&self, outcome: AcquisitionOutcome, started: Moment) {
+        let now = self.clock().now();
+        match outcome {
+            AcquisitionOutcome::Acquired => self.series(now).called.record(now.since(started)),
+            _ => TimedKeys::calls(self.name(), outcome).look_up().record(now.since(started)),
         }
     }
 
@@ -169,11 +181,10 @@ impl LockMetrics {
         RaisedGauge::new(&self.series(self.clock().now()).waiting)
     }
 
-    /// Records acquisition metrics for a `single_flight` caller that never tried to take the lock,
+    /// Counts an acquisition for a `single_flight` caller that never tried to take the lock,
     /// for example because another caller filled the cache.
-    pub(crate) fn waited_for_fill(&self, outcome: AcquisitionOutcome, since: Moment) {
-        let now = self.clock().now();
-        contain_panic(|| self.acquisition_ended(outcome, now, now.since(since)));
+    pub(crate) fn waited_for_fill(&self, outcome: AcquisitionOutcome) {
+        contain_panic(|| self.acquisition_ended(outcome, self.clock().now()));
     }
 
     pub(crate) fn released(&self, outcome: ReleaseOutcome, now: Moment, held_for: Duration) {

@@ -14,6 +14,7 @@
 //! | `process_wide` | the state that all lockers of the process share |
 
 pub(crate) mod acquisition;
+pub(crate) mod call;
 pub(crate) mod hold;
 pub(crate) mod job;
 pub(crate) mod job_gauges;

@@ -50,6 +50,7 @@ const KINDS: &[&str] = &[
 
 /// All metrics, as dashboards and alerts use them.
 const CATALOGUE: &[Entry] = &[
+    (CALLS, MetricKind::Counter, &[LOCK, ("outcome", OUTCOMES)]),
     (ACQUISITIONS, MetricKind::Counter, &[LOCK, ("outcome", OUTCOMES)]),
     (ACQUIRE_DURATION, MetricKind::Histogram, &[LOCK, ("outcome", OUTCOMES)]),
     (CONTENTION, MetricKind::Counter, &[LOCK]),
