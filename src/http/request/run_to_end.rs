@@ -15,20 +15,30 @@ use super::detached::{Detached, HandlerResult, finish};
 use super::disconnect::Client;
 use super::locks::{RequestLocks, locks_of, stops_on_loss};
 use crate::http::options::LayerState;
-use crate::lock::{HeldLock, Locks, MustFinish};
+use crate::lock::{HeldLock, KeptLock, Locks, MustFinish};
 
 /// Runs a handler. If this future is dropped early, the handler moves to a background task and
 /// keeps the request's locks. Losing a lock with `OnLost::Abort` still stops the handler.
 pub(crate) struct RunToEnd<'a, F: Future<Output: HandlerResult> + Send + 'static> {
     handler: Option<Pin<Box<F>>>,
-    locks: Vec<HeldLock>,
-    /// Whether outer layers hold some of the locks.
-    is_nested: bool,
+    locks: AllLocks<'a>,
     client: Client,
     /// The request's span. Outer layers such as `TraceLayer` enter it when they poll the request,
     /// but not when they drop it.
     span: Span,
     layer_state: &'a LayerState,
+}
+
+/// All locks of the request. If no outer layer holds any, they are borrowed as `own`.
+struct AllLocks<'a> {
+    own: &'a [KeptLock],
+    nested: Vec<HeldLock>,
+}
+
+impl AllLocks<'_> {
+    fn iter(&self) -> impl Iterator<Item = &HeldLock> {
+        self.own.iter().map(KeptLock::held).chain(&self.nested)
+    }
 }
 
 impl<'a, F: Future<Output: HandlerResult> + Send + 'static> RunToEnd<'a, F> {
@@ -38,17 +48,19 @@ impl<'a, F: Future<Output: HandlerResult> + Send + 'static> RunToEnd<'a, F> {
         inner: &mut S,
         mut head: Parts,
         body: B,
-        own: Option<&RequestLocks>,
+        own: Option<&'a RequestLocks>,
         layer_state: &'a LayerState,
     ) -> Self
     where
         S: Service<Request<B>, Future = F>,
     {
-        let locks: Vec<_> = locks_of(&head.extensions).cloned().collect();
-        let is_nested = own.map_or(!locks.is_empty(), |own| own.is_nested);
+        let locks = match own {
+            Some(own) if !own.is_nested => AllLocks { own: &own.locks, nested: Vec::new() },
+            _ => AllLocks { own: &[], nested: locks_of(&head.extensions).cloned().collect() },
+        };
         let client = Client::add(&mut head.extensions);
         let handler = Box::pin(inner.call(Request::from_parts(head, body)));
-        Self { handler: Some(handler), locks, is_nested, client, span: Span::current(), layer_state }
+        Self { handler: Some(handler), locks, client, span: Span::current(), layer_state }
     }
 }
 
@@ -63,11 +75,11 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Future for RunToEnd<'_, 
 impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F> {
     fn drop(&mut self) {
         let Some(handler) = self.handler.take() else { return };
-        if self.is_nested {
+        if !self.locks.nested.is_empty() {
             settle_for_outer_layers();
         }
         let mut shares = Locks::new();
-        for held in &self.locks {
+        for held in self.locks.iter() {
             if held.lost_reason().is_some() && stops_on_loss(held) {
                 return held.hold().handler_aborted();
             }
@@ -88,7 +100,7 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F>
         let finish = MustFinish::new(finish(handler, detached)).instrument(self.span.clone());
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(self.layer_state.background_handlers.track_future(finish));
-        } else if let Some(held) = self.locks.first() {
+        } else if let Some(held) = self.locks.iter().next() {
             held.hold().context().metrics.handler_cancelled();
         }
     }

@@ -20,8 +20,9 @@ mod watch;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -43,6 +44,10 @@ use crate::lock::outage::MeteredStore;
 use crate::log;
 use crate::store::{Recheck, ServerMonitor};
 use crate::telemetry::StoreMetrics;
+
+/// The shortest time between two checks for a fork. Each check is a system call, and only serves a
+/// log line.
+const FORK_CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// Where the background task runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -95,6 +100,8 @@ struct Shared {
     /// mismatch with the current PID means that we are in a forked child, which has no background
     /// task.
     process: AtomicU32,
+    /// The [`Moment`] from which the next check for a fork is due.
+    fork_check_at: AtomicU64,
     clock: Clock,
     /// The store handle used for renewals. A dedicated connection keeps other commands from
     /// delaying the renewals.
@@ -120,6 +127,7 @@ impl Background {
         let shared = Arc::new(Shared {
             mode,
             process: AtomicU32::new(if mode == KeeperMode::Thread { std::process::id() } else { 0 }),
+            fork_check_at: Moment::ORIGIN.0.into(),
             clock,
             store: store.isolated(),
             timers: Mutex::new(TimerQueue::new()),
@@ -202,9 +210,14 @@ impl Background {
 
     /// Whether this process was forked after the background task started. If so, the task is not
     /// running here, because the parent's other threads and its runtime do not survive a fork.
-    pub(crate) fn is_lost_by_fork(&self) -> bool {
+    /// Returns `false` between checks.
+    pub(crate) fn is_lost_by_fork(&self, now: Moment) -> bool {
         let process = self.0.process.load(Ordering::Relaxed);
-        process != 0 && process != std::process::id()
+        if process == 0 || now < Moment(self.0.fork_check_at.load(Ordering::Relaxed)) {
+            return false;
+        }
+        self.0.fork_check_at.store((now + FORK_CHECK_EVERY).0, Ordering::Relaxed);
+        process != std::process::id()
     }
 
     /// In [`KeeperMode::Task`], starts the background task on the current runtime if the task is

@@ -33,7 +33,7 @@ pub(crate) struct AcquisitionMetrics<'a> {
 
 impl<'a> AcquisitionMetrics<'a> {
     pub(crate) fn new(metrics: &'a LockMetrics, key: &LockKey, started: Moment) -> Self {
-        let waiting = RaisedGauge::new(&metrics.series(started).waiting);
+        let waiting = metrics.update(started, |series| RaisedGauge::new(&series.waiting));
         let span = (LevelFilter::current() >= LevelFilter::DEBUG).then(|| {
             tracing::debug_span!(
                 target: LOG_TARGET,

@@ -49,7 +49,8 @@ enum Role {
 impl LockMetrics {
     /// Records that a lock was acquired. It counts as held until the returned value is dropped.
     pub(crate) fn hold_started(&self, key: &LockKey, now: Moment) -> HoldMetrics {
-        let mut hold = HoldMetrics::new(self, key, now, RaisedGauge::new(&self.series(now).held));
+        let mut hold =
+            HoldMetrics::new(self, key, now, self.update(now, |series| RaisedGauge::new(&series.held)));
         if self.is_leader() {
             hold.role = Role::Leader(Vec::new());
             hold.still_held(self);

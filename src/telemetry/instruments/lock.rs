@@ -16,7 +16,7 @@ use crate::telemetry::log::key_display::KeyDisplay;
 use crate::telemetry::log::lock_log::{Details, LockLog};
 use crate::telemetry::log::throttle::contain_panic;
 use crate::telemetry::names::*;
-use crate::telemetry::recorder::cached_handle::{CachedHandle, Entry};
+use crate::telemetry::recorder::cached_handle::CachedHandle;
 use crate::telemetry::recorder::once::OncePerRecorder;
 use crate::telemetry::recorder::series_key::{SeriesKey, counter, histogram};
 
@@ -147,21 +147,25 @@ impl LockMetrics {
         self.0.registered.run(register);
     }
 
-    #[inline(never)]
-    pub(crate) fn series(&self, now: Moment) -> Arc<Entry<Series>> {
-        let Shared { series, waiting, held, acquired, called, released, .. } = &*self.0;
-        series.get(now, || Series {
+    pub(super) fn update<T>(&self, now: Moment, update: impl FnOnce(&Series) -> T) -> T {
+        self.0.series.with(now, || self.look_up(), update)
+    }
+
+    #[cold]
+    fn look_up(&self) -> Series {
+        let Shared { waiting, held, acquired, called, released, .. } = &*self.0;
+        Series {
             waiting: waiting.gauge(),
             held: held.gauge(),
             acquired: acquired.counter(),
             called: called.look_up(),
             released: released.look_up(),
-        })
+        }
     }
 
     pub(crate) fn acquisition_ended(&self, outcome: AcquisitionOutcome, now: Moment) {
         match outcome {
-            AcquisitionOutcome::Acquired => self.series(now).acquired.increment(1),
+            AcquisitionOutcome::Acquired => self.update(now, |series| series.acquired.increment(1)),
             _ if self.is_leader() => {}
             _ => acquisitions(self.name(), outcome).counter().increment(1),
         }
@@ -170,7 +174,9 @@ impl LockMetrics {
     pub(super) fn call_ended(&self, outcome: AcquisitionOutcome, started: Moment) {
         let now = self.clock().now();
         match outcome {
-            AcquisitionOutcome::Acquired => self.series(now).called.record(now.since(started)),
+            AcquisitionOutcome::Acquired => {
+                self.update(now, |series| series.called.record(now.since(started)))
+            }
             _ => TimedKeys::calls(self.name(), outcome).look_up().record(now.since(started)),
         }
     }
@@ -178,7 +184,7 @@ impl LockMetrics {
     /// Increments the waiters gauge for a `single_flight` caller. Dropping the returned guard
     /// decrements the gauge.
     pub(crate) fn waiting_for_fill(&self) -> RaisedGauge {
-        RaisedGauge::new(&self.series(self.clock().now()).waiting)
+        self.update(self.clock().now(), |series| RaisedGauge::new(&series.waiting))
     }
 
     /// Counts an acquisition for a `single_flight` caller that never tried to take the lock,
@@ -190,7 +196,7 @@ impl LockMetrics {
     pub(crate) fn released(&self, outcome: ReleaseOutcome, now: Moment, held_for: Duration) {
         match outcome {
             _ if self.is_leader() => TimedKeys::releases(self.name(), outcome).look_up().count.increment(1),
-            ReleaseOutcome::Released => self.series(now).released.record(held_for),
+            ReleaseOutcome::Released => self.update(now, |series| series.released.record(held_for)),
             _ => TimedKeys::releases(self.name(), outcome).look_up().record(held_for),
         }
     }

@@ -118,7 +118,7 @@ impl StoreMetrics {
         match error {
             None => {
                 let (key, cached) = &self.0.durations[operation as usize];
-                cached.get(now, || key.histogram()).record(took);
+                cached.with(now, || key.histogram(), |duration| duration.record(took));
             }
             Some(error) => {
                 duration(self.0.store, operation, "error").histogram().record(took);

@@ -6,8 +6,6 @@
 //! the old handle are lost.
 
 use std::fmt;
-use std::ops::Deref;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
@@ -20,36 +18,35 @@ use crate::clock::Moment;
 const LIFETIME: Duration = Duration::from_millis(20);
 
 /// Caches one metric handle, or a struct containing several.
-pub(crate) struct CachedHandle<H>(RwLock<Option<Arc<Entry<H>>>>);
+pub(crate) struct CachedHandle<H>(RwLock<Option<Entry<H>>>);
 
-pub(crate) struct Entry<H> {
+struct Entry<H> {
     handle: H,
     recorder: usize,
     expires: Moment,
 }
 
 impl<H> CachedHandle<H> {
-    /// The cached handle, or a new one from `look_up`.
-    pub(crate) fn get(&self, now: Moment, look_up: impl FnOnce() -> H) -> Arc<Entry<H>> {
+    /// Calls `update` with the cached handle, or with a new one from `look_up`.
+    pub(crate) fn with<T>(
+        &self,
+        now: Moment,
+        look_up: impl FnOnce() -> H,
+        update: impl FnOnce(&H) -> T,
+    ) -> T {
         let recorder = current_recorder();
         if let Some(entry) = &*self.0.read()
             && entry.recorder == recorder
             && now < entry.expires
         {
-            return Arc::clone(entry);
+            return update(&entry.handle);
         }
-        let entry = Arc::new(Entry { handle: look_up(), recorder, expires: now + LIFETIME });
-        let replaced = self.0.write().replace(Arc::clone(&entry));
-        drop(replaced);
-        entry
-    }
-}
-
-impl<H> Deref for Entry<H> {
-    type Target = H;
-
-    fn deref(&self) -> &H {
-        &self.handle
+        let entry = Entry { handle: look_up(), recorder, expires: now + LIFETIME };
+        let output = update(&entry.handle);
+        // Never wait for the write lock. Readers run the application's recorder, and one slow update
+        // would block all threads. The old handle is dropped after unlocking for the same reason.
+        let _replaced = self.0.try_write().map(|mut cached| cached.replace(entry));
+        output
     }
 }
 
@@ -75,7 +72,7 @@ mod tests {
     use super::*;
 
     fn count(cached: &CachedHandle<Counter>, now: Moment) {
-        cached.get(now, || counter!("events")).increment(1);
+        cached.with(now, || counter!("events"), |counter| counter.increment(1));
     }
 
     fn counted(recorder: &DebuggingRecorder) -> u64 {
@@ -100,7 +97,7 @@ mod tests {
         let cached = CachedHandle::default();
         let look_ups = Cell::new(0);
         for used in 0..100 {
-            cached.get(Moment::ORIGIN + LIFETIME / 10 * used, || look_ups.set(look_ups.get() + 1));
+            cached.with(Moment::ORIGIN + LIFETIME / 10 * used, || look_ups.set(look_ups.get() + 1), |()| ());
         }
         assert_eq!(look_ups.get(), 10);
     }
