@@ -314,15 +314,14 @@ impl<'a> Pass<'a> {
     async fn release(&self, owned: Owned<'_>, kept_until: Option<Moment>) -> Result<(), StoreError> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY, self.cleanup.token_state.token.seed());
         loop {
-            let sent = self.cleanup.now();
-            let result = match give_back(self.store, owned, kept_until, sent).await {
+            let result = match give_back(self.store, owned, kept_until, self.cleanup.now()).await {
                 Ok(Release::Missing) => self.keep_after_expiry(owned, kept_until).await,
                 result => result,
             };
             if let Err(error) = &result
                 && self.traces.may_arrive
             {
-                self.cleanup.engine.note_silence(sent, error, owned.timeout);
+                self.cleanup.engine.note_silence(error, owned.timeout);
             }
             match result {
                 Ok(release) => {
