@@ -5,6 +5,7 @@ mod crashes;
 mod keys;
 mod many;
 mod overloaded_store;
+mod progress;
 mod random;
 mod record;
 mod telemetry;

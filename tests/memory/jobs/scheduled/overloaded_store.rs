@@ -1,9 +1,12 @@
 //! A store that executes one command at a time, so that too many concurrent commands time out.
+//! The store can also be distant, and lose its data.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use test_support::doubles::ready;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower_redis_lock::store::custom::{Acquire, AcquirePlace, Attempt, Fence, Owned, Renewal, Unanswered};
 use tower_redis_lock::store::{Holder, LockStore, OwnerToken, Release, StoreError, StoreErrorKind};
@@ -11,7 +14,9 @@ use tower_redis_lock::{LockKey, MemoryStore};
 
 #[derive(Clone, Debug)]
 pub(super) struct OverloadedStore {
-    memory: MemoryStore,
+    memory: Arc<Mutex<MemoryStore>>,
+    commands: Arc<AtomicUsize>,
+    round_trip: Duration,
     per_command: Duration,
     busy_until: Arc<Mutex<Instant>>,
     refuses_until: Arc<Mutex<Instant>>,
@@ -21,7 +26,15 @@ pub(super) struct OverloadedStore {
 impl OverloadedStore {
     pub(super) fn new(memory: MemoryStore, per_command: Duration) -> Self {
         let now = || Arc::new(Mutex::new(Instant::now()));
-        Self { memory, per_command, busy_until: now(), refuses_until: now(), dead_keys: None }
+        Self {
+            memory: Arc::new(Mutex::new(memory)),
+            commands: Arc::default(),
+            round_trip: Duration::ZERO,
+            per_command,
+            busy_until: now(),
+            refuses_until: now(),
+            dead_keys: None,
+        }
     }
 
     /// Commands for keys that contain `text` time out, as on a dead node of a cluster.
@@ -33,6 +46,33 @@ impl OverloadedStore {
         *self.refuses_until.lock() = Instant::now() + time;
     }
 
+    pub(super) fn with_round_trip(self, round_trip: Duration) -> Self {
+        Self { round_trip, ..self }
+    }
+
+    pub(super) fn restart_with(&self, memory: MemoryStore) {
+        *self.memory.lock() = memory;
+    }
+
+    pub(super) fn commands(&self) -> usize {
+        self.commands.load(SeqCst)
+    }
+
+    async fn send<T>(
+        &self,
+        key: &LockKey,
+        limit: Duration,
+        command: impl FnOnce(&MemoryStore) -> Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
+        self.commands.fetch_add(1, SeqCst);
+        self.take_turn(key, limit).await?;
+        let reply = command(&self.memory.lock());
+        if !self.round_trip.is_zero() {
+            sleep(self.round_trip).await;
+        }
+        reply
+    }
+
     async fn take_turn(&self, key: &LockKey, limit: Duration) -> Result<(), StoreError> {
         let timed_out = StoreError::new(StoreErrorKind::Timeout, "no answer");
         if Instant::now() < *self.refuses_until.lock() {
@@ -42,6 +82,9 @@ impl OverloadedStore {
             sleep(limit).await;
             return Err(timed_out);
         }
+        if self.per_command.is_zero() {
+            return Ok(());
+        }
         let turn = self.busy_until.lock().max(Instant::now()) + self.per_command;
         *self.busy_until.lock() = turn;
         timeout(limit, sleep_until(turn)).await.map_err(|_| timed_out)
@@ -50,8 +93,7 @@ impl OverloadedStore {
 
 impl LockStore for OverloadedStore {
     async fn acquire(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
-        self.take_turn(attempt.key, attempt.timeout).await?;
-        self.memory.acquire(attempt).await
+        self.send(attempt.key, attempt.timeout, |memory| ready(memory.acquire(attempt))).await
     }
 
     async fn acquire_place(&self, _: Attempt<'_>) -> Result<AcquirePlace, StoreError> {
@@ -63,13 +105,11 @@ impl LockStore for OverloadedStore {
     }
 
     async fn renew(&self, owned: Owned<'_>, ttl: Duration) -> Result<Renewal, StoreError> {
-        self.take_turn(owned.key, owned.timeout).await?;
-        self.memory.renew(owned, ttl).await
+        self.send(owned.key, owned.timeout, |memory| ready(memory.renew(owned, ttl))).await
     }
 
     async fn release(&self, owned: Owned<'_>) -> Result<Release, StoreError> {
-        self.take_turn(owned.key, owned.timeout).await?;
-        self.memory.release(owned).await
+        self.send(owned.key, owned.timeout, |memory| ready(memory.release(owned))).await
     }
 
     async fn hand_over(
@@ -78,17 +118,15 @@ impl LockStore for OverloadedStore {
         next: &OwnerToken,
         ttl: Duration,
     ) -> Result<Release, StoreError> {
-        self.take_turn(owned.key, owned.timeout).await?;
-        self.memory.hand_over(owned, next, ttl).await
+        self.send(owned.key, owned.timeout, |memory| ready(memory.hand_over(owned, next, ttl))).await
     }
 
     async fn fence(&self, owned: Owned<'_>) -> Result<Fence, StoreError> {
-        self.memory.fence(owned).await
+        ready(self.memory.lock().fence(owned))
     }
 
     async fn holder(&self, key: &LockKey, limit: Duration) -> Result<Option<Holder>, StoreError> {
-        self.take_turn(key, limit).await?;
-        self.memory.holder(key, limit).await
+        self.send(key, limit, |memory| ready(memory.holder(key, limit))).await
     }
 
     fn isolated(&self) -> Self {

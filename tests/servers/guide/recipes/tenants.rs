@@ -57,6 +57,8 @@ struct Pool {
     time_of_day: Arc<Mutex<Duration>>,
     /// The tenant of each try.
     reports: Arc<Mutex<Vec<u64>>>,
+    /// The reports of the tenants below this id never end.
+    hangs_below: u64,
 }
 
 impl Pool {
@@ -74,6 +76,9 @@ async fn load_tenants(db: &Pool) -> Result<HashMap<u64, Plan>, Error> {
 
 async fn send_report(db: Pool, tenant: u64) -> Result<(), Error> {
     db.reports.lock().push(tenant);
+    if tenant < db.hangs_below {
+        return std::future::pending().await;
+    }
     Ok(Work::run().await?)
 }
 
@@ -168,4 +173,17 @@ async fn ten_reports_run_concurrently_and_their_failures_share_the_limit_of_the_
     (0..50).for_each(|_| Work::end(End::Error));
     service.sleep_until(at(0, 2)).await;
     assert_eq!((Work::started(), logged.lines_with("job failed").len()), (50, 5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn ten_hanging_tenants_cost_the_other_90_no_report() {
+    let (service, db) = (Service::starting_at(at(0, 0)), Pool { hangs_below: 10, ..Pool::default() });
+    db.tenants.lock().extend((0..100).map(|id| (id, at(0, 0))));
+    let _reports = Running::start(run_reports(service.instance(), db.clone()));
+    for day in 0..2 {
+        (0..90).for_each(|_| Work::end(End::Success));
+        service.sleep_until(at(24 * day, 10)).await;
+        let healthy: Vec<_> = db.take_reports().into_iter().filter(|id| *id >= 10).collect();
+        assert_eq!(healthy, Vec::from_iter(10..100), "day {day}");
+    }
 }

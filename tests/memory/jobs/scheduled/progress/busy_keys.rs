@@ -1,0 +1,64 @@
+//! Workers hold the keys of jobs.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn jobs_whose_keys_pass_between_workers_all_run_within_four_holds() {
+    for (busy, hold) in [(60, secs(20)), (size(100, 1000), secs(6)), (20, 2 * MINUTE)] {
+        let scenario =
+            Scenario { healthy: busy, busy, hold, limit: None, window: 4 * hold, ..Scenario::default() };
+        scenario.start().check_none_lost_in(0..1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_with_a_limit_whose_keys_pass_between_workers_all_run() {
+    for (busy, limit) in [(60, Some(10)), (12, Some(1))] {
+        let scenario = Scenario { healthy: busy, busy, limit, window: 10 * MINUTE, ..Scenario::default() };
+        scenario.start().check_none_lost_in(0..1).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_with_a_busy_key_gets_its_turn_on_an_instance_that_is_always_at_its_limit() {
+    let (period, window) = (4 * MINUTE, 4 * MINUTE);
+    let fleet = Scenario {
+        healthy: 40,
+        busy: 2,
+        work: secs(9),
+        limit: Some(1),
+        period,
+        window,
+        ..Scenario::default()
+    }
+    .start();
+    fleet.until(4 * period).await;
+    assert_eq!(fleet.never_succeeded(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn jobs_with_busy_keys_do_not_delay_those_with_free_keys() {
+    let fleet =
+        Scenario { healthy: 70, busy: 20, hold: secs(6), limit: Some(2), ..Scenario::default() }.start();
+    // All 70 runs need 70 s.
+    fleet.until(secs(75)).await;
+    assert_eq!(fleet.successes()[20..], [1; 50]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_stay_held_cause_few_commands_and_do_not_delay_a_job_whose_key_changes_hands() {
+    let mut fleet = Scenario { healthy: 101, hold: ms(200), limit: None, ..Scenario::default() }.start();
+    let rival = locker_builder(fleet.store.clone(), LockSettings::builder()).build().unwrap();
+    let mut guards = Vec::new();
+    for tenant in 0..100 {
+        guards.push(rival.acquire(&key_of(tenant)).await.unwrap());
+    }
+    fleet.start_worker(100);
+    fleet.start_worker(100);
+    fleet.until(secs(10)).await;
+    assert_eq!(fleet.successes()[100], 1);
+    assert!(fleet.lockers[0].inspect().waiting().len() <= 16 + 1);
+    assert!(fleet.store.commands() < 10_000, "{}", fleet.store.commands());
+    drop(guards);
+    fleet.check_none_lost_in(0..1).await;
+}

@@ -1,0 +1,46 @@
+//! Work fails or hangs on the only instance, which must not slow down as if it were broken.
+
+use super::*;
+
+/// The healthy tenants need half of the window.
+fn tight(limit: u32) -> Scenario {
+    Scenario { healthy: 10 * limit as usize, limit: Some(limit), window: secs(42), ..Scenario::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ten_hanging_tenants_cost_the_other_90_no_report_with_max_hold() {
+    let scenario = Scenario { healthy: 90, hanging: 10, max_hold: Some(2 * MINUTE), ..Scenario::default() };
+    scenario.start().check_none_lost_in(0..3).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn three_failing_tenants_cost_the_others_no_report() {
+    for limit in [1, 5] {
+        Scenario { failing: 3, period: MINUTE, ..tight(limit) }.start().check_none_lost_in(0..3).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_failing_tenants_cost_the_others_no_report() {
+    for (limit, failing) in [(3, 30), (1, size(150, 900))] {
+        Scenario { failing, ..tight(limit) }.start().check_none_lost_in(0..2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn database_outage_for_a_quarter_of_the_window_costs_no_report() {
+    for (limit, begins) in [(1, secs(0)), (5, secs(0)), (5, secs(9))] {
+        let database_outage = begins..begins + secs(10);
+        Scenario { database_outage, ..tight(limit) }.start().check_none_lost_in(0..2).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_after_many_failures_ends_all_jobs_immediately() {
+    let fleet = Scenario { healthy: 0, failing: 60, limit: Some(2), ..Scenario::default() }.start();
+    fleet.until(MINUTE).await;
+    assert_eq!(fleet.lockers[0].drain(MINUTE).await.unfinished(), 0);
+    fleet.until(MINUTE + ms(100)).await;
+    assert!(fleet.first_tick.elapsed() < MINUTE + ms(200));
+    assert!(fleet.tasks.iter().all(Running::has_ended));
+}
