@@ -137,8 +137,32 @@ impl Job {
         followed.standby.found_held();
         // Too many jobs are already watching their locks for a release, so this job polls instead.
         // Wake up early enough to retry the run if it fails on another instance.
-        sleep(limit.min(followed.retries.pause.max(followed.retry_after)).min(time_left)).await;
+        let limit = limit.min(followed.retries.pause.max(followed.retry_after)).min(time_left);
+        if status == Status::ThisTickRunning {
+            self.poll_mark(followed, limit).await;
+        } else {
+            sleep(limit).await;
+        }
         false
+    }
+
+    /// Waits until the run on another instance has ended, for about `limit` at most.
+    ///
+    /// Until this instance has seen the success, it would repeat the run if Redis lost its data. The
+    /// job therefore polls as often as the number of jobs allows. Each poll reads only the per-tick
+    /// lock (the mark), because reading the record too would double the number of commands.
+    async fn poll_mark(&self, followed: &Followed, limit: Duration) {
+        let clock = &self.locker.context.engine.clock;
+        let end = clock.now() + limit;
+        while clock.now() + followed.retry_after < end {
+            sleep(followed.retry_after).await;
+            let _permit = self.group.store_permit(Priority::Routine).await;
+            let mark = Box::pin(self.record.mark(unix_millis(followed.tick.due))).await;
+            if !matches!(mark, Ok(MarkState::Held)) {
+                return;
+            }
+        }
+        sleep(end.since(clock.now())).await;
     }
 
     async fn wait_and_read(&mut self, followed: &Followed, status: Status) -> Status {

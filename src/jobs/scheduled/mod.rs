@@ -147,6 +147,8 @@ impl Locker {
     /// - Redis loses its data after a run, and another instance then reaches the same tick within
     ///   `start_within`. That instance may be late because it has just started, was paused, had
     ///   other jobs to run first, or has a clock that is behind.
+    /// - Redis loses its data before every instance has seen the success. That takes up to 0.5 s.
+    ///   If over 500 jobs share a name, it takes 1 ms per job, up to 5 s.
     /// - The clocks of two instances differ by more than 5 minutes.
     ///
     /// If duplicate runs are costly, save [`Run::due`] in the same database transaction as the
