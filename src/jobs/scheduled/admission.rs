@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::followed::{Followed, Status};
+use super::followed::{Followed, PolledKey, Status};
 use super::job::Job;
 use super::order::order_of;
 use super::retry_policy::READ_EVERY;
@@ -39,6 +39,15 @@ pub(super) struct Admitted {
     pub(super) store_permit: Option<Permit>,
 }
 
+/// How other callers use a job's key.
+enum KeyUse {
+    Free,
+    /// The job has seen only one holder.
+    Held,
+    /// The job has to assume that another caller takes the key as soon as it is released.
+    Contended,
+}
+
 impl Job {
     fn run_limit(&self) -> usize {
         self.max_concurrent.map_or(usize::MAX, |limit| limit.max(1) as usize)
@@ -50,7 +59,10 @@ impl Job {
     }
 
     pub(super) fn priority_for(&self, tick: &Tick) -> Priority {
-        let tiebreak = order_of(&self.key, tick);
+        self.priority_with(order_of(&self.key, tick))
+    }
+
+    fn priority_with(&self, tiebreak: u64) -> Priority {
         // The least recently tried job goes first. A job whose record could not be read goes last,
         // because the Redis Cluster node that stores the record may be down.
         Priority::Due { last_tried: self.record.last_tried().unwrap_or(u64::MAX), tiebreak }
@@ -63,12 +75,20 @@ impl Job {
         followed: &mut Followed,
         status: Status,
     ) -> ControlFlow<Status, Admitted> {
-        if status == Status::HeldByNonJob
-            && let Ok(_queueing) = Arc::clone(&self.group.queueing).try_acquire_owned()
-        {
-            return Box::pin(self.admit_among_requests(followed)).await;
+        if status == Status::HeldByNonJob {
+            // A waiter costs commands that no permit limits, so only a few jobs queue immediately.
+            // The others poll, which is enough for a key that is released at some point. A key that
+            // passes from one holder to the next is never free, so its job has to queue as well.
+            // That job adds only one waiter to those that the key already has.
+            let queueing = Arc::clone(&self.group.queueing).try_acquire_owned();
+            let key_use = if queueing.is_ok() { KeyUse::Contended } else { self.poll_key(followed).await? };
+            match key_use {
+                KeyUse::Contended => return Box::pin(self.admit_among_requests(followed)).await,
+                KeyUse::Held => return Break(Status::HolderUnknown),
+                KeyUse::Free => {}
+            }
         }
-        let run_permit = self.run_permit(followed).await?;
+        let run_permit = self.run_permit(followed, self.priority_for(&followed.tick)).await?;
         let priority = if self.competes_to_run() { Priority::Urgent } else { followed.priority };
         let store_permit = Some(self.group.store_permit(priority).await);
         if !self.start_window(&followed.tick).is_open() {
@@ -78,8 +98,32 @@ impl Job {
         Continue(Admitted { key: key_or_status(key, followed)?, run_permit, store_permit })
     }
 
+    /// Reads who holds the job's key, and compares that holder with the previous poll.
+    async fn poll_key(&self, followed: &mut Followed) -> ControlFlow<Status, KeyUse> {
+        let _permit = self.group.store_permit(followed.priority).await;
+        let context = &self.locker.context;
+        let (key, timeout) = (context.prefixed(&self.key), context.settings.command_timeout());
+        let Ok(holder) = context.engine.store.holder(&key, timeout).await else {
+            return Break(followed.later());
+        };
+        let current = holder.map_or(PolledKey::Free, |holder| PolledKey::Held(holder.token().cloned()));
+        let key_use = match (followed.polled_key.as_deref(), &current) {
+            // The key was free at the previous poll, but another caller took it before this job.
+            (Some(PolledKey::Free), _) => KeyUse::Contended,
+            (_, PolledKey::Free) => KeyUse::Free,
+            (Some(previous), _) if *previous != current => KeyUse::Contended,
+            _ => KeyUse::Held,
+        };
+        followed.polled_key = Some(Box::new(current));
+        Continue(key_use)
+    }
+
     /// Waits until `max_concurrent` allows a run, or until it is too late to start this tick.
-    async fn run_permit(&mut self, followed: &mut Followed) -> ControlFlow<Status, Permit> {
+    async fn run_permit(
+        &mut self,
+        followed: &mut Followed,
+        priority: Priority,
+    ) -> ControlFlow<Status, Permit> {
         let limit = self.run_limit();
         if !self.competes_to_run()
             && let Some(permit) = self.group.runs.try_acquire(limit)
@@ -87,7 +131,7 @@ impl Job {
             return Continue(permit);
         }
         let time_left = self.time_left(&followed.tick).unwrap_or_default();
-        let (runs, priority) = (Arc::clone(&self.group.runs), self.priority_for(&followed.tick));
+        let runs = Arc::clone(&self.group.runs);
         let read_every = READ_INTERVAL_PER_JOB.mul_f64(self.group.size() as f64).max(READ_AT_LIMIT_EVERY);
         let permit = tokio::select! {
             biased;
@@ -106,11 +150,16 @@ impl Job {
         }
         // The job has its lock, but no `max_concurrent` permit is free. Release the lock, so that
         // requests can use it while the job waits for a permit. The job then keeps the permit while
-        // it waits up to `READ_EVERY` for the lock. If it gave up the permit too, it might never
-        // hold both at the same time.
+        // it waits for the lock again. If it gave up the permit too, it might never hold both at the
+        // same time.
         drop(key);
-        let run_permit = self.run_permit(followed).await?;
-        let key = self.queue_for_key(followed, READ_EVERY).await?;
+        // Jobs with free keys go first, unless they were tried more recently, because this job may
+        // leave its permit unused for a long time.
+        let run_permit = self.run_permit(followed, self.priority_with(u64::MAX)).await?;
+        // The earlier waits show how long the queue takes. The upper limit returns the permit to
+        // other jobs if a holder now keeps the key.
+        let max_wait = (followed.waited_for_key * 2).min(followed.tick.window / 4).max(READ_EVERY);
+        let key = self.queue_for_key(followed, max_wait).await?;
         Continue(Admitted { key, run_permit, store_permit: None })
     }
 
@@ -118,29 +167,21 @@ impl Job {
     /// directly from one waiter to the next, so a job that only polled would never find it free.
     async fn queue_for_key(
         &mut self,
-        followed: &Followed,
+        followed: &mut Followed,
         max_wait: Duration,
     ) -> ControlFlow<Status, LockGuard> {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
         // Ignore `max_waiters`, because requests may have filled the queue already. The job adds
         // only one extra waiter.
         let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
-        // Only a few jobs may wait in lock queues at a time, and each holds a `queueing` permit. If
-        // all permits are in use at a periodic check, leave the queue to make room for another job.
-        // Otherwise a few long waits could keep all other jobs from queueing.
-        let queueing = Arc::clone(&self.group.queueing);
-        let turn_ends = async {
-            sleep(READ_EVERY).await;
-            while queueing.available_permits() > 0 {
-                sleep(READ_EVERY).await;
-            }
-        };
-        tokio::select! {
+        let began = followed.locker.context.engine.clock.now();
+        let result = tokio::select! {
             biased;
             key = followed.standby.acquire(options) => key_or_status(key, followed),
             status = self.until_tried_elsewhere(followed, READ_EVERY) => Break(status),
-            () = turn_ends => Break(Status::HolderUnknown),
-        }
+        };
+        followed.waited_for_key += followed.locker.context.engine.clock.now().since(began);
+        result
     }
 
     /// Polls the job's record until another instance has started the job, so that this instance can

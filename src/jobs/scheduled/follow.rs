@@ -47,8 +47,17 @@ impl Job {
         let retries = RetryPolicy::new(&tick, self.max_tries);
         let retry_after = retries.poll_interval_among(self.group.size());
         let priority = self.priority_for(&tick);
-        let mut followed =
-            Followed { tick, standby, locker, retries, priority, retry_after, was_at_limit: false };
+        let mut followed = Followed {
+            tick,
+            standby,
+            locker,
+            retries,
+            priority,
+            retry_after,
+            was_at_limit: false,
+            polled_key: None,
+            waited_for_key: Duration::ZERO,
+        };
         // If `max_concurrent` permits are scarce, read the job's record first to check that its
         // Redis Cluster node is reachable. Otherwise the job could occupy a permit, and block other
         // jobs, while its commands time out.
@@ -81,6 +90,11 @@ impl Job {
                 (Status::Unread, Status::Open) | (Status::Open, Status::HolderUnknown)
             ) {
                 followed.priority = Priority::Routine;
+            }
+            // Forget the holder after a run or a pause. Otherwise the tries of other instances would
+            // make the key look contended.
+            if !matches!(next, Status::HolderUnknown | Status::HeldByNonJob) {
+                followed.polled_key = None;
             }
             status = next;
         }

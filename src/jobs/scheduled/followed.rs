@@ -6,6 +6,7 @@ use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
 use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, ProvisionalLocks};
+use crate::store::OwnerToken;
 
 /// The tick (due time) that this instance is trying to run, or whose result it is waiting for.
 pub(super) struct Followed {
@@ -20,6 +21,18 @@ pub(super) struct Followed {
     pub(super) retry_after: Duration,
     /// Whether the job's last attempt to start was blocked by `max_concurrent`.
     pub(super) was_at_limit: bool,
+    /// The result of the last poll, while another caller holds the job's key. The value is boxed
+    /// because few jobs need it.
+    pub(super) polled_key: Option<Box<PolledKey>>,
+    /// The total time that the job has spent in its key's wait queue.
+    pub(super) waited_for_key: Duration,
+}
+
+#[derive(PartialEq, Eq)]
+pub(super) enum PolledKey {
+    Free,
+    /// Contains the holder's token, if the stored value is one.
+    Held(Option<OwnerToken>),
 }
 
 /// The status of the job's current tick, as far as this instance knows.

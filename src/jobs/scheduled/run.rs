@@ -70,8 +70,16 @@ impl Job {
     ) -> Status {
         let (held, locks) = (key.held().clone(), followed.provisional());
         locks.put(KEY, key.into_kept());
-        let begun = locks.while_polled(self.begin(followed, &held, &locks)).await;
-        drop(store_permit);
+        let begin = async {
+            // A job that queued for its key has no permit yet. Many such jobs can get their keys
+            // together, and would overload the store.
+            let _permit = match store_permit {
+                Some(permit) => Some(permit),
+                None => self.permit_with_locks().await,
+            };
+            self.begin(followed, &held, &locks).await
+        };
+        let begun = locks.while_polled(begin).await;
         let number = match begun {
             Ok(Continue(number)) => number,
             Ok(Break(status)) => {
@@ -246,10 +254,10 @@ impl Job {
         followed.later()
     }
 
-    /// Waits for a permit to store a run's result and release its locks. The permits limit the load
+    /// Waits for a permit to send commands while the job holds a lock. The permits limit the load
     /// on the store when thousands of runs end together. The wait is cancelled when a drain ends or
     /// times out, so that an unresponsive store cannot delay process exit by minutes.
-    async fn permit_to_finish(&self) -> Option<Permit> {
+    async fn permit_with_locks(&self) -> Option<Permit> {
         let closed = &self.locker.context.engine.shutdown.closed;
         closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
     }
@@ -259,7 +267,7 @@ impl Job {
     /// could assume a crash. Returns `true` if the per-tick lock turned out to be lost.
     async fn finish(&mut self, locks: &ProvisionalLocks) -> bool {
         let finish = async {
-            let _permit = self.permit_to_finish().await;
+            let _permit = self.permit_with_locks().await;
             self.record.flush().await;
             let mut has_lost_mark = false;
             if let Some(mark) = locks.take([MARK]).pop() {
@@ -278,7 +286,7 @@ impl Job {
     /// instances on version 0.1.3 of this crate, that lock is the only evidence of success, so
     /// without it they would repeat the run.
     async fn mark_again(&mut self, followed: &Followed) {
-        let _permit = self.permit_to_finish().await;
+        let _permit = self.permit_with_locks().await;
         let context = &followed.locker.context;
         let options =
             AcquireOptions { if_held: IfHeld::StandBy, ..context.skipping(context.settings.max_wait()) };
