@@ -90,7 +90,7 @@ impl Job {
         }
         let run_permit = self.run_permit(followed, self.priority_for(&followed.tick)).await?;
         let priority = if self.competes_to_run() { Priority::Urgent } else { followed.priority };
-        let store_permit = Some(self.group.store_permit(priority).await);
+        let store_permit = Some(followed.timed(|| self.group.store_permit(priority)).await);
         if !self.start_window(&followed.tick).is_open() {
             return Break(TOO_LATE);
         }
@@ -100,7 +100,7 @@ impl Job {
 
     /// Reads who holds the job's key, and compares that holder with the previous poll.
     async fn poll_key(&self, followed: &mut Followed) -> ControlFlow<Status, KeyUse> {
-        let _permit = self.group.store_permit(followed.priority).await;
+        let _permit = followed.timed(|| self.group.store_permit(followed.priority)).await;
         let context = &self.locker.context;
         let (key, timeout) = (context.prefixed(&self.key), context.settings.command_timeout());
         let Ok(holder) = context.engine.store.holder(&key, timeout).await else {

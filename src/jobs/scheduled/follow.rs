@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::Run;
@@ -20,6 +21,7 @@ use super::record::cas::Version;
 use super::record::format::TryState;
 use super::record::reconcile::MarkState;
 use super::retry_policy::{POLL_INTERVAL, READ_EVERY, RetryPolicy};
+use super::ticker::SLOW_STORE;
 use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
@@ -56,6 +58,7 @@ impl Job {
             retry_after,
             was_at_limit: false,
             polled_key: None,
+            waited_for_store: Mutex::default(),
             waited_for_key: Duration::ZERO,
         };
         // If `max_concurrent` permits are scarce, read the job's record first to check that its
@@ -80,7 +83,7 @@ impl Job {
                     .write(Event::RunFailed, Details { reason: Some(&reason), ..Details::of_tick(tick.due) });
                 self.time_left(&tick).map(|_| Status::Paused(followed.retries.pause))
             });
-            let Some(next) = next else { return };
+            let Some(next) = next else { break };
             // A job's store commands have priority only until it knows how its first attempt to run
             // turned out. The two transitions below are part of that attempt. After any other,
             // lower the priority, so that this job's polling does not delay the first attempts of
@@ -97,6 +100,9 @@ impl Job {
                 followed.polled_key = None;
             }
             status = next;
+        }
+        if followed.was_delayed_by_store() {
+            self.ticker.note_slow_store();
         }
     }
 
@@ -125,6 +131,8 @@ impl Job {
             self.record.overruns(tick.due);
         } else if followed.was_at_limit {
             self.record.miss(tick.due, AT_LIMIT);
+        } else if followed.was_delayed_by_store() || self.ticker.was_delayed_past(tick.due) {
+            self.record.miss(tick.due, SLOW_STORE);
         } else {
             self.record.miss(tick.due, "no run has succeeded within start_within");
         }
@@ -170,7 +178,7 @@ impl Job {
         let end = clock.now() + limit;
         while clock.now() + followed.retry_after < end {
             sleep(followed.retry_after).await;
-            let _permit = self.group.store_permit(Priority::Routine).await;
+            let _permit = followed.timed(|| self.group.store_permit(Priority::Routine)).await;
             let mark = Box::pin(self.record.mark(unix_millis(followed.tick.due))).await;
             if !matches!(mark, Ok(MarkState::Held)) {
                 return;
@@ -182,8 +190,8 @@ impl Job {
     async fn wait_and_read(&mut self, followed: &Followed, status: Status) -> Status {
         let is_vacant = self.wait(followed, status).await;
         let permit = match status {
-            Status::Unread => self.group.queue_for_store(followed.priority).await,
-            _ => self.group.store_permit(followed.priority).await,
+            Status::Unread => followed.timed(|| self.group.queue_for_store(followed.priority)).await,
+            _ => followed.timed(|| self.group.store_permit(followed.priority)).await,
         };
         match Box::pin(self.read_status(followed, permit)).await {
             // The job found its key locked, yet the store shows no scheduled run, so the holder was

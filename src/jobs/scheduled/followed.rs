@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
-use crate::lock::{AcquireOptions, IfHeld, Locker, Priority, ProvisionalLocks};
+use crate::lock::{AcquireOptions, IfHeld, Locker, Permit, Priority, ProvisionalLocks};
 use crate::store::OwnerToken;
 
 /// The tick (due time) that this instance is trying to run, or whose result it is waiting for.
@@ -26,6 +28,8 @@ pub(super) struct Followed {
     pub(super) polled_key: Option<Box<PolledKey>>,
     /// The total time that the job has spent in its key's wait queue.
     pub(super) waited_for_key: Duration,
+    /// The total time that the job has waited for permits to send store commands.
+    pub(super) waited_for_store: Mutex<Duration>,
 }
 
 #[derive(PartialEq, Eq)]
@@ -56,6 +60,21 @@ pub(super) enum Status {
 }
 
 impl Followed {
+    /// Adds the wait for a store permit to `waited_for_store`. `acquire` is a closure because a
+    /// future in an argument would take up twice its size in each waiting job.
+    pub(super) async fn timed<F: Future<Output = Permit>>(&self, acquire: impl FnOnce() -> F) -> Permit {
+        let clock = &self.locker.context.engine.clock;
+        let began = clock.now();
+        let permit = acquire().await;
+        *self.waited_for_store.lock() += clock.now().since(began);
+        permit
+    }
+
+    /// Whether the waits for store permits took at least half of the tick's window.
+    pub(super) fn was_delayed_by_store(&self) -> bool {
+        *self.waited_for_store.lock() >= self.tick.window / 2
+    }
+
     pub(super) fn standing_by(&self) -> AcquireOptions {
         AcquireOptions { if_held: IfHeld::StandBy, ..self.locker.context.skipping(Duration::ZERO) }
     }

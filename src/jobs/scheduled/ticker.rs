@@ -19,6 +19,9 @@ const SET_BY: Duration = Duration::from_secs(1);
 /// job waits for the clock to catch up, so that no run is repeated. After a larger jump, the job
 /// assumes that the old time was wrong, and follows its schedule from the new time.
 const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
+/// The reason that is logged when waiting for permits to send store commands costs a tick.
+pub(super) const SLOW_STORE: &str = "the job waited behind other jobs to send its commands: the store is too slow or \
+                                     too far away for this many jobs";
 
 #[derive(Clone, Copy)]
 pub(super) enum NextTick {
@@ -47,6 +50,8 @@ pub(super) struct Ticker {
     started: WallTime,
     /// The previous wall-clock and monotonic readings, used to detect wall-clock adjustments.
     read: (WallTime, Moment),
+    /// When the job last finished with a tick in which it mostly waited to send store commands.
+    delayed_until: Option<WallTime>,
 }
 
 impl Ticker {
@@ -55,6 +60,7 @@ impl Ticker {
         Self {
             handled: schedule.earliest(now),
             started: now,
+            delayed_until: None,
             read: (now, clock.now()),
             schedule,
             clock,
@@ -120,15 +126,29 @@ impl Ticker {
         self.handled = self.handled.min(just_before(tick.due));
     }
 
-    /// Reports unhandled ticks before `end` as missed. A long run, a paused process or a clock jump
-    /// can cause such gaps.
+    /// Records that a slow store has kept the job on its previous tick until now.
+    pub(super) fn note_slow_store(&mut self) {
+        self.delayed_until = Some(self.now());
+    }
+
+    /// Whether a slow store still kept the job on an earlier tick at `due`.
+    pub(super) fn was_delayed_past(&self, due: WallTime) -> bool {
+        self.delayed_until.is_some_and(|until| due < until)
+    }
+
+    /// Reports unhandled ticks before `end` as missed. A long run, a slow store, a paused process or
+    /// a clock jump can cause such gaps.
     fn count_missed_before(&mut self, end: WallTime) {
         let start = self.handled.max(self.started);
         let missed = self.schedule.count_between(start, end);
         if missed > 0
             && let Ok(first) = self.schedule.after(start)
         {
-            let reason = "an earlier run, a pause or a change of the clock took their time";
+            let reason = if self.was_delayed_past(first) {
+                SLOW_STORE
+            } else {
+                "an earlier run, a pause or a change of the clock took their time"
+            };
             self.metrics.missed(first, missed, reason);
             self.started = end;
         }
