@@ -255,8 +255,8 @@ impl Job {
     }
 
     /// Waits for a permit to send commands while the job holds a lock. The permits limit the load
-    /// on the store when thousands of runs end together. The wait is cancelled when a drain ends or
-    /// times out, so that an unresponsive store cannot delay process exit by minutes.
+    /// on the store when thousands of runs start or end together. The wait is cancelled when a
+    /// drain ends or times out, so that an unresponsive store cannot delay process exit by minutes.
     async fn permit_with_locks(&self) -> Option<Permit> {
         let closed = &self.locker.context.engine.shutdown.closed;
         closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await

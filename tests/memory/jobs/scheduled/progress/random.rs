@@ -34,7 +34,7 @@ fn healthy_tenants_all_succeed_with_twice_the_capacity_and_none_starves_with_les
 }
 
 fn scenario(random: &mut Rng) -> Scenario {
-    let most = random.choice([10, 20, 20, 40, 40, 80, 80, 300]).unwrap();
+    let most = random.choice([10, 10, 10, 20, 20, 20, 20, 40, 40, 40, 80, 240]).unwrap();
     let healthy = random.usize(most / 2..=most);
     let [busy, failing, hanging] = [(); 3].map(|()| match random.u8(..8) {
         0 => random.usize(1..=3),
@@ -57,6 +57,13 @@ fn scenario(random: &mut Rng) -> Scenario {
         round_trip: ms(random.choice([0, 1, 1, 5, 20, 70]).unwrap()),
         ..Scenario::default()
     };
+    // Waiting jobs poll, so the test's CPU time grows with the tenants times the simulated time.
+    while time_needed(&scenario) * scenario.tenants() as u32 > secs(600) {
+        let Scenario { healthy, busy, failing, hanging, .. } = &mut scenario;
+        for count in [healthy, busy, failing, hanging] {
+            *count = count.div_ceil(2);
+        }
+    }
     // The window follows from the load, so that many seeds have barely twice the capacity.
     let capacity = random.choice([0.4, 0.8, 1.3, 2.0, 2.0, 2.0, 3.0, 5.0]).unwrap();
     let window = (time_needed(&scenario).as_secs_f64() * capacity).ceil() as u64;
