@@ -150,8 +150,8 @@ impl Job {
         }
         // The job has its lock, but no `max_concurrent` permit is free. Release the lock, so that
         // requests can use it while the job waits for a permit. The job then keeps the permit while
-        // it waits for the lock again. If it gave up the permit too, it might never hold both at the
-        // same time.
+        // it waits for the lock again. If it gave up the permit too, it might never hold both at
+        // the same time.
         drop(key);
         // Jobs with free keys go first, unless they were tried more recently, because this job may
         // leave its permit unused for a long time.

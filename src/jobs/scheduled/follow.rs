@@ -94,8 +94,8 @@ impl Job {
             ) {
                 followed.priority = Priority::Routine;
             }
-            // Forget the holder after a run or a pause. Otherwise the tries of other instances would
-            // make the key look contended.
+            // Forget the holder after a run or a pause. Otherwise the tries of other instances
+            // would make the key look contended.
             if !matches!(next, Status::HolderUnknown | Status::HeldByNonJob) {
                 followed.polled_key = None;
             }
@@ -170,9 +170,10 @@ impl Job {
 
     /// Waits until the run on another instance has ended, for about `limit` at most.
     ///
-    /// Until this instance has seen the success, it would repeat the run if Redis lost its data. The
-    /// job therefore polls as often as the number of jobs allows. Each poll reads only the per-tick
-    /// lock (the mark), because reading the record too would double the number of commands.
+    /// Until this instance has seen the success, it would repeat the run if Redis lost its data.
+    /// The job therefore polls as often as the number of jobs allows. Each poll reads only the
+    /// per-tick lock (the mark), because reading the record too would double the number of
+    /// commands.
     async fn poll_mark(&self, followed: &Followed, limit: Duration) {
         let clock = &self.locker.context.engine.clock;
         let end = clock.now() + limit;

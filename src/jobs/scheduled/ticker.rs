@@ -136,8 +136,8 @@ impl Ticker {
         self.delayed_until.is_some_and(|until| due < until)
     }
 
-    /// Reports unhandled ticks before `end` as missed. A long run, a slow store, a paused process or
-    /// a clock jump can cause such gaps.
+    /// Reports unhandled ticks before `end` as missed. A long run, a slow store, a paused process
+    /// or a clock jump can cause such gaps.
     fn count_missed_before(&mut self, end: WallTime) {
         let start = self.handled.max(self.started);
         let missed = self.schedule.count_between(start, end);

@@ -229,8 +229,8 @@ impl Fleet {
         sleep_until(self.first_tick + time).await;
     }
 
-    /// Waits until all healthy tenants have succeeded in `tick`, or until none can succeed any more.
-    /// Returns the healthy tenants without a success.
+    /// Waits until all healthy tenants have succeeded in `tick`, or until none can succeed any
+    /// more. Returns the healthy tenants without a success.
     async fn lost_in(&self, tick: u32) -> Vec<usize> {
         let Scenario { period, window, work, healthy, .. } = *self.scenario;
         self.until(period * tick).await;

@@ -1,7 +1,7 @@
 //! Random sizes and faults.
 //!
-//! `PROGRESS_SEED` is the first seed (default 0), and `PROGRESS_SEEDS` is the number of seeds. A seed
-//! determines the scenario, but not the jitter of the lockers.
+//! `PROGRESS_SEED` is the first seed (default 0), and `PROGRESS_SEEDS` is the number of seeds. A
+//! seed determines the scenario, but not the jitter of the lockers.
 
 use fastrand::Rng;
 use test_support::environment::number_from;

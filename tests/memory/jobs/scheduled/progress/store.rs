@@ -49,7 +49,8 @@ async fn store_that_is_70_ms_away_runs_all_of_120_jobs_a_second() {
     distant().start().check_none_lost_in(0..4).await;
 }
 
-/// No number of concurrent commands lets this store run all jobs: it executes 500 commands a second.
+/// No number of concurrent commands lets this store run all jobs: it executes 500 commands a
+/// second.
 fn overloaded() -> Scenario {
     Scenario { per_command: ms(2), ..distant() }
 }
