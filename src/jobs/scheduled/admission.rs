@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::followed::{Followed, PolledKey, Status};
 use super::job::Job;
-use super::order::order_of;
+use super::order::{just_before, order_of};
 use super::retry_policy::READ_EVERY;
 use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
@@ -49,7 +49,7 @@ enum KeyUse {
 }
 
 impl Job {
-    fn run_limit(&self) -> usize {
+    pub(super) fn run_limit(&self) -> usize {
         self.max_concurrent.map_or(usize::MAX, |limit| limit.max(1) as usize)
     }
 
@@ -59,13 +59,14 @@ impl Job {
     }
 
     pub(super) fn priority_for(&self, tick: &Tick) -> Priority {
-        self.priority_with(order_of(&self.key, tick))
+        self.priority_with(tick, order_of(&self.key, tick))
     }
 
-    fn priority_with(&self, tiebreak: u64) -> Priority {
-        // The least recently tried job goes first. A job whose record could not be read goes last,
-        // because the Redis Cluster node that stores the record may be down.
-        Priority::Due { last_tried: self.record.last_tried().unwrap_or(u64::MAX), tiebreak }
+    fn priority_with(&self, tick: &Tick, tiebreak: u64) -> Priority {
+        // The least recently tried job goes first. A job whose record could not be read goes last
+        // within its tick, because the Redis Cluster node that stores the record may be down.
+        let last_tried = self.record.last_tried().unwrap_or(just_before(tick));
+        Priority::Due { last_tried, has_failed: self.has_failed, tiebreak }
     }
 
     /// Acquires the job's permits and locks its key. Returns `Break` with the tick's new status if
@@ -155,7 +156,7 @@ impl Job {
         drop(key);
         // Jobs with free keys go first, unless they were tried more recently, because this job may
         // leave its permit unused for a long time.
-        let run_permit = self.run_permit(followed, self.priority_with(u64::MAX)).await?;
+        let run_permit = self.run_permit(followed, self.priority_with(&followed.tick, u64::MAX)).await?;
         // The earlier waits show how long the queue takes. The upper limit returns the permit to
         // other jobs if a holder now keeps the key.
         let max_wait = (followed.waited_for_key * 2).min(followed.tick.window / 4).max(READ_EVERY);

@@ -17,6 +17,7 @@ use super::Run;
 use super::failure::describe_panic;
 use super::followed::{Followed, Status};
 use super::job::Job;
+use super::order::polling_priority;
 use super::record::cas::Version;
 use super::record::format::TryState;
 use super::record::reconcile::MarkState;
@@ -25,7 +26,7 @@ use super::ticker::SLOW_STORE;
 use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
-use crate::lock::{Locker, Permit, Priority};
+use crate::lock::{Locker, Permit};
 use crate::store::StoreError;
 use crate::telemetry::{Details, Event};
 
@@ -92,7 +93,7 @@ impl Job {
                 (status, next),
                 (Status::Unread, Status::Open) | (Status::Open, Status::HolderUnknown)
             ) {
-                followed.priority = Priority::Routine;
+                followed.priority = polling_priority(&followed.tick);
             }
             // Forget the holder after a run or a pause. Otherwise the tries of other instances
             // would make the key look contended.
@@ -148,7 +149,9 @@ impl Job {
                 sleep(pause.min(time_left)).await;
                 return false;
             }
-            Status::HolderUnknown if followed.priority == Priority::Routine => followed.retry_after,
+            Status::HolderUnknown if followed.priority == polling_priority(&followed.tick) => {
+                followed.retry_after
+            }
             Status::HolderUnknown => followed.retries.poll_interval(),
             _ => followed.retries.pause.clamp(POLL_INTERVAL, READ_EVERY),
         };
@@ -179,7 +182,7 @@ impl Job {
         let end = clock.now() + limit;
         while clock.now() + followed.retry_after < end {
             sleep(followed.retry_after).await;
-            let _permit = followed.timed(|| self.group.store_permit(Priority::Routine)).await;
+            let _permit = followed.timed(|| self.group.store_permit(polling_priority(&followed.tick))).await;
             let mark = Box::pin(self.record.mark(unix_millis(followed.tick.due))).await;
             if !matches!(mark, Ok(MarkState::Held)) {
                 return;

@@ -57,13 +57,14 @@ impl Job {
             locker.context.prefixed(&key),
             signalled.clone(),
         );
+        let group = JobGroup::join(engine, locker.metrics().name());
         Self {
             has_failed: false,
             max_tries: schedule.max_tries,
             max_concurrent: schedule.max_concurrent,
-            group: JobGroup::join(engine, locker.metrics().name()),
             ticker: Ticker::new(schedule.clone(), engine.clock.clone(), metrics.clone()),
-            record: Reconciler::new(locker.clone(), key.clone(), schedule, metrics.clone()),
+            record: Reconciler::new(locker.clone(), key.clone(), schedule, metrics.clone(), &group),
+            group,
             locker,
             key,
             metrics,

@@ -47,6 +47,7 @@
 //! | `admission` | the permits and the key that a try needs |
 //! | `order` | the start order of jobs that are due at the same time |
 //! | `run`, `failure` | runs one try, and formats its error |
+//! | `pacing` | slows down an instance on which every run fails |
 //! | `retry_policy` | when the next try may start |
 //! | `record` | the job's state in the store |
 
@@ -56,6 +57,7 @@ mod follow;
 mod followed;
 mod job;
 mod order;
+mod pacing;
 mod record;
 mod ticker;
 mod retry_policy;

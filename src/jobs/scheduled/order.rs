@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
 use crate::key::LockKey;
+use crate::lock::Priority;
 
 /// Returns a pseudorandom sort key for jobs that are due at the same time.
 ///
@@ -14,6 +15,17 @@ use crate::key::LockKey;
 /// even if Redis loses its data.
 pub(super) fn order_of(key: &LockKey, tick: &Tick) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one((key.as_bytes(), unix_millis(tick.due)))
+}
+
+/// The rank behind all first tries of `tick`, and ahead of every job that has run at `tick` or later.
+pub(super) fn just_before(tick: &Tick) -> u64 {
+    unix_millis(tick.due).saturating_sub(1)
+}
+
+/// The priority of a job's polls and retries for `tick`. They must not rank behind later ticks. On
+/// a store that is too slow for all jobs, a late job would otherwise never send a command again.
+pub(super) fn polling_priority(tick: &Tick) -> Priority {
+    Priority::Due { last_tried: just_before(tick), has_failed: true, tiebreak: u64::MAX }
 }
 
 /// Returns how long after its tick this job should wake up, given `jobs` jobs in total.

@@ -68,6 +68,7 @@ impl Job {
         Admitted { key, run_permit: _run_permit, store_permit }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
+        let began = self.locker.context.engine.clock.now();
         let (held, locks) = (key.held().clone(), followed.provisional());
         locks.put(KEY, key.into_kept());
         let begin = async {
@@ -94,18 +95,22 @@ impl Job {
         };
         // Check the deadline and both locks again, because the store may have been slow or the
         // runtime briefly blocked.
-        let status =
-            if self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held() {
-                self.run_work(followed, number, [key.held(), mark.held()], work).await
-            } else {
-                followed.later()
-            };
+        let may_run =
+            self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held();
+        let status = if may_run {
+            self.run_work(followed, number, [key.held(), mark.held()], work).await
+        } else {
+            followed.later()
+        };
         let locks = followed.provisional();
         locks.put_after_work(KEY, key);
         locks.put_after_work(MARK, mark);
         let has_lost_mark = self.finish(&locks).await;
         if status == Status::Succeeded && has_lost_mark {
             self.mark_again(followed).await;
+        }
+        if may_run && self.has_failed {
+            self.pause_after_failure(followed, number, began).await;
         }
         status
     }
@@ -216,6 +221,9 @@ impl Job {
         };
         counted.ended(outcome);
         self.has_failed = matches!(outcome, RunOutcome::Failed | RunOutcome::Panicked);
+        if self.has_failed {
+            self.group.run_failed();
+        }
         let (now, time_left) = (engine.clock.now(), self.time_left(&tick));
         let details = Details {
             try_number: Some(number),
@@ -224,6 +232,7 @@ impl Job {
         };
         let Some(reason) = reason else {
             keep_mark(mark, time_left);
+            self.group.run_succeeded();
             self.record.succeeded(tick.due);
             let is_frequent = tick.period.is_some_and(|period| period < FREQUENT);
             self.metrics

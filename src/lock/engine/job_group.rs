@@ -5,31 +5,76 @@
 //! tenants does not delay unrelated jobs.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
 
 use super::Engine;
 use super::limiter::{Expiry, Limiter, Permit, Priority};
+use super::round_trip::RoundTrip;
+use crate::clock::Moment;
 
 /// How many jobs with the same name may send commands concurrently. This is enough to keep a
 /// low-latency Redis busy, yet requests on the same connection queue behind only a few dozen
 /// commands.
 const MAX_SENDING: usize = 32;
+/// Beyond this round trip, the limit can grow in proportion, because most commands are then on
+/// the network instead of in the store's queue. That allows about 3,200 commands a second at any
+/// distance up to [`FARTHEST`].
+const NEAR: Duration = Duration::from_millis(10);
+/// Caps the limit at 480 commands, in case the round trip is long because the store is slow.
+const FARTHEST: Duration = Duration::from_millis(150);
 /// Extra permits reserved for [`Priority::Urgent`]. Without them, jobs stuck on a dead cluster node
 /// could hold every permit, and other jobs could not start or finish a run until those commands
 /// timed out.
 const RESERVED: usize = 8;
 /// How many jobs with the same name may subscribe to changes of a held lock. The same number may
 /// join the store's wait queues. Both ways of waiting cost a few commands per second per job, and
-/// bypass `MAX_SENDING`. Additional jobs poll instead, within the `MAX_SENDING` limit.
+/// bypass `MAX_SENDING`. Additional jobs poll instead, within the `MAX_SENDING` limit, and queue
+/// only for a key that passes from one holder to the next.
 const MAX_WAITING_IN_STORE: usize = 16;
 
 pub(crate) struct JobGroup {
-    store: Arc<Limiter>,
+    pub(crate) store: Arc<StoreLimit>,
     /// Enforces `Schedule::max_concurrent`: each run holds one permit.
     pub(crate) runs: Arc<Limiter>,
     pub(crate) watching: Semaphore,
     pub(crate) queueing: Arc<Semaphore>,
+    /// How many runs have failed in a row in this process. Only a success notifies the receivers.
+    pub(crate) failures: watch::Sender<u32>,
+}
+
+/// Limits how many jobs send commands, depending on the distance to the store.
+pub(crate) struct StoreLimit {
+    limiter: Arc<Limiter>,
+    round_trip: Mutex<RoundTrip>,
+}
+
+impl StoreLimit {
+    /// Adjusts the limit after one successful command.
+    ///
+    /// The limit grows only in steps, and shrinks again if commands begin to queue. A store can be
+    /// both distant and slow, or seem distant because other instances load it. More commands would
+    /// then only delay requests.
+    pub(crate) fn answered(&self, sent: Moment, now: Moment) {
+        let (took, has_waiters) = (now.since(sent), self.limiter.has_waiters());
+        let mut round_trip = self.round_trip.lock();
+        if !has_waiters {
+            round_trip.age(now);
+        }
+        let smallest = round_trip.add(took);
+        drop(round_trip);
+        let beyond_near = smallest.min(FARTHEST).saturating_sub(NEAR);
+        let most = (MAX_SENDING as f64 * beyond_near.div_duration_f64(NEAR)) as usize;
+        let was_queued = took > smallest + smallest / 2;
+        let step = match (was_queued, has_waiters) {
+            (true, _) => -2,
+            (false, true) => 1,
+            (false, false) => 0,
+        };
+        self.limiter.change_extra(|extra| extra.saturating_add_signed(step).min(most));
+    }
 }
 
 impl JobGroup {
@@ -39,10 +84,14 @@ impl JobGroup {
         let entry = groups.entry(name).or_default();
         let group = entry.upgrade().unwrap_or_else(|| {
             Arc::new(Self {
-                store: Limiter::new(engine, Expiry::WhenStuck),
+                store: Arc::new(StoreLimit {
+                    limiter: Limiter::new(engine, Expiry::WhenStuck),
+                    round_trip: Mutex::default(),
+                }),
                 runs: Limiter::new(engine, Expiry::Never),
                 watching: Semaphore::new(MAX_WAITING_IN_STORE),
                 queueing: Arc::new(Semaphore::new(MAX_WAITING_IN_STORE)),
+                failures: watch::Sender::new(0),
             })
         });
         *entry = Arc::downgrade(&group);
@@ -55,15 +104,26 @@ impl JobGroup {
         Arc::strong_count(self)
     }
 
+    pub(crate) fn run_succeeded(&self) {
+        self.failures.send_if_modified(|failures| std::mem::take(failures) > 0);
+    }
+
+    pub(crate) fn run_failed(&self) {
+        self.failures.send_if_modified(|failures| {
+            *failures = failures.saturating_add(1);
+            false
+        });
+    }
+
     /// Waits for a permit to send a few commands.
     pub(crate) fn store_permit(&self, priority: Priority) -> impl Future<Output = Permit> {
         let reserved = if priority == Priority::Urgent { RESERVED } else { 0 };
-        self.store.acquire(MAX_SENDING + reserved, priority)
+        self.store.limiter.acquire(MAX_SENDING + reserved, priority)
     }
 
     /// Like [`store_permit`](Self::store_permit), but joins the queue even if a permit is free. See
     /// [`Limiter::queue`].
     pub(crate) fn queue_for_store(&self, priority: Priority) -> impl Future<Output = Permit> {
-        self.store.queue(MAX_SENDING, priority)
+        self.store.limiter.queue(MAX_SENDING, priority)
     }
 }

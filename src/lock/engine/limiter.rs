@@ -44,9 +44,10 @@ pub(crate) enum Priority {
     Urgent,
     /// The job is due to run. The job whose last attempt is oldest goes first. If the concurrency
     /// limit is too low for all jobs to run, this order keeps the same jobs from always missing
-    /// out.
-    Due { last_tried: u64, tiebreak: u64 },
-    /// The job is reading its stored state at startup, polling, or retrying after an error.
+    /// out. Among equals, a job goes last if its last run failed on this instance: it may hang
+    /// again, while the others may only have failed on a broken instance.
+    Due { last_tried: u64, has_failed: bool, tiebreak: u64 },
+    /// The job is reading its stored state at startup, between ticks, or while it waits to run.
     Routine,
 }
 
@@ -79,6 +80,8 @@ struct State {
     permits: BTreeMap<u64, Moment>,
     /// Dropping a sender wakes its waiter.
     queue: BTreeMap<Position, oneshot::Sender<()>>,
+    /// How many permits are allowed on top of each waiter's limit.
+    extra: usize,
     last_id: u64,
     /// The id of the most recently returned permit, and how long that permit was held.
     last_returned: Option<(u64, Duration)>,
@@ -94,7 +97,11 @@ impl State {
     /// How many more permits can be issued before the first waiter's `limit` is reached. Zero if
     /// there are no waiters.
     fn free_for_waiters(&self) -> usize {
-        self.queue.first_key_value().map_or(0, |(first, _)| first.limit.0.saturating_sub(self.permits.len()))
+        self.queue.first_key_value().map_or(0, |(first, _)| self.free(first.limit.0))
+    }
+
+    fn free(&self, limit: usize) -> usize {
+        limit.saturating_add(self.extra).saturating_sub(self.permits.len())
     }
 
     fn expire_stuck_permits(&mut self, now: Moment) {
@@ -120,6 +127,12 @@ impl Limiter {
         })
     }
 
+    /// Changes what is added to the limits of all waiters. The next sweep wakes those that now fit.
+    pub(super) fn change_extra(&self, change: impl FnOnce(usize) -> usize) {
+        let extra = &mut self.state.lock().extra;
+        *extra = change(*extra);
+    }
+
     pub(crate) fn has_waiters(&self) -> bool {
         !self.state.lock().queue.is_empty()
     }
@@ -127,7 +140,7 @@ impl Limiter {
     /// Returns a permit if fewer than `limit` are in use, bypassing any queued jobs.
     pub(crate) fn try_acquire(self: &Arc<Self>, limit: usize) -> Option<Permit> {
         let mut state = self.state.lock();
-        if state.permits.len() >= limit {
+        if state.free(limit) == 0 {
             return None;
         }
         let id = state.next_id();

@@ -216,6 +216,7 @@ async fn every_series_exists_from_the_first_acquisition_without_registration() {
         .collect();
     let expected = [
         "tower_lock_acquisitions_total{lock=orders,outcome=contended} Counter(1)",
+        "tower_lock_calls_total{lock=orders,outcome=contended} Counter(1)",
         "tower_lock_contention_total{lock=orders} Counter(1)",
     ];
     assert_eq!(counted, expected.map(str::to_owned).into());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::format::Record;
 use crate::jobs::schedule::DAY;
 use crate::key::LockKey;
-use crate::lock::{LockContext, MeteredStore};
+use crate::lock::{LockContext, MeteredStore, StoreLimit};
 use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
 
 /// One version of a job's record. Each version has a unique token for compare-and-swap, so a
@@ -32,9 +32,16 @@ impl Version {
     }
 }
 
-/// Reads the record at `key`, which already includes the prefix.
-pub(crate) async fn read(context: &LockContext, key: &LockKey) -> Result<Version, StoreError> {
-    let Some(holder) = context.engine.store.holder(key, context.settings.command_timeout()).await? else {
+/// Reads the record at `key`, which already includes the prefix. `limit` learns the round trip.
+pub(crate) async fn read(
+    context: &LockContext,
+    key: &LockKey,
+    limit: &StoreLimit,
+) -> Result<Version, StoreError> {
+    let sent = context.engine.clock.now();
+    let holder = context.engine.store.holder(key, context.settings.command_timeout()).await?;
+    limit.answered(sent, context.engine.clock.now());
+    let Some(holder) = holder else {
         return Ok(Version::default());
     };
     let Some(token) = holder.token().cloned() else {

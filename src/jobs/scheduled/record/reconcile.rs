@@ -7,6 +7,7 @@
 //! An instance must hold the job's key to increment the record's attempt count. Corrections need no
 //! lock, because every write is a compare-and-swap.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::cas::{self, Version};
@@ -15,7 +16,7 @@ use crate::clock::{WallTime, from_unix_millis, unix_millis};
 use crate::jobs::schedule::{DAY, Schedule};
 use crate::jobs::scheduled::CLOCK_DIFFERENCE;
 use crate::key::LockKey;
-use crate::lock::{LockContext, Locker, ProvisionalLocks};
+use crate::lock::{JobGroup, LockContext, Locker, ProvisionalLocks, StoreLimit};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
 use crate::telemetry::{Details, Event, JobMetrics};
 
@@ -72,6 +73,7 @@ pub(crate) struct Reconciler {
     key: LockKey,
     schedule: Schedule,
     metrics: JobMetrics,
+    store_limit: Arc<StoreLimit>,
     /// The version that this instance last read or wrote. `None` if that is not known.
     known: Option<Version>,
     pending: Option<PendingWrite>,
@@ -87,12 +89,19 @@ pub(crate) struct Reconciler {
 }
 
 impl Reconciler {
-    pub(crate) fn new(locker: Locker, key: LockKey, schedule: Schedule, metrics: JobMetrics) -> Self {
+    pub(crate) fn new(
+        locker: Locker,
+        key: LockKey,
+        schedule: Schedule,
+        metrics: JobMetrics,
+        group: &JobGroup,
+    ) -> Self {
         Self {
             locker,
             key,
             schedule,
             metrics,
+            store_limit: Arc::clone(&group.store),
             known: None,
             pending: None,
             success: None,
@@ -194,12 +203,13 @@ impl Reconciler {
     }
 
     async fn read_stored(&self) -> Result<Version, StoreError> {
-        let mut version = cas::read(self.context(), &self.record_key()).await.inspect_err(|error| {
-            // The store logs its other errors itself.
-            if error.kind() == StoreErrorKind::WrongType {
-                self.metrics.log(Event::RecordUnusable, error);
-            }
-        })?;
+        let mut version =
+            cas::read(self.context(), &self.record_key(), &self.store_limit).await.inspect_err(|error| {
+                // The store logs its other errors itself.
+                if error.kind() == StoreErrorKind::WrongType {
+                    self.metrics.log(Event::RecordUnusable, error);
+                }
+            })?;
         // Ignore a record that is dated too far in the future. It was written with a wrong clock,
         // and would block the job until that date.
         let latest = self.latest();
@@ -375,7 +385,10 @@ impl Reconciler {
 
     async fn replace(&self, old: &Version, new: &Version) -> Result<bool, StoreError> {
         let LockContext { engine, settings, .. } = self.context();
-        cas::replace(&*engine.store, settings.command_timeout(), &self.record_key(), old, new).await
+        let sent = engine.clock.now();
+        let result =
+            cas::replace(&*engine.store, settings.command_timeout(), &self.record_key(), old, new).await;
+        result.inspect(|_| self.store_limit.answered(sent, engine.clock.now()))
     }
 
     fn record_key(&self) -> LockKey {
