@@ -11,6 +11,7 @@ install_programs_for() { # STEP...
     case $step in
       tests | versions)
         programs+=("${redis[@]}" curl=curl nutcracker=nutcracker haproxy=haproxy nginx=nginx lua5.4=lua5.4)
+        [ "$step" != tests ] || programs+=(promtool=prometheus)
         [ "$(uname)" != Linux ] || programs+=(faketime=faketime)
         ;;
       chaos | portable-clock) programs+=("${redis[@]}") ;;

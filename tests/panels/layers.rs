@@ -1,0 +1,198 @@
+//! Requests through a `LockLayer`.
+
+use std::convert::Infallible;
+use std::num::NonZeroU8;
+use std::time::Duration;
+
+use axum::routing::any;
+use http::{Method, StatusCode};
+use test_support::doubles::key;
+use test_support::eventually::{ms, secs};
+use tokio::time::sleep;
+use tower_redis_lock::{KeyError, LockLayer, OnDisconnect, OnStoreError};
+
+use crate::clients::Seen::*;
+use crate::clients::{give_up_after, handler, post};
+use crate::simulation::{Service, Version};
+
+const EIGHT: NonZeroU8 = NonZeroU8::new(8).unwrap();
+
+#[test]
+fn one_key_with_10_percent_refused_warns() {
+    let service = Service::of(async |turn| {
+        let key = turn.busy_keys(1, 10).remove(0);
+        let layer =
+            LockLayer::new(turn.locker, move |_: &http::request::Parts| Ok::<_, KeyError>(key.clone()));
+        post(handler(Duration::ZERO).layer(layer)).await
+    });
+    service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
+}
+
+#[test]
+fn four_keys_with_10_percent_refused_warn() {
+    let service = Service::of(async |turn| turn.post(turn.busy_keys(4, 10)).await);
+    service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
+}
+
+#[test]
+fn four_keys_with_2_percent_failed_page() {
+    // The alert needs more than ten failures.
+    let service = Service::default()
+        .process("a", Version::Current, 0..35, async |turn| turn.post(turn.unreachable_keys(4, 50)).await);
+    service.clients_saw(2, Unavailable).requests().assert_with_alerts(&["ErrorBudgetBurn"]);
+}
+
+#[test]
+fn waits_for_four_keys_show_as_their_sum() {
+    let service = Service::of(async |turn| {
+        let keys = turn.keys(4);
+        let rivals: Vec<_> = keys.iter().map(|key| turn.store.rival_takes(key)).collect();
+        let release_one_by_one = async {
+            for (key, rival) in keys.iter().zip(&rivals) {
+                sleep(ms(180)).await;
+                turn.store.free_as(key, rival);
+            }
+        };
+        tokio::join!(turn.post(keys.clone()), release_one_by_one).0
+    });
+    service.clients_saw(100, Served).requests().latency().assert_with_alerts(&["LatencyBudgetBurn"]);
+}
+
+#[test]
+fn full_semaphore_shows_as_busy() {
+    let service = Service::of(async |turn| {
+        let keys = turn.keys(1);
+        if turn.is_one_in(10) {
+            for place in keys[0].clone().at_most(EIGHT).places() {
+                turn.store.rival_takes(&place);
+            }
+        }
+        post(handler(Duration::ZERO).layer(turn.layer(keys).at_most(EIGHT))).await
+    });
+    service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
+}
+
+#[test]
+fn one_refused_import_among_99_readers_does_not_warn() {
+    let service = Service::of(async |turn| {
+        let tenant = turn.keys(1).remove(0).at_most(EIGHT);
+        if !turn.is_one_in(100) {
+            return turn.post(vec![tenant]).await;
+        }
+        for place in tenant.places() {
+            turn.store.rival_takes(&place);
+        }
+        turn.post(tenant.places()).await
+    });
+    service.clients_saw(1, Busy).requests().latency().assert_with_alerts(&[]);
+}
+
+#[test]
+fn full_queue_shows_as_busy() {
+    let service = Service::of(async |turn| {
+        let settings = turn.locker.settings().to_builder().max_waiters(1).max_wait(secs(20));
+        let key = key(&format!("order:{}", turn.number / 10));
+        if turn.number.is_multiple_of(10) {
+            turn.store.rival_takes(&key);
+        }
+        post(handler(Duration::ZERO).layer(turn.layer(vec![key]).settings(settings.build().unwrap()))).await
+    });
+    service.clients_saw(100, Busy).requests().assert_with_alerts(&["RequestsRefused"]);
+}
+
+#[test]
+fn clients_that_leave_while_waiting_show_as_busy() {
+    let service = Service::of(async |turn| give_up_after(ms(300), turn.post(turn.busy_keys(4, 10))).await);
+    service.clients_saw(10, GaveUp).requests().latency().assert_with_alerts(&["RequestsRefused"]);
+}
+
+#[test]
+fn proceed_in_an_outage_shows_as_unlocked_instead_of_failed() {
+    let service = Service::of(async |turn| {
+        turn.fail_half_of_the_time();
+        let layer = turn.layer(turn.keys(4)).on_store_error(OnStoreError::Proceed);
+        post(handler(Duration::ZERO).layer(layer)).await
+    });
+    service.clients_saw(50, FailedOpen).requests().assert_with_alerts(&["Bypassed", "ErrorBudgetBurn"]);
+}
+
+#[test]
+fn lost_lock_among_four_shows_as_one_failed_request() {
+    let service = Service::of(async |turn| {
+        let keys = turn.keys(4);
+        let delete = async {
+            if turn.is_one_in(10) {
+                sleep(ms(100)).await;
+                turn.store.delete(&keys[0]);
+            }
+        };
+        tokio::join!(post(handler(secs(3)).layer(turn.layer(keys.clone()))), delete).0
+    });
+    service.clients_saw(10, Lost).requests().assert_with_alerts(&["Lost"]);
+}
+
+#[test]
+fn unlocked_method_shows_as_its_share_of_requests() {
+    let service = Service::of(async |turn| {
+        let locked = if turn.is_one_in(4) { Method::PUT } else { Method::POST };
+        post(handler(Duration::ZERO).layer(turn.layer(turn.keys(4)).methods([locked]))).await
+    });
+    service.clients_saw(25, Unlocked).requests().latency().assert_with_alerts(&[]);
+}
+
+#[test]
+fn route_with_six_keys_that_stops_locking_pages() {
+    let service = Service::default().process("a", Version::Current, 0..24, async |turn| {
+        let locked = if turn.minute() < 12 { Method::POST } else { Method::PUT };
+        post(handler(Duration::ZERO).layer(turn.layer(turn.keys(6)).methods([locked]))).await
+    });
+    service
+        .clients_saw(100, Unlocked)
+        .panel("Requests that ran unlocked, now", "", 1.0)
+        .assert_with_alerts(&["NotLocking"]);
+}
+
+#[test]
+fn nested_layers_with_one_key_count_a_request_once() {
+    let service = Service::of(async |turn| {
+        let layer = turn.layer(turn.busy_keys(1, 10));
+        post(handler(Duration::ZERO).layer::<_, Infallible>(layer.clone()).layer(layer)).await
+    });
+    service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
+}
+
+/// The description of the tile *Requests* states this limit.
+#[test]
+fn nested_layers_with_different_keys_count_a_request_once_for_each_name() {
+    let service = Service::of(async |turn| {
+        let inner = turn.layer(turn.busy_keys(2, 10));
+        let outer = turn.layer(vec![key(&format!("cart:{}", turn.number))]).name("carts");
+        post(handler(Duration::ZERO).layer::<_, Infallible>(inner).layer(outer)).await
+    });
+    service
+        .clients_saw(10, Busy)
+        .panel("Requests, now", "", 40.0 / 60.0)
+        .select("orders")
+        .requests()
+        .latency()
+        .assert_with_alerts(&["RequestsRefused"]);
+}
+
+#[test]
+fn handlers_that_outlive_their_clients_show_by_outcome() {
+    let service = Service::of(async |turn| {
+        let status = if turn.is_one_in(10) { StatusCode::BAD_GATEWAY } else { StatusCode::OK };
+        let slow = any(async move || {
+            sleep(ms(200)).await;
+            status
+        });
+        let layer = turn.layer(turn.keys(2)).on_disconnect(OnDisconnect::RunToEnd);
+        give_up_after(ms(100), post(slow.layer(layer))).await
+    });
+    service
+        .clients_saw(100, GaveUp)
+        .outcome("Handlers that outlived their client", "succeeded", 90.0)
+        .outcome("Handlers that outlived their client", "failed", 10.0)
+        .panel("Lock busy (409, 429), now", "", 0.0)
+        .assert_with_alerts(&[]);
+}
