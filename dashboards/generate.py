@@ -34,12 +34,12 @@ COLORS = {
     "fail_open": "red", "no_key": "blue", "disabled": "text",
     # wakeups
     "push": "green", "ttl": "yellow", "poll": "orange", "local": "blue",
-    # runs of jobs
-    "succeeded": "green", "failed": "red", "panicked": "dark-red", "stopped": "blue",
+    # runs of jobs, and handlers without a client
+    "succeeded": "green", "failed": "red", "panicked": "dark-red", "stopped": "blue", "abandoned": "purple",
     # gauges
     "waiting": "orange", "held": "blue",
     # clients
-    "gave up": "dark-purple",
+    "gave up": "dark-purple", "busy (direct call)": "light-orange", "failed (direct call)": "light-red",
 }
 LIMIT_LINE = [
     {"id": "custom.lineStyle", "value": {"dash": [10, 10], "fill": "dash"}},
@@ -59,6 +59,24 @@ def rate(name, by="", more="", selector=LOCK):
 
 def increase(name, by="", more="", selector=LOCK, window=RANGE):
     return f"sum {f'by ({by}) ' if by else ''}(increase({metric(name, selector, more)}{window}))"
+
+
+def summed(expr: str, by: str = "") -> str:
+    return f"sum by ({by}) ({expr})" if by else f"sum ({expr})"
+
+
+def calls(by: str = "", more: str = "") -> str:
+    """Requests per second. Instances up to version 0.1.5 have no calls_total, so their keys count instead."""
+    new, old = (f"rate({metric(name, more=more)}{WINDOW})" for name in ("calls_total", "acquisitions_total"))
+    return summed(f"{new} or {old}", by)
+
+
+def calls_within(window: str, more: str) -> str:
+    """Requests in a window that can include an upgrade. See job_lock_outcome:tower_lock_calls:increase5m in the rules."""
+    names = ("calls_total", "acquisitions_total")
+    new, old = (f"increase({metric(name, more=more)}{window})" for name in names)
+    incomplete = " < ".join(f"count_over_time({metric(name, more=outcome('error'))}{window})" for name in names)
+    return summed(f"{new} unless ignoring (outcome) {incomplete} or {old}")
 
 
 def ratio(part, whole):
@@ -212,6 +230,7 @@ LABEL_VALUES = {
     "lost_total": ["expired", "deleted", "taken_over", "unconfirmed", "max_hold"],
     "bypassed_total": ["fail_open", "no_key", "disabled"],
     "job_runs_total": ["succeeded", "failed", "panicked", "stopped"],
+    "handlers_detached_total": ["succeeded", "failed", "panicked", "stopped", "abandoned"],
     "wakeups_total": ["push", "ttl", "poll", "local"],
 }
 
@@ -357,21 +376,44 @@ def contention_ratio(by=""):
     return ratio(rate("contention_total", by), rate("acquisitions_total", by))
 
 
-def gave_up(by=""):
-    return rate("acquisitions_total", by, outcome("cancelled"))
+def gave_up() -> str:
+    return calls(more=outcome("cancelled"))
+
+
+def direct_busy() -> str:
+    """Refused calls of with_lock and the like, by lock: those for which no layer sent a response."""
+    refused = calls("lock", 'outcome=~"contended|queue_full"')
+    answered = rate("rejections_total", "lock", 'status=~"409|429"')
+    return f"clamp_min({refused} - {answered}, 0)"
+
+
+def direct_failed() -> str:
+    """Failed calls of with_lock and the like, by lock: those for which no layer sent 503 or ran the handler."""
+    answered = rate("rejections_total", "lock", 'status="503"')
+    proceeded = rate("bypassed_total", "lock", 'reason="fail_open"')
+    return f"clamp_min({calls('lock', outcome('error'))} - {answered} - {proceeded}, 0)"
 
 
 def share(part: str, by: str) -> str:
     """1 if requests are rejected before they acquire anything. The comparison removes the NaN of a lock without requests."""
-    return f"clamp_max(({part}) / {rate('acquisitions_total', by)}, 1) >= 0"
+    return f"clamp_max({part} / {calls(by)}, 1) >= 0"
 
 
 def busy_ratio(by: str = "") -> str:
-    return share(rate("rejections_total", by, 'status=~"409|429"') + " + " + gave_up(by), by)
+    return share(calls(by, 'outcome=~"contended|queue_full|cancelled"'), by)
 
 
 def failed_ratio(by: str = "") -> str:
-    return share(rate("rejections_total", by, 'status=~"500|503"'), by)
+    answered = rate("rejections_total", "lock", 'status=~"500|503"')
+    return share(summed(f"{answered} + {direct_failed()}", by), by)
+
+
+def error_ratio(window: str) -> str:
+    """The share of calls that the store failed. A schedule or leader makes no calls, so its acquisitions count instead."""
+    errors, decided = outcome("error"), 'outcome!="cancelled"'
+    of_calls = ratio(calls_within(window, errors), calls_within(window, decided))
+    of_keys = ratio(*(increase("acquisitions_total", more=more, window=window) for more in (errors, decided)))
+    return f"({of_calls} or {of_keys})"
 
 
 def job_panels() -> list[tuple[int, dict[str, object]]]:
@@ -409,18 +451,30 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
 def overview():
     grid = Grid()
     grid.row("Are requests affected?")
-    # If the store fails, a request is also counted as an acquisition.
-    requests = f"({rate('bypassed_total', more='reason!=' + json.dumps('fail_open'))} + {rate('acquisitions_total')})"
+    # If the store fails, a request is also counted as a call.
+    requests = f"({rate('bypassed_total', more='reason!=' + json.dumps('fail_open'))} + {calls()})"
     grid.line(
         4,
-        (4, stat("Requests", "Requests and jobs per second that ask for a lock.", rate("acquisitions_total"), "reqps",
+        (4, stat("Requests", "Requests per second that ask for a lock, through a layer or a direct call such as with_lock. A request "
+                 "counts once for each layer or call that locks, however many keys it has. Not counted: schedules, leaders, cache "
+                 "hits, and requests that are rejected before locking or need no lock. Instances up to version 0.1.5 count each key, "
+                 "and include schedules.",
+                 calls(), "reqps",
                  [("text", None)], 1)),
-        (4, stat("Time to get a lock (p99)", "99 % of the acquired locks took at most this long, waiting included.",
+        (4, stat("Time to get a lock (p99)", "99 % of the requests that got their locks waited at most this long for all their keys. "
+                 "The value is estimated from histogram buckets, so 0.7 s can show as 1 s. Not counted: refused requests, schedules, "
+                 "leaders, and single_flight callers that got another caller's value.",
                  quantile("0.99", "acquire_duration_seconds", more=outcome("acquired")), "s", [("green", None), ("yellow", 0.25)])),
-        (4, stat("Lock busy (409, 429)", "Contention: the share of requests that are refused because their lock stays held, or "
-                 "whose client gives up. Some of this is normal.", busy_ratio(), "percentunit", [("text", None)], 1)),
-        (4, stat("Failed (5xx)", "Share of requests that get 500 or 503 instead of the handler's response. "
-                 "'Refused and failed requests' shows which.", failed_ratio(), "percentunit",
+        (4, stat("Lock busy (409, 429)", "Share of requests that were refused because their lock stayed held, or that stopped waiting "
+                 "because the client left or the service shut down. A small share is normal. Direct calls such as with_lock count "
+                 "too, whichever status the handler sends. Not counted as busy: try_with_lock and run_once calls that skip their "
+                 "work.",
+                 busy_ratio(), "percentunit", [("text", None)], 1)),
+        (4, stat("Failed (5xx)", "Share of requests that got 500 or 503 from the layer, or a store error from a direct call such as "
+                 "with_lock. 'Refused and failed requests' shows which. Not counted: the handler's own errors, a lock lost during a "
+                 "direct call, and the 500 of a HeldLock extractor without a layer. Requests rejected before locking, as in an "
+                 "overload, count as failures but not in the total, so the share is then too high.",
+                 failed_ratio(), "percentunit",
                  [("green", None), ("yellow", 0.001), ("red", 0.01)], 1)),
         (4, stat("Locks lost", "Locks lost while their handler ran, in the selected time. Two handlers may have run concurrently.",
                  increase("lost_total"), "short", [("green", None), ("red", 0.5)], 0)),
@@ -431,27 +485,33 @@ def overview():
     grid.row("Since when?")
     grid.line(
         7,
-        (8, lines("Acquisitions by outcome", "Finished acquisitions per second. acquired: the handler ran. contended: the lock "
-                  "stayed held. queue_full: too many requests wait for the key. error: the store failed. cancelled: the client "
-                  "disconnected while it waited.",
-                  [(rate("acquisitions_total", "outcome"), "{{outcome}}")], "reqps", stack=True, legend="list")),
-        (8, lines("Acquire latency", "Time to get a lock, estimated from buckets. Dashed: the smallest configured wait.",
+        (8, lines("Requests by outcome", "Requests and direct calls per second, by how their wait ended. acquired: the request got "
+                  "all its keys. contended: a lock stayed held. queue_full: too many requests were waiting for the key. skipped: "
+                  "another caller did the work. error: the store failed. cancelled: the client left, or the service shut down. For "
+                  "schedules and leaders, see 'Acquisitions by outcome'.",
+                  [(calls("outcome"), "{{outcome}}")], "reqps", stack=True, legend="list")),
+        (8, lines("Acquire latency", "How long successful requests waited for all their keys, estimated from histogram buckets. "
+                  "Schedules and leaders are not counted. The dashed line is the smallest configured max_wait.",
                   [(quantile(q, "acquire_duration_seconds", more=outcome("acquired")), name)
                    for q, name in (("0.5", "p50"), ("0.99", "p99"))]
                   + [(limit_of("acquire_timeout_seconds", "acquire_duration_seconds"), "wait limit")], "s", limit="wait limit", legend="list")),
-        (8, lines("Contention by lock", "Share of requests that found the lock held. Most of them get it later. "
-                  "0 after a deployment: the keys may be unique for each request.",
+        (8, lines("Contention by lock", "Share of keys that were already held when a request or job asked for them. Most of these "
+                  "requests get the key after a wait. If the share drops to 0 after a deployment, check that requests for the same "
+                  "resource still use the same key.",
                   [(contention_ratio("lock"), "{{lock}}")], "percentunit", links=DETAIL_LINK, legend="list")),
     )
     grid.line(
         7,
-        (8, lines("Refused and failed requests", "Responses made instead of the handler's, per second. 409: the lock stays held. 429: "
-                  "too many requests of one kind run. 503: the store fails, or the service is overloaded or shuts down. 500: the lock "
-                  "was lost, or the layer does not fit its route. 400: the request has no key. 408, 413: its body is too "
-                  "slow or too large. gave up: the client disconnected "
-                  "while it waited.",
-                  [(f"{rate('rejections_total')} + {gave_up()}", "all"),
-                   (rate("rejections_total", "status") + " > 0", "{{status}}"), (gave_up() + " > 0", "gave up")], "reqps",
+        (8, lines("Refused and failed requests", "Requests per second that were refused, failed or abandoned. 409: the lock stayed "
+                  "held. 429: the semaphore was full. 503: the store failed, or the service was overloaded or shutting down. 500: the "
+                  "lock was lost, or the layer does not match its route. 400: the request had no valid key. 408, 413: the body was "
+                  "too slow or too large. gave up: the client left while waiting. direct call: with_lock or a similar call did not "
+                  "get its lock; the status that the handler then sent is unknown.",
+                  [(f"{rate('rejections_total')} + {gave_up()} + {summed(direct_busy())} + {summed(direct_failed())}", "all"),
+                   (rate("rejections_total", "status") + " > 0", "{{status}}"), (gave_up() + " > 0", "gave up"),
+                   # The threshold hides the rounding errors of the subtraction.
+                   (summed(direct_busy()) + " > 1e-9", "busy (direct call)"),
+                   (summed(direct_failed()) + " > 1e-9", "failed (direct call)")], "reqps",
                   stack=True, bars=True, total="all", legend="list")),
         (8, lines("Lost locks by reason", "expired: the TTL has passed. deleted: the key disappeared earlier. taken_over: the key holds "
                   "another value. unconfirmed: no renewal was confirmed in time. max_hold: the handler ran too long.",
@@ -468,12 +528,13 @@ def overview():
         (5, stat("Instances cut off from the store", "Instances that got no answer from the lock store for a second. They refuse "
                  "requests immediately until it answers again.",
                  f"sum (1 - min by (cluster, namespace, job, instance) ({metric('store_up', INSTANCE)}))", "short", [("green", None), ("red", 0.5)], 0)),
-        (5, stat("Requests failed by the store", "Share of requests that fail because the lock store does. The client gets a 503, unless "
-                 "the layer proceeds without a lock.",
-                 ratio(rate("acquisitions_total", more=outcome("error")), rate("acquisitions_total")), "percentunit",
+        (5, stat("Requests failed by the store", "Share of requests and direct calls that could not lock because the store failed. "
+                 "The layer answers 503, or with OnStoreError::Proceed runs the handler without a lock. For schedules and leaders, "
+                 "see 'Store errors'.",
+                 ratio(calls(more=outcome("error")), calls()), "percentunit",
                  [("green", None), ("yellow", 0.001), ("red", 0.01)], 1)),
-        (5, stat("Requests that ran unlocked", "Share of requests that run without a lock because the store fails, they have no key, or "
-                 "their method is not locked. The panel 'Requests without a lock' shows which.",
+        (5, stat("Requests that ran unlocked", "Share of requests that ran without a lock because the store failed, they had no key, "
+                 "or their method is not locked. 'Requests without a lock' shows which. Routes without a lock layer are not counted.",
                  ratio(rate("bypassed_total"), requests), "percentunit",
                  [("green", None), ("yellow", 0.0001), ("red", 0.5)], 1)),
         (4, stat("Oldest held lock", "How long the oldest lock has been held. 0 if all are younger than a third of the TTL. "
@@ -493,8 +554,8 @@ def overview():
                   "One: its network or its CPU.",
                   [(quantile("0.99", DURATION, "instance, store", outcome("ok"), INSTANCE), "{{store}} {{instance}}")], "s",
                   legend="list")),
-        (5, lines("Refused and failed by lock", "Share of requests. busy: 409, 429, or the client gave up. 5xx: 500 or 503. "
-                  "A click opens the lock.",
+        (5, lines("Refused and failed by lock", "The tiles 'Lock busy' and 'Failed' for each lock name; their descriptions say what "
+                  "is not counted. Click a line to open that lock's dashboard.",
                   [(busy_ratio("lock"), "{{lock}} busy"), (failed_ratio("lock"), "{{lock}} 5xx")], "percentunit",
                   links=DETAIL_LINK, legend="list", red="B")),
         (4, lines("Lost locks by instance", "All instances together: the store or another program. One: that instance.",
@@ -507,32 +568,45 @@ def overview():
     grid.row("Requests and waiting", collapsed=True)
     grid.line(
         9,
-        (8, lines("Waiting and held", "Acquisitions in progress, and held locks.",
+        (6, lines("Acquisitions by outcome", "Keys per second that requests, schedules and leaders tried to lock. A request with four "
+                  "keys counts up to four times. 'Requests by outcome' explains the outcomes.",
+                  [(rate("acquisitions_total", "outcome"), "{{outcome}}")], "ops", stack=True, legend="list")),
+        (6, lines("Waiting and held", "Acquisitions in progress, and held locks.",
                   [(f"sum ({metric('waiting')})", "waiting"), (f"sum ({metric('held')})", "held")], "short",
                   fill=10)),
-        (8, lines("Requests without a lock", "Per second, by reason. fail_open: the store failed. no_key: the key extractor "
+        (6, lines("Requests without a lock", "Per second, by reason. fail_open: the store failed. no_key: the key extractor "
                   "found nothing to lock. disabled: the method is not locked.",
                   [(rate("bypassed_total", "reason"), "{{reason}}")], "reqps", stack=True)),
-        (8, lines("Keys without expiry", "Attempts refused by a key that never expires. Another program has set it.",
+        (6, lines("Keys without expiry", "Attempts refused by a key that never expires. Another program has set it.",
                   parts(increase, "keys_without_expiry_total", "lock", window=WINDOW), "short", stack=True, bars=True,
                   total="all")),
     )
     grid.row("Held locks", collapsed=True)
     grid.line(
         9,
-        (6, lines("Oldest hold by instance", "Age of the oldest held lock. A line that keeps rising: a handler does not finish.",
+        (12, lines("Oldest hold by instance", "Age of the oldest held lock. A line that keeps rising: a handler does not finish.",
                   [(f"max by (instance, lock) ({metric('oldest_hold_seconds')})", "{{instance}} {{lock}}")], "s")),
-        (6, lines("Hold time", "How long locks are held. Dashed: the TTL. Longer holds are renewed.",
+        (12, lines("Hold time", "How long locks are held. Dashed: the TTL. Longer holds are renewed.",
                   [(quantile("0.5", "hold_duration_seconds"), "p50"),
                    (quantile("0.99", "hold_duration_seconds"), "p99"),
                    (limit_of("lease_ttl_seconds", "hold_duration_seconds"), "ttl")], "s", limit="ttl")),
-        (6, lines("Handlers stopped", "Handlers that were stopped because their lock was lost.",
+    )
+    grid.line(
+        9,
+        (8, lines("Handlers stopped", "Handlers that were stopped because their lock was lost.",
                   parts(increase, "handlers_aborted_total", "lock", window=WINDOW), "short", stack=True, bars=True,
                   total="all")),
-        (6, lines("Handlers cancelled", "Handlers dropped while they held a lock, by a client disconnect or an outer timeout. "
+        (8, lines("Handlers cancelled", "Handlers dropped while they held a lock, by a client disconnect or an outer timeout. "
                   "A write that was already sent can complete after the release, so handlers that write need OnDisconnect::RunToEnd.",
                   parts(increase, "handlers_cancelled_total", "lock", window=WINDOW), "short", stack=True, bars=True,
                   total="all")),
+        (8, lines("Handlers that outlived their client", "Handlers that OnDisconnect::RunToEnd kept running after their client left, "
+                  "counted when they end. No client saw these results, so check the log for any outcome except succeeded. failed: the "
+                  "handler returned a 5xx, an Err or a gRPC server error. stopped: the lock was lost, or a drain timed out. "
+                  "abandoned: the runtime ended, and the lock was left to expire; use serve_until. Handlers that end after the last "
+                  "scrape of their process are missing.",
+                  parts(increase, "handlers_detached_total", "outcome", window=WINDOW), "short", stack=True, bars=True,
+                  total="all", legend="list")),
     )
     grid.line(
         9,
@@ -593,22 +667,16 @@ def overview():
 
 def detail():
     grid = Grid()
-
-    def burn(window):
-        part = f"sum (rate({metric('acquisitions_total', more=outcome('error'))}[{window}]))"
-        whole = f"sum (rate({metric('acquisitions_total', more='outcome!=' + json.dumps('cancelled'))}[{window}]))"
-        return f"({ratio(part, whole)}) / 0.001"
-
-    decided = increase("acquisitions_total", more='outcome!="cancelled"')
     grid.row("Lock $lock: service level")
     grid.line(
         6,
-        (4, stat("Availability", "Share of acquisitions that the lock store could decide, over the selected time "
-                 "range. A contended lock counts as decided.",
-                 "1 - " + ratio(increase("acquisitions_total", more=outcome("error")), decided), "percentunit",
+        (4, stat("Availability", "Share of requests in the selected time range that had no store error while locking. A busy lock is "
+                 "not an error, and requests whose client left are not counted. For a schedule or leader, this shows acquisitions "
+                 "instead, without the store errors that it retries.",
+                 "1 - " + error_ratio(RANGE), "percentunit",
                  [("red", None), ("yellow", 0.995), ("green", 0.999)], 3)),
-        (4, stat("Within 250 ms", "Share of successful acquisitions that took at most 250 ms, over the selected "
-                 "time range.",
+        (4, stat("Within 250 ms", "Share of successful requests in the selected time range that got all their keys within 250 ms. "
+                 "Schedules and leaders are not counted.",
                  ratio(increase("acquire_duration_seconds_bucket", more='outcome="acquired",le="0.25"'),
                        increase("acquire_duration_seconds_count", more=outcome("acquired"))), "percentunit",
                  [("red", None), ("yellow", 0.98), ("green", 0.99)], 2)),
@@ -618,16 +686,17 @@ def detail():
                  "percentunit", [("red", None), ("green", 0.99999)], 3)),
         (12, lines("Error budget burn rate", "How fast the 99.9 % availability budget is used up; 1 uses exactly "
                    "the budget. Pages start at 14.4 (1 h and 5 m) and 6 (6 h and 30 m).",
-                   [(burn(window), window) for window in ("5m", "30m", "1h", "6h")], "short",
+                   [(error_ratio(f"[{window}]") + " / 0.001", window) for window in ("5m", "30m", "1h", "6h")], "short",
                    thresholds=(("transparent", None), ("yellow", 6), ("red", 14.4)), threshold_style="line",
                    legend="list")),
     )
     grid.row("Latency")
     grid.line(
         9,
-        (8, lines("Acquire p99 by outcome", "99th percentile of the time to the outcome of an acquisition, estimated from buckets.",
+        (8, lines("Acquire p99 by outcome", "99th percentile of how long requests waited, by how the wait ended. The value is "
+                  "estimated from histogram buckets. Schedules and leaders are not counted.",
                   [(quantile("0.99", "acquire_duration_seconds", "outcome"), "{{outcome}}")], "s", legend="list")),
-        (8, heatmap("Time to get the lock", "Acquisitions per latency bucket, successful ones.",
+        (8, heatmap("Time to get the lock", "How many successful requests waited for how long. Schedules and leaders are not counted.",
                     increase("acquire_duration_seconds_bucket", "le", outcome("acquired"), window=WINDOW), "s")),
         (8, heatmap("Hold time", "Locks per hold-time bucket.",
                     increase("hold_duration_seconds_bucket", "le", window=WINDOW), "s")),
@@ -635,9 +704,10 @@ def detail():
     grid.row("By instance")
     grid.line(
         9,
-        (8, lines("Acquisitions by instance", "Finished acquisitions per second.",
-                  [(rate("acquisitions_total", "instance"), "{{instance}}")], "reqps", fill=10)),
-        (8, lines("Contention by instance", "Share of acquisitions that found the lock held.",
+        (8, lines("Acquisitions by instance", "Keys per second that requests, schedules and leaders tried to lock. A request with "
+                  "four keys counts up to four times.",
+                  [(rate("acquisitions_total", "instance"), "{{instance}}")], "ops", fill=10)),
+        (8, lines("Contention by instance", "Share of keys that were already held when a request or job asked for them.",
                   [(contention_ratio("instance"), "{{instance}}")], "percentunit", top=1)),
         (8, lines("Held and waiting by instance", "Locks held and acquisitions in progress. A held line that never "
                   "comes back to zero without traffic is a leak.",
@@ -654,7 +724,8 @@ def detail():
         (8, heatmap("Queue depth by arrivals", "Arrivals per number of local requests for the same key that were "
                     "there before. Broad load stays in the lowest bucket, a hot key reaches higher ones.",
                     increase("queue_depth_bucket", "le", window=WINDOW), "short")),
-        (8, lines("Responses by status", "Responses made by the layer instead of the handler, per second.",
+        (8, lines("Responses by status", "Responses per second that the layer sent instead of the handler. Direct calls such as "
+                  "with_lock are not counted.",
                   [(rate("rejections_total", "status"), "{{status}}")], "reqps", stack=True, legend="list")),
     )
     grid.line(

@@ -51,7 +51,7 @@ groups:
           > on (cluster, namespace, job, lock) group_left ()
           (4 * quantile_over_time(0.8, job_lock:tower_lock_acquisitions:rate5m[1d]))
           unless on (cluster, namespace, job, lock)
-          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total[1d])) < 10
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase1d) < 10
           unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_acquisitions:rate5m > 0
         for: 5m
@@ -87,6 +87,7 @@ groups:
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       # A lock that was requested all day, and is not any more. With a pause at the same time of the previous day, it stays silent.
       # A scheduled job is left out: it may be in a long run, have a new schedule, or be removed.
+      # Any acquisition ends the alert, because the history from versions up to 0.1.5 includes the attempts of leaders.
       - alert: TowerLockRequestsGone
         expr: |
           min_over_time(job_lock:tower_lock_acquisitions:rate5m[1d] offset 6h) > 0
@@ -216,9 +217,26 @@ groups:
           unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m
           < 2 * avg_over_time((
-            sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome=~"contended|queue_full|cancelled"}[5m]))
+            sum by (cluster, namespace, job, lock) (
+              rate(tower_lock_calls_total{outcome=~"contended|queue_full|cancelled"}[5m])
+              or rate(tower_lock_acquisitions_total{outcome=~"contended|queue_full|cancelled"}[5m])
+            )
             /
-            (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total[5m])) > 0.1)
+            (sum by (cluster, namespace, job, lock) (rate(tower_lock_calls_total[5m]) or rate(tower_lock_acquisitions_total[5m])) > 0.1)
+          )[1d:5m] offset 1h)
+          # Versions up to 0.1.5 count only keys, and one refused key of four refuses a whole request.
+          # For a day after an upgrade, the share of refused keys therefore has to double as well.
+          unless
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome=~"contended|queue_full|cancelled"}[5m]))
+          /
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total[5m]))
+          < 2 * avg_over_time((
+            sum by (cluster, namespace, job, lock) (
+              rate(tower_lock_acquisitions_total{outcome=~"contended|queue_full|cancelled"}[5m])
+              unless rate(tower_lock_calls_total{outcome=~"contended|queue_full|cancelled"}[5m])
+            )
+            /
+            (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total[5m]) unless rate(tower_lock_calls_total[5m])) > 0.1)
           )[1d:5m] offset 1h)
         for: 10m
         labels:
@@ -400,7 +418,7 @@ groups:
           description: >-
             {{ $labels.job }} exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
-  # 99.9 % of acquisitions are decided by the store. Contended counts as decided, cancelled does not count.
+  # 99.9 % of requests are decided by the store. Contended counts as decided, cancelled does not count.
   # A long and a short window together: pages soon, and stops soon after the end (Google SRE workbook).
   # With little traffic, a few errors are a large share. So more than ten are needed.
   # Scheduled jobs and leaders retry by themselves, and have their own alerts. Version 0.1.3 counts each retry as an error.
@@ -412,7 +430,7 @@ groups:
           and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate5m > (14.4 * 0.001)
           and on (cluster, namespace, job, lock)
-          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[1h])) > 10
+          job_lock_outcome:tower_lock_calls:increase1h{outcome="error"} > 10
           unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_background:group
         for: 2m
@@ -431,7 +449,7 @@ groups:
           and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate30m > (6 * 0.001)
           and on (cluster, namespace, job, lock)
-          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[6h])) > 10
+          job_lock_outcome:tower_lock_calls:increase6h{outcome="error"} > 10
           unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_background:group
           # The errors of an outage that has paged and ended stay in the 30 minutes. They must not page again.
@@ -456,7 +474,7 @@ groups:
           and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate2h > (3 * 0.001)
           and on (cluster, namespace, job, lock)
-          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[1d])) > 10
+          job_lock_outcome:tower_lock_calls:increase1d{outcome="error"} > 10
           unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_background:group
         for: 1h
@@ -475,7 +493,7 @@ groups:
           and on (cluster, namespace, job, lock)
           job_lock:tower_lock_errors_per_acquisitions:ratio_rate6h > (1 * 0.001)
           and on (cluster, namespace, job, lock)
-          sum by (cluster, namespace, job, lock) (increase(tower_lock_acquisitions_total{outcome="error"}[3d])) > 10
+          job_lock_outcome:tower_lock_calls:increase3d{outcome="error"} > 10
           unless on (cluster, namespace, job, lock)
           job_lock:tower_lock_background:group
         for: 3h

@@ -4,44 +4,111 @@
 groups:
   - name: tower-lock.rules
     rules:
+      # A call is one request, however many keys it locks. Versions up to 0.1.5 count only keys. If an
+      # instance ran such a version during a part of the window, these rules take its keys instead:
+      # its calls would lack the errors before an upgrade, and those after a rollback.
+      - record: job_lock_outcome:tower_lock_calls:increase5m
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[5m])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[5m]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[5m])
+            or
+            increase(tower_lock_acquisitions_total[5m])
+          )
+      - record: job_lock_outcome:tower_lock_calls:increase30m
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[30m])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[30m]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[30m])
+            or
+            increase(tower_lock_acquisitions_total[30m])
+          )
+      - record: job_lock_outcome:tower_lock_calls:increase1h
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[1h])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[1h]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[1h])
+            or
+            increase(tower_lock_acquisitions_total[1h])
+          )
+      - record: job_lock_outcome:tower_lock_calls:increase2h
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[2h])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[2h]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[2h])
+            or
+            increase(tower_lock_acquisitions_total[2h])
+          )
+      - record: job_lock_outcome:tower_lock_calls:increase6h
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[6h])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[6h]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[6h])
+            or
+            increase(tower_lock_acquisitions_total[6h])
+          )
+      - record: job_lock_outcome:tower_lock_calls:increase1d
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[1d])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[1d]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[1d])
+            or
+            increase(tower_lock_acquisitions_total[1d])
+          )
+      - record: job_lock_outcome:tower_lock_calls:increase3d
+        expr: |
+          sum by (cluster, namespace, job, lock, outcome) (
+            increase(tower_lock_calls_total[3d])
+            unless ignoring (outcome)
+            count_over_time(tower_lock_calls_total{outcome="error"}[3d]) < count_over_time(tower_lock_acquisitions_total{outcome="error"}[3d])
+            or
+            increase(tower_lock_acquisitions_total[3d])
+          )
+      # In the names of these rules, an acquisition is a call. Only the rule about contention counts keys.
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate5m
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[5m]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase5m{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[5m])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase5m{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate30m
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[30m]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase30m{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[30m])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase30m{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate1h
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[1h]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase1h{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[1h])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase1h{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate2h
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[2h]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase2h{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[2h])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase2h{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate6h
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[6h]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase6h{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[6h])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase6h{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate1d
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[1d]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase1d{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[1d])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase1d{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_errors_per_acquisitions:ratio_rate3d
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome="error"}[3d]))
+          sum without (outcome) (job_lock_outcome:tower_lock_calls:increase3d{outcome="error"})
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome!="cancelled"}[3d])) > 0)
+          (sum without (outcome) (job_lock_outcome:tower_lock_calls:increase3d{outcome!="cancelled"}) > 0)
       - record: job_lock:tower_lock_acquisitions:rate5m
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total[5m]))
+          sum by (cluster, namespace, job, lock) (rate(tower_lock_calls_total[5m]) or rate(tower_lock_acquisitions_total[5m]))
       - record: job_lock_reason:tower_lock_bypassed:rate5m
         expr: |
           sum by (cluster, namespace, job, lock, reason) (rate(tower_lock_bypassed_total[5m]))
@@ -52,9 +119,12 @@ groups:
           job_lock:tower_lock_acquisitions:rate5m > 0
       - record: job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m
         expr: |
-          sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total{outcome=~"contended|queue_full|cancelled"}[5m]))
+          sum by (cluster, namespace, job, lock) (
+            rate(tower_lock_calls_total{outcome=~"contended|queue_full|cancelled"}[5m])
+            or rate(tower_lock_acquisitions_total{outcome=~"contended|queue_full|cancelled"}[5m])
+          )
           /
-          (sum by (cluster, namespace, job, lock) (rate(tower_lock_acquisitions_total[5m])) > 0.1)
+          (job_lock:tower_lock_acquisitions:rate5m > 0.1)
       - record: job_lock:tower_lock_contention_per_acquisitions:ratio_rate30m
         expr: |
           sum by (cluster, namespace, job, lock) (rate(tower_lock_contention_total[30m]))
@@ -99,6 +169,8 @@ groups:
           )
           unless on (cluster, namespace, job, lock)
           (increase(tower_lock_rejections_total{status="503"}[6h]) > 0 or increase(tower_lock_bypassed_total{reason="fail_open"}[6h]) > 0)
+          unless on (cluster, namespace, job, lock)
+          increase(tower_lock_calls_total{outcome="error"}[6h]) > 0
       # The series of run_once appear with its first call, and increase() misses the run that a new
       # series begins with. For each series, this takes the first term that has a result.
       - record: job_lock_outcome:tower_lock_job_runs:increase15m

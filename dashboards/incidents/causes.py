@@ -150,7 +150,7 @@ def unique(service):
     service.unique = True
 
 
-@cause("TowerLockRequestsRefused", 18, ("panel", "Acquisitions by outcome", {"outcome": "cancelled"}))
+@cause("TowerLockRequestsRefused", 18, ("panel", "Requests by outcome", {"outcome": "cancelled"}))
 def impatient(service):
     """Clients give up after 150 ms and try again."""
     service.repeat(lambda: service.ship("popular-order", 300, timeout=0.15), 0, 8)

@@ -659,10 +659,10 @@ tests:
   - name: as many refused requests as usual do not warn, more than twice as many do
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+900x200 180000+790x100'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+100x200 20000+210x100'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="usual",outcome="acquired"}', values: '0+900x200 180000+810x100'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="usual",outcome="contended"}', values: '0+100x200 20000+190x100'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+900x200 180000+790x100'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+100x200 20000+210x100'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="usual",outcome="acquired"}', values: '0+900x200 180000+810x100'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="usual",outcome="contended"}', values: '0+100x200 20000+190x100'}
     alert_rule_test:
       - {eval_time: 190m, alertname: TowerLockRequestsRefused}
       - eval_time: 220m
@@ -677,10 +677,10 @@ tests:
   - name: times with under six requests a minute do not count for the usual refusals
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="five",outcome="acquired"}', values: '0+5x60 300+900x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="five",outcome="contended"}', values: '0x60 0+100x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="seven",outcome="acquired"}', values: '0+7x60 420+900x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="seven",outcome="contended"}', values: '0x60 0+100x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="five",outcome="acquired"}', values: '0+5x60 300+900x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="five",outcome="contended"}', values: '0x60 0+100x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="seven",outcome="acquired"}', values: '0+7x60 420+900x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="seven",outcome="contended"}', values: '0x60 0+100x90'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockRequestsRefused",alertstate="firing"})
         eval_time: 140m
@@ -938,9 +938,9 @@ tests:
   - name: a burn of 1h needs more than ten errors
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="1h"})
         eval_time: 70m

@@ -331,8 +331,8 @@ tests:
   - name: usual refusals are those of the last day
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1440 86400+95x1440 223200+88x300'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+40x1440 57600+5x1440 64800+12x300'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1440 86400+95x1440 223200+88x300'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+40x1440 57600+5x1440 64800+12x300'}
     alert_rule_test:
       - eval_time: 49h
         alertname: TowerLockRequestsRefused
@@ -346,9 +346,9 @@ tests:
   - name: a burn of 6h needs more than ten errors
     interval: 6m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="6h"})
         eval_time: 7h
@@ -370,9 +370,9 @@ tests:
   - name: a burn of 1d needs more than ten errors
     interval: 24m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="1d"})
         eval_time: 28h
@@ -394,9 +394,9 @@ tests:
   - name: a burn of 3d needs more than ten errors
     interval: 72m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="3d"})
         eval_time: 84h

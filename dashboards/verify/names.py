@@ -70,7 +70,7 @@ for file, text in rule_texts.items():
     used = set(re.findall(r"(?<![:\w])tower_lock_\w+", text))
     if extra := plain(used) - catalogue:
         problems.append(f"{file} reads what the product does not expose: {sorted(extra)}")
-    if unknown := set(re.findall(r"(?:job|instance)_lock:\S+?(?=[ )\n{\[])", text)) - recorded:
+    if unknown := set(re.findall(r"(?:job|instance)_lock\w*:\S+?(?=[ )\n{\[])", text)) - recorded:
         problems.append(f"{file} reads a series that no rule records: {sorted(unknown)}")
 for file, text in [*rule_texts.items(), ("the panels", queries)]:
     for name, matchers in re.findall(r"(tower_lock_\w+)\{([^{}]*)\}", text):
