@@ -146,7 +146,7 @@ NO_BUCKETS = "No traffic, or no histogram buckets"
 def panel(kind, title, description, queries, defaults, options, overrides=(), **extra):
     if any("_bucket{" in query["expr"] for query in queries):
         defaults = defaults | {"noValue": NO_BUCKETS if kind == "stat" else f"{NO_BUCKETS}: see guide/metrics.md"}
-        description += " Empty despite traffic: see TowerLockBucketsMissing in the runbook."
+        description += " If the panel is empty despite traffic, see TowerLockBucketsMissing in the runbook."
     return {
         "type": kind, "title": title, "description": description, "datasource": PROMETHEUS,
         "targets": queries, "fieldConfig": {"defaults": defaults, "overrides": list(overrides)},
@@ -428,8 +428,9 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
     last_success = metric("job_last_success_timestamp_seconds")
     success = f"max by ({job}) ({last_success}) > 0 or max by ({job}) (max_over_time({last_success}[7d])) > 0"
     deadline = f"max by ({job}) ({metric('job_deadline_timestamp_seconds')} < +Inf)"
-    to_deadline = lines("Time to a job's deadline", "Time until the next run has to start. Minutes below 0: the run is still in progress, "
-                        "or the job is overdue. Red: minus one period, below which a run counts as hung. No line: no instance has the job.",
+    to_deadline = lines("Time to a job's deadline", "Time left until the job's next run has to start. If the value stays below 0 for "
+                        "minutes, the run is still in progress or the job is overdue. A run counts as hung below the red line, one "
+                        "period after its deadline. If there is no line, no instance schedules the job.",
                         [by_job(f"{deadline} - time()"),
                          by_job(f"-max by ({job}) ({metric('job_period_seconds')}) and ({deadline} < time())", " (limit for a run)")],
                         "s", legend="list", red="B")
@@ -437,12 +438,13 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
     return [
         (6, lines("Job runs by outcome", "Runs of run_on_schedule and run_once. failed: the work returned an error, or a scheduled "
                   "run reached max_hold. stopped: by a shutdown or a lost lock. A run whose process has crashed is not counted. "
-                  "Empty: the service has no job. Select a lock to see one job.",
+                  "The panel is empty if the service has no job. Select a lock to see one job.",
                   [(job_runs(), "{{outcome}}")], "short", stack=True, bars=True, legend="list")),
-        (6, lines("Missed ticks", "Ticks whose time to start has passed without a success. A tick at which no instance was "
-                  "running is not counted.", [by_job(missed)], "short", bars=True, legend="list")),
-        (6, lines("Time since a job's last success", "Counted from the tick of that run. For a healthy job, this falls once in "
-                  "each period. With many keys, this is the key that is furthest behind.",
+        (6, lines("Missed ticks", "Scheduled runs (ticks) that had not succeeded when their start_within ended. A tick is not counted "
+                  "if no instance was running at that time.",
+                  [by_job(missed)], "short", bars=True, legend="list")),
+        (6, lines("Time since a job's last success", "Time since the last successful run was due. For a healthy job, the line drops "
+                  "once in each period. If the job runs for many keys, the line shows the key that is furthest behind.",
                   [by_job(f"time() - ({success}) and {deadline}")], "s", legend="list")),
         (6, to_deadline),
     ]
@@ -513,20 +515,21 @@ def overview():
                    (summed(direct_busy()) + " > 1e-9", "busy (direct call)"),
                    (summed(direct_failed()) + " > 1e-9", "failed (direct call)")], "reqps",
                   stack=True, bars=True, total="all", legend="list")),
-        (8, lines("Lost locks by reason", "expired: the TTL has passed. deleted: the key disappeared earlier. taken_over: the key holds "
-                  "another value. unconfirmed: no renewal was confirmed in time. max_hold: the handler ran too long.",
+        (8, lines("Lost locks by reason", "Locks that were lost while their work ran. expired: the TTL passed. deleted: the key "
+                  "disappeared before its TTL passed. taken_over: another owner has the key. unconfirmed: the store confirmed no "
+                  "renewal in time. max_hold: the handler ran too long. See TowerLockLost in the runbook.",
                   parts(increase, "lost_total", "reason", window=WINDOW), "short", stack=True, bars=True, total="all",
                   legend="list")),
-        (8, lines("Failed releases", "Per second. late: after the deadline. not_owned: the key was gone or held another value. "
-                  "error: the store failed.",
+        (8, lines("Failed releases", "Failed releases per second. late: the lock's TTL had already passed. not_owned: the key was "
+                  "gone, or had another owner. error: the store failed, so the key may stay locked until it expires.",
                   [(rate("releases_total", "outcome", FAILED_RELEASE), "{{outcome}}")], "ops",
                   stack=True, legend="list")),
     )
     grid.row("Which lock, instance or store?")
     grid.line(
         3,
-        (5, stat("Instances cut off from the store", "Instances that got no answer from the lock store for a second. They refuse "
-                 "requests immediately until it answers again.",
+        (5, stat("Instances cut off from the store", "Instances that got no answer from the lock store for a second. Until the store "
+                 "answers again, their requests fail immediately, or run without a lock if the layer uses OnStoreError::Proceed.",
                  f"sum (1 - min by (cluster, namespace, job, instance) ({metric('store_up', INSTANCE)}))", "short", [("green", None), ("red", 0.5)], 0)),
         (5, stat("Requests failed by the store", "Share of requests and direct calls that could not lock because the store failed. "
                  "The layer answers 503, or with OnStoreError::Proceed runs the handler without a lock. For schedules and leaders, "
@@ -537,8 +540,8 @@ def overview():
                  "or their method is not locked. 'Requests without a lock' shows which. Routes without a lock layer are not counted.",
                  ratio(rate("bypassed_total"), requests), "percentunit",
                  [("green", None), ("yellow", 0.0001), ("red", 0.5)], 1)),
-        (4, stat("Oldest held lock", "How long the oldest lock has been held. 0 if all are younger than a third of the TTL. "
-                 "Scheduled jobs are left out.",
+        (4, stat("Oldest held lock", "How long the oldest lock has been held. The value is updated at each renewal, so it is 0 while "
+                 "all locks are younger than a third of their TTL. Scheduled jobs and leaders are not counted.",
                  f"max ({metric('oldest_hold_seconds')} unless {metric('job_period_seconds')})", "s",
                  [("green", None), ("yellow", 120), ("red", 600)])),
         (5, stat("Service instances down", "Instances that did not answer the last scrape.",
@@ -546,22 +549,25 @@ def overview():
     )
     grid.line(
         8,
-        (5, lines("Store errors", "Failed store operations per second by kind. timeout, connect, loading, busy and clusterdown "
-                  "can end by themselves; the others need a change.",
+        (5, lines("Store errors", "Failed store operations per second, by kind of error. The kinds timeout, connect, loading, busy "
+                  "and clusterdown are often temporary. Any other kind needs a fix: see TowerLockStoreRefuses in the runbook.",
                   parts(rate, "store_errors_total", "kind", selector=INSTANCE), "ops", stack=True, bars=True, total="all",
                   legend="list")),
-        (5, lines("Store round trip by instance", "99th percentile of the store operations. All instances slow: the store. "
-                  "One: its network or its CPU.",
+        (5, lines("Store round trip by instance", "99th percentile of the duration of successful store operations. If all instances "
+                  "are slow, check the store. If only one is slow, check its network and CPU.",
                   [(quantile("0.99", DURATION, "instance, store", outcome("ok"), INSTANCE), "{{store}} {{instance}}")], "s",
                   legend="list")),
         (5, lines("Refused and failed by lock", "The tiles 'Lock busy' and 'Failed' for each lock name; their descriptions say what "
                   "is not counted. Click a line to open that lock's dashboard.",
                   [(busy_ratio("lock"), "{{lock}} busy"), (failed_ratio("lock"), "{{lock}} 5xx")], "percentunit",
                   links=DETAIL_LINK, legend="list", red="B")),
-        (4, lines("Lost locks by instance", "All instances together: the store or another program. One: that instance.",
+        (4, lines("Lost locks by instance", "Locks that each instance lost. If all instances lose locks at the same time, check the "
+                  "store, and look for another program that changes the keys. If only one does, check that instance for pauses and "
+                  "network problems.",
                   parts(increase, "lost_total", "instance", window=WINDOW), "short", stack=True, bars=True, total="all",
                   legend="list")),
-        (5, lines("Instances that do not answer", "Scrapes without an answer. Without a restart: a handler blocks the runtime.",
+        (5, lines("Instances that do not answer", "Instances that did not answer a Prometheus scrape. If such an instance is running "
+                  "and has not restarted, a handler is probably blocking its runtime.",
                   [(f"sum (1 - {UP})", "all"), (f"1 - min by (instance) ({UP}) > 0", "{{instance}}")], "short", stack=True,
                   bars=True, total="all", legend="list", red="B")),
     )
@@ -571,23 +577,26 @@ def overview():
         (6, lines("Acquisitions by outcome", "Keys per second that requests, schedules and leaders tried to lock. A request with four "
                   "keys counts up to four times. 'Requests by outcome' explains the outcomes.",
                   [(rate("acquisitions_total", "outcome"), "{{outcome}}")], "ops", stack=True, legend="list")),
-        (6, lines("Waiting and held", "Acquisitions in progress, and held locks.",
+        (6, lines("Waiting and held", "waiting: acquisitions that are in progress. held: locks that are currently held.",
                   [(f"sum ({metric('waiting')})", "waiting"), (f"sum ({metric('held')})", "held")], "short",
                   fill=10)),
-        (6, lines("Requests without a lock", "Per second, by reason. fail_open: the store failed. no_key: the key extractor "
-                  "found nothing to lock. disabled: the method is not locked.",
+        (6, lines("Requests without a lock", "Requests per second that ran without a lock. fail_open: the store failed. no_key: the "
+                  "key extractor found nothing to lock. disabled: the layer does not lock the request's method.",
                   [(rate("bypassed_total", "reason"), "{{reason}}")], "reqps", stack=True)),
-        (6, lines("Keys without expiry", "Attempts refused by a key that never expires. Another program has set it.",
+        (6, lines("Keys without expiry", "Lock attempts that were refused because another program set the key without an expiry. The "
+                  "key blocks requests until it is deleted: see TowerLockKeyWithoutExpiry in the runbook.",
                   parts(increase, "keys_without_expiry_total", "lock", window=WINDOW), "short", stack=True, bars=True,
                   total="all")),
     )
     grid.row("Held locks", collapsed=True)
     grid.line(
         9,
-        (12, lines("Oldest hold by instance", "Age of the oldest held lock. A line that keeps rising: a handler does not finish.",
-                  [(f"max by (instance, lock) ({metric('oldest_hold_seconds')})", "{{instance}} {{lock}}")], "s")),
-        (12, lines("Hold time", "How long locks are held. Dashed: the TTL. Longer holds are renewed.",
-                  [(quantile("0.5", "hold_duration_seconds"), "p50"),
+        (12, lines("Oldest hold by instance", "How long each instance has held its oldest lock. If a line keeps rising, a handler or "
+                   "job is not finishing: see TowerLockHeldLeak in the runbook.",
+                   [(f"max by (instance, lock) ({metric('oldest_hold_seconds')})", "{{instance}} {{lock}}")], "s")),
+        (12, lines("Hold time", "How long locks were held. The dashed line is the smallest configured TTL. A lock can be held for "
+                   "longer than its TTL, because it is renewed.",
+                   [(quantile("0.5", "hold_duration_seconds"), "p50"),
                    (quantile("0.99", "hold_duration_seconds"), "p99"),
                    (limit_of("lease_ttl_seconds", "hold_duration_seconds"), "ttl")], "s", limit="ttl")),
     )
@@ -610,18 +619,21 @@ def overview():
     )
     grid.line(
         9,
-        (6, lines("Renewals by outcome", "Renewals per second.",
+        (6, lines("Renewals by outcome", "Lock renewals per second. not_owned: the lock was already lost. error: the store failed, "
+                  "and the lock is lost unless a retry succeeds in time.",
                   [(rate("renewals_total", "outcome"), "{{outcome}}")], "ops", stack=True)),
         (6, lines("Renewal margin", "Share of the TTL that was left when a renewal succeeded. Normal is about 0.65. Below 0.2, "
                   "locks are about to be lost.",
                   [(quantile("0.05", "renewal_margin_ratio"), "p5"),
                    (quantile("0.5", "renewal_margin_ratio"), "p50")], "percentunit", top=1,
                   thresholds=(("red", None), ("transparent", 0.2)), threshold_style="area")),
-        (6, lines("Leaders", "1: the instance runs the work of run_as_leader. 0: it does not. Empty: the service has no leader.",
+        (6, lines("Leaders", "The value is 1 for the instance that runs the work of run_as_leader, and 0 for instances that stand by. "
+                  "The panel is empty if no instance calls run_as_leader.",
                   [(f"sum by (lock, instance) ({metric('leader')})", "{{lock}} {{instance}}")], "short", step=True, fill=10,
                   legend="list")),
-        (6, lines("Cleanups by outcome", "After an unanswered command. removed: the lock was released. not_owned: there "
-                  "was none. error, dropped: a lock may stay until its TTL has passed.",
+        (6, lines("Cleanups by outcome", "Cleanups per second. When the store does not answer a command, a cleanup removes any lock "
+                  "that the command left behind. removed: a lock was released. not_owned: no lock was left. error, dropped: the "
+                  "cleanup failed or was skipped, so a lock may stay until it expires.",
                   [(rate("cleanups_total", "outcome"), "{{outcome}}")], "ops", stack=True, legend="list")),
     )
     grid.row("Jobs", collapsed=True)
@@ -629,30 +641,31 @@ def overview():
     grid.row("Lock store", collapsed=True)
     grid.line(
         9,
-        (8, lines("Store by instance", "Off: the instance cannot use the store. All instances off: the store is down. One: "
-                  "its network or its configuration.",
+        (8, lines("Store by instance", "Whether each instance can use the lock store. If all instances show Off, check the store. If "
+                  "only one does, check its network and configuration.",
                   [(f"min by (store, instance) ({metric('store_up', INSTANCE)})", "{{store}} {{instance}}")],
                   "bool_on_off", top=1, step=True, legend="list")),
         (8, lines("Store operations", "Operations per second, failed ones included.",
                   [(rate(DURATION + "_count", "operation", selector=INSTANCE), "{{operation}}")], "ops",
                   stack=True, legend="list")),
-        (8, lines("Failed operations", "Per second, by operation and kind.",
+        (8, lines("Failed operations", "Failed store operations per second, by operation and kind of error.",
                   [(rate("store_errors_total", selector=INSTANCE), "all"),
                    (rate("store_errors_total", "operation, kind", selector=INSTANCE) + " > 0",
                     "{{operation}} {{kind}}")], "ops", stack=True, bars=True, total="all", legend="list")),
     )
     grid.line(
         9,
-        (8, lines("Store reconnects", "Connections that replaced a broken one, or one to a former master. All instances together: "
-                  "the store restarted, or a failover.",
+        (8, lines("Store reconnects", "How many times each instance reconnected, because its connection broke or the master changed. "
+                  "If all instances reconnect at the same time, the store probably restarted or failed over.",
                   [(increase("store_reconnects_total", "store, instance", selector=INSTANCE, window=WINDOW),
                     "{{store}} {{instance}}")], "short", stack=True, bars=True)),
         (8, lines("Delayed acquisitions", "Acquisitions whose work waited up to 0.5 s after a restart or failover of the store, "
                   "so that former holders could stop first.",
                   [(increase("store_delayed_acquisitions_total", "store, instance", selector=INSTANCE, window=WINDOW),
                     "{{store}} {{instance}}")], "short", stack=True, bars=True)),
-        (8, lines("Changes are pushed", "Off: waiting requests poll, and a loss is noticed at the next renewal. Empty: no lock "
-                  "was watched yet.",
+        (8, lines("Changes are pushed", "Whether the store notifies each instance when a lock key changes. While the value is Off, "
+                  "waiting requests poll, and a lost lock is noticed only at its next renewal. The panel is empty until an instance "
+                  "first asks for notifications.",
                   [(f"min by (store, instance) ({metric('watch_up', INSTANCE)})", "{{store}} {{instance}}")],
                   "bool_on_off", top=1, step=True)),
     )
@@ -684,8 +697,9 @@ def detail():
                  "selected time range.",
                  "1 - " + ratio(increase("lost_total"), increase("acquisitions_total", more=outcome("acquired"))),
                  "percentunit", [("red", None), ("green", 0.99999)], 3)),
-        (12, lines("Error budget burn rate", "How fast the 99.9 % availability budget is used up; 1 uses exactly "
-                   "the budget. Pages start at 14.4 (1 h and 5 m) and 6 (6 h and 30 m).",
+        (12, lines("Error budget burn rate", "The share of requests with a store error, as a multiple of the 0.1 % that the objective "
+                   "allows. Each line averages over a different window. TowerLockErrorBudgetBurn pages if the 1h and 5m lines are "
+                   "both above 14.4, or the 6h and 30m lines are both above 6. 'Availability' says what is counted.",
                    [(error_ratio(f"[{window}]") + " / 0.001", window) for window in ("5m", "30m", "1h", "6h")], "short",
                    thresholds=(("transparent", None), ("yellow", 6), ("red", 14.4)), threshold_style="line",
                    legend="list")),
@@ -698,7 +712,7 @@ def detail():
                   [(quantile("0.99", "acquire_duration_seconds", "outcome"), "{{outcome}}")], "s", legend="list")),
         (8, heatmap("Time to get the lock", "How many successful requests waited for how long. Schedules and leaders are not counted.",
                     increase("acquire_duration_seconds_bucket", "le", outcome("acquired"), window=WINDOW), "s")),
-        (8, heatmap("Hold time", "Locks per hold-time bucket.",
+        (8, heatmap("Hold time", "How many locks were held for how long.",
                     increase("hold_duration_seconds_bucket", "le", window=WINDOW), "s")),
     )
     grid.row("By instance")
@@ -709,20 +723,20 @@ def detail():
                   [(rate("acquisitions_total", "instance"), "{{instance}}")], "ops", fill=10)),
         (8, lines("Contention by instance", "Share of keys that were already held when a request or job asked for them.",
                   [(contention_ratio("instance"), "{{instance}}")], "percentunit", top=1)),
-        (8, lines("Held and waiting by instance", "Locks held and acquisitions in progress. A held line that never "
-                  "comes back to zero without traffic is a leak.",
+        (8, lines("Held and waiting by instance", "Held locks, and acquisitions in progress. If an instance still holds locks when no "
+                  "request, job or leader should be running, see TowerLockHeldLeak in the runbook.",
                   [(f"sum by (instance) ({metric('held')})", "held {{instance}}"),
                    (f"sum by (instance) ({metric('waiting')})", "waiting {{instance}}")], "short", legend="list")),
     )
     grid.row("Queueing")
     grid.line(
         9,
-        (8, lines("Demand on the lock", "Mean number of holders (hold time times throughput) and of waiters, by "
-                  "Little's law. Holders near 1 with one hot key: the key is saturated.",
+        (8, lines("Demand on the lock", "The average number of held locks and of waiting requests. If most requests use one key and "
+                  "the number of holders is close to 1, that key is always locked and cannot serve more requests.",
                   [(rate("hold_duration_seconds_sum"), "mean holders"),
                    (rate("acquire_duration_seconds_sum"), "mean waiters")], "short")),
-        (8, heatmap("Queue depth by arrivals", "Arrivals per number of local requests for the same key that were "
-                    "there before. Broad load stays in the lowest bucket, a hot key reaches higher ones.",
+        (8, heatmap("Queue depth by arrivals", "For each request that had to queue, how many requests of the same instance already "
+                    "held or waited for its key. High values mean that many requests use the same key.",
                     increase("queue_depth_bucket", "le", window=WINDOW), "short")),
         (8, lines("Responses by status", "Responses per second that the layer sent instead of the handler. Direct calls such as "
                   "with_lock are not counted.",
@@ -734,15 +748,17 @@ def detail():
                    [(ratio(rate("handovers_total", "instance"),
                            rate("acquisitions_total", "instance", outcome("acquired"))), "{{instance}}")],
                    "percentunit", top=1)),
-        (12, lines("Wakeups per wait", "What ends a wait between two attempts. push: the store reported a change. local: the "
-                   "lock was passed on in this process. Many of poll: changes are not pushed, or the store fails.",
+        (12, lines("Wakeups per wait", "How many times a waiting request woke up to try again, on average. push: the store reported a "
+                   "change. local: the lock was passed on within the process. ttl: the holder's lock was due to expire. poll: a retry "
+                   "timer fired. If poll dominates, check 'Changes are pushed' and 'Store errors' in the overview.",
                    [(f"{rate('wakeups_total', 'cause')} / ignoring (cause) group_left () "
                      f"({rate('contention_total')} > 0)", "{{cause}}")], "short", stack=True, legend="list")),
     )
     grid.row("Losses and failures")
     grid.line(
         9,
-        (6, lines("Losses and stopped handlers", "Locks lost by reason, and handlers that were dropped for it.",
+        (6, lines("Losses and stopped handlers", "Lost locks by reason, and the handlers that were stopped because they lost their "
+                  "lock.",
                   [(increase("lost_total", "reason", window=WINDOW), "{{reason}}"),
                    (increase("handlers_aborted_total", window=WINDOW), "handlers stopped")], "short", stack=True,
                   bars=True, total="handlers stopped", legend="list")),
@@ -750,13 +766,14 @@ def detail():
                   [(rate("renewals_total", "outcome", 'outcome!="renewed"'), "renewal {{outcome}}"),
                    (rate("releases_total", "outcome", FAILED_RELEASE), "release {{outcome}}")], "ops",
                   stack=True, bars=True, legend="list")),
-        (6, lines("Bypasses and cleanups", "Requests that ran without a lock, and tokens of unknown "
-                  "acquisitions that were cleaned up, per second.",
+        (6, lines("Bypasses and cleanups", "bypassed: requests per second that ran without a lock. cleanup: attempts per second to "
+                  "remove a lock that an unanswered command may have left behind.",
                   [(rate("bypassed_total", "reason"), "bypassed {{reason}}"),
                    (rate("cleanups_total", "outcome"), "cleanup {{outcome}}")], "ops", stack=True, bars=True,
                   legend="list")),
-        (6, lines("Releases by force", "Locks that an operator released. released: the holder may have been running. "
-                  "missing: the lock was free. not_owned: it was held under another token.",
+        (6, lines("Releases by force", "An operator's attempts to release a lock by force. released: the lock was removed, possibly "
+                  "while its holder was running. missing: the lock was already free. not_owned: the lock had another token, and was "
+                  "left alone. error: the store failed.",
                   [(increase("forced_releases_total", "outcome", window=WINDOW), "{{outcome}}")], "short", stack=True,
                   bars=True, legend="list")),
     )

@@ -15,7 +15,7 @@ groups:
         annotations:
           summary: A lock was lost while its handler was running.
           description: >-
-            {{ $labels.job }} lost lock {{ $labels.lock }} ({{ $labels.reason }}) about {{ $value | humanize }} times in 5 minutes; two handlers may have run at once.
+            {{ $labels.job }} lost lock {{ $labels.lock }} ({{ $labels.reason }}) about {{ $value | humanize }} times in 5 minutes. Two handlers may have run concurrently, so check for duplicate work.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklost
       - alert: TowerLockBypassed
         expr: |
@@ -24,9 +24,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: Requests run without their lock.
+          summary: Requests are running without their lock because the store is failing.
           description: >-
-            {{ $labels.job }} serves {{ printf "%.2f" $value }} requests per second of lock {{ $labels.lock }} without holding it because the store is failing.
+            {{ $labels.job }} runs {{ printf "%.2f" $value }} requests per second without lock {{ $labels.lock }}, so requests for the same resource can overlap. Restore access to Redis.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbypassed
       # Some requests never need a lock, such as CORS preflights. They continue while the lock is not used, at their usual rate.
       # So this alert needs more of them than usual, instead of the acquisitions.
@@ -58,9 +58,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: A lock is not used any more.
+          summary: All requests are running without their lock.
           description: >-
-            Every request of lock {{ $labels.lock }} in {{ $labels.job }} runs without a lock ({{ $labels.reason }}). Within the last day requests were locked.
+            Requests in {{ $labels.job }} used lock {{ $labels.lock }} within the last day, but now all of them bypass it (reason {{ $labels.reason }}). Check the latest deployment.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       # Keys that are unique for each request look like perfect health, except that no request ever finds its lock taken.
       # A scheduled job is left out: its instances compete at each tick, but only while there are several.
@@ -81,9 +81,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Requests no longer compete for a lock.
+          summary: A lock is no longer contended, so its keys may be wrong.
           description: >-
-            At the rate of the last day, about {{ $value | humanize }} acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} should have found it taken in 30 minutes, but none did. Its keys may be wrong.
+            Lock {{ $labels.lock }} in {{ $labels.job }} was never found held in the last 30 minutes. That usually happens about {{ $value | humanize }} times. Check that requests for the same resource still use the same key.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       # A lock that was requested all day, and is not any more. With a pause at the same time of the previous day, it stays silent.
       # A scheduled job is left out: it may be in a long run, have a new schedule, or be removed.
@@ -103,9 +103,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A lock that is usually busy is not requested any more.
+          summary: A lock that is normally in constant use gets no requests.
           description: >-
-            No request of {{ $labels.job }} has asked for lock {{ $labels.lock }} in 15 minutes. Before, requests did so around the clock.
+            No request in {{ $labels.job }} has asked for lock {{ $labels.lock }} in 15 minutes. Check whether the traffic stopped, or a deployment removed the lock from its route.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsgone
   - name: tower-lock.leader
     rules:
@@ -130,9 +130,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: No instance runs the work of a leader.
+          summary: No instance is the leader.
           description: >-
-            No instance of {{ $labels.job }} leads {{ $labels.lock }}, so its work does not run.
+            No instance of {{ $labels.job }} is the leader for {{ $labels.lock }}, so the leader's work is not running. Check that the instances are up and can reach Redis.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknoleader
   - name: tower-lock.jobs
     rules:
@@ -154,12 +154,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A job fails.
+          summary: Most runs of a job are failing.
           description: >-
             {{ if gt $value 0.0 -}}
-            {{ $value | humanizePercentage }} of the recent runs of {{ $labels.lock }} in {{ $labels.job }} have returned an error or panicked.
+            {{ $value | humanizePercentage }} of the recent runs of {{ $labels.lock }} in {{ $labels.job }} returned an error or panicked. Look for the cause in the log.
             {{- else -}}
-            Earlier runs of {{ $labels.lock }} in {{ $labels.job }} returned an error or panicked, and the job became overdue.
+            Earlier runs of {{ $labels.lock }} in {{ $labels.job }} returned an error or panicked, and the job became overdue. Look for the cause in the log.
             {{- end }}
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
       # One alert covers a missed tick, a run that hangs and instances that are gone. With several, a job
@@ -193,7 +193,7 @@ groups:
         annotations:
           summary: A scheduled job is overdue or hangs.
           description: >-
-            A run of {{ $labels.lock }} in {{ $labels.job }} had to start {{ $value | humanizeDuration }} ago at the latest, and none has succeeded since.
+            Job {{ $labels.lock }} in {{ $labels.job }} is {{ $value | humanizeDuration }} past its start deadline without a successful run. Run `locks jobs` to see whether the job hangs, fails or never started.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjoboverdue
   # Requests are refused or wait although the store works.
   - name: tower-lock.contention
@@ -209,7 +209,7 @@ groups:
         annotations:
           summary: All requests are rejected before they ask for their lock.
           description: >-
-            {{ $labels.job }} answers {{ printf "%.2f" $value }} requests per second of lock {{ $labels.lock }} with 500 or 503, and none asks for its lock.
+            {{ $labels.job }} rejects all requests for lock {{ $labels.lock }} ({{ printf "%.2f" $value }} per second). If the status is 500, check that the lock layer matches its route. If it is 503, check for an overload or a shutdown.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockallrejected
       - alert: TowerLockRequestsRefused
         expr: |
@@ -244,7 +244,7 @@ groups:
         annotations:
           summary: Many requests do not get their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} end without it because it stays held. That is at least twice as many as usual.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
       # A scheduled job may run for hours. If it hangs, TowerLockJobOverdue fires.
       - alert: TowerLockHeldLeak
@@ -258,9 +258,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A handler does not finish.
+          summary: A handler has held its lock for too long.
           description: >-
-            {{ $labels.instance }} of {{ $labels.job }} has held a lock of {{ $labels.lock }} for over 10 minutes, or has stopped a handler after max_hold.
+            A handler on instance {{ $labels.instance }} of {{ $labels.job }} has held lock {{ $labels.lock }} for over 10 minutes, or was stopped at its max_hold limit. Look for a call that hangs.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockheldleak
       - alert: TowerLockKeyWithoutExpiry
         expr: |
@@ -271,7 +271,7 @@ groups:
         annotations:
           summary: Another program has set a lock key that never expires.
           description: >-
-            Requests for lock {{ $labels.lock }} in {{ $labels.job }} are refused because of a key without expiry. It stays until it is deleted.
+            Requests for lock {{ $labels.lock }} in {{ $labels.job }} are refused because their Redis key never expires. Find the key with `locks list`, and release it once the program that set it has finished.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       # Not for an instance that was removed from the targets, or has just restarted. Without requests, no counter
       # shows a restart, so an instance that answers again after a single outage is left out too.
@@ -292,7 +292,7 @@ groups:
         annotations:
           summary: An instance that uses locks does not answer.
           description: >-
-            {{ $labels.instance }} of {{ $labels.job }} answered {{ $value | humanizePercentage }} of the scrapes in 5 minutes without a restart. It may hang or be gone.
+            Instance {{ $labels.instance }} of {{ $labels.job }} answered only {{ $value | humanizePercentage }} of its scrapes in 5 minutes, and has not restarted. Check whether the process hangs or has exited.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
   - name: tower-lock.store
     rules:
@@ -310,7 +310,7 @@ groups:
         annotations:
           summary: An instance cannot use the lock store.
           description: >-
-            {{ $labels.instance }} of {{ $labels.job }} cannot use store {{ $labels.store }}, so its requests fail or run without a lock.
+            Instance {{ $labels.instance }} of {{ $labels.job }} cannot use store {{ $labels.store }}, so its requests fail or run without a lock. Check that Redis is running and reachable.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoredown
       # A single error is out of the window before the two minutes have passed. Failures of the watch raise TowerLockWatchDown instead.
       - alert: TowerLockStoreRefuses
@@ -322,7 +322,7 @@ groups:
         annotations:
           summary: The lock store refuses commands.
           description: >-
-            Store {{ $labels.store }} refuses commands of {{ $labels.job }} with {{ $labels.kind }}. This kind of error does not heal by itself.
+            Store {{ $labels.store }} refuses commands from {{ $labels.job }} with the error {{ $labels.kind }}. Retrying will not help. The runbook lists the fix for each error.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstorerefuses
       # With little traffic, a single slow command is over 1 %. So more than ten have to be slow.
       - alert: TowerLockStoreSlow
@@ -340,7 +340,7 @@ groups:
         annotations:
           summary: The lock store answers slowly.
           description: >-
-            On the slowest instance of {{ $labels.job }} the 99th percentile of the commands to store {{ $labels.store }} is {{ $value | humanizeDuration }}.
+            Commands to store {{ $labels.store }} take {{ $value | humanizeDuration }} (99th percentile) on the slowest instance of {{ $labels.job }}. If all instances are slow, check Redis. Otherwise, check that instance's network and CPU.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoreslow
       - alert: TowerLockRenewalsFailing
         expr: |
@@ -354,7 +354,7 @@ groups:
         annotations:
           summary: Lock renewals are failing.
           description: >-
-            {{ $value | humanizePercentage }} of the renewals of lock {{ $labels.lock }} in {{ $labels.job }} fail.
+            {{ $value | humanizePercentage }} of the renewals of lock {{ $labels.lock }} in {{ $labels.job }} fail, so running handlers may lose their locks. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrenewalsfailing
       - alert: TowerLockReleasesFailing
         expr: |
@@ -366,9 +366,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Locks are not released cleanly.
+          summary: Lock releases are failing.
           description: >-
-            {{ $value | humanizePercentage }} of the releases of lock {{ $labels.lock }} in {{ $labels.job }} fail, come late or find another owner. Keys that were not released stay until their ttl has passed.
+            {{ $value | humanizePercentage }} of the releases of lock {{ $labels.lock }} in {{ $labels.job }} fail, or find the lock already lost. An unreleased lock blocks requests until it expires. Check the panel 'Failed releases'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockreleasesfailing
       # Only if it worked within the last day: some proxies never allow it. NaN, before the first watch, is not 0.
       - alert: TowerLockWatchDown
@@ -380,9 +380,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The lock store no longer pushes changes.
+          summary: The lock store has stopped sending key-change notifications.
           description: >-
-            {{ $labels.job }} gets no pushes from store {{ $labels.store }}; waits are polled and a lost lock is noticed only at its next renewal.
+            {{ $labels.job }} gets no notifications from store {{ $labels.store }}. Locks still work, but waiting requests poll, and a lost lock is noticed only at its next renewal. Search the log for 'lock watch failed'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockwatchdown
       # For each service that runs. The second part is for a Prometheus that gets no lock metrics at all.
       - alert: TowerLockMetricsMissing
@@ -400,7 +400,7 @@ groups:
         annotations:
           summary: No lock metrics are collected.
           description: >-
-            No target{{ with $labels.job }} of {{ . }}{{ end }} has exposed lock metrics for 10 minutes.
+            No target{{ with $labels.job }} of {{ . }}{{ end }} has exposed lock metrics for 10 minutes, so lock problems can go unnoticed. Check the /metrics endpoint and the scrape configuration.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockmetricsmissing
       # A summary has a count too. Other buckets than the crate's are accepted if they have the edge that TowerLockStoreSlow reads.
       - alert: TowerLockBucketsMissing
@@ -416,7 +416,7 @@ groups:
         annotations:
           summary: The lock histograms lack their buckets.
           description: >-
-            {{ $labels.job }} exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire.
+            {{ $labels.job }} exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire. Set the buckets as described in guide/metrics.md.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
   # 99.9 % of requests are decided by the store. Contended counts as decided, cancelled does not count.
   # A long and a short window together: pages soon, and stops soon after the end (Google SRE workbook).
@@ -439,9 +439,9 @@ groups:
           long: 1h
           short: 5m
         annotations:
-          summary: The lock store error budget is burning too fast.
+          summary: Too many requests cannot lock because the store is failing.
           description: >-
-            Lock {{ $labels.lock }} in {{ $labels.job }} fails {{ $value | humanizePercentage }} of its acquisitions, more than 14.4 times what the 99.9 % objective allows.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - alert: TowerLockErrorBudgetBurn
         expr: |
@@ -464,9 +464,9 @@ groups:
           long: 6h
           short: 30m
         annotations:
-          summary: The lock store error budget is burning too fast.
+          summary: Too many requests cannot lock because the store is failing.
           description: >-
-            Lock {{ $labels.lock }} in {{ $labels.job }} fails {{ $value | humanizePercentage }} of its acquisitions, more than 6 times what the 99.9 % objective allows.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than 6 times what the 99.9 % objective allows. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - alert: TowerLockErrorBudgetBurn
         expr: |
@@ -483,9 +483,9 @@ groups:
           long: 1d
           short: 2h
         annotations:
-          summary: The lock store error budget is burning too fast.
+          summary: Too many requests cannot lock because the store is failing.
           description: >-
-            Lock {{ $labels.lock }} in {{ $labels.job }} fails {{ $value | humanizePercentage }} of its acquisitions, more than 3 times what the 99.9 % objective allows.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than 3 times what the 99.9 % objective allows. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - alert: TowerLockErrorBudgetBurn
         expr: |
@@ -502,7 +502,7 @@ groups:
           long: 3d
           short: 6h
         annotations:
-          summary: The lock store error budget is burning too fast.
+          summary: Too many requests cannot lock because the store is failing.
           description: >-
-            Lock {{ $labels.lock }} in {{ $labels.job }} fails {{ $value | humanizePercentage }} of its acquisitions, more than 1 times what the 99.9 % objective allows.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than the 99.9 % objective allows. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn

@@ -62,9 +62,9 @@ groups:
           long: 1h
           short: 5m
         annotations:
-          summary: The lock latency budget is burning too fast.
+          summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} take over 250 ms, more than 14.4 times what the 99 % objective allows.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than 14.4 times what the 99 % objective allows. Look for a slow store or a slow holder.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
       - alert: TowerLockLatencyBudgetBurn
         expr: |
@@ -87,9 +87,9 @@ groups:
           long: 6h
           short: 30m
         annotations:
-          summary: The lock latency budget is burning too fast.
+          summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} take over 250 ms, more than 6 times what the 99 % objective allows.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than 6 times what the 99 % objective allows. Look for a slow store or a slow holder.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
       - alert: TowerLockLatencyBudgetBurn
         expr: |
@@ -106,9 +106,9 @@ groups:
           long: 1d
           short: 2h
         annotations:
-          summary: The lock latency budget is burning too fast.
+          summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} take over 250 ms, more than 3 times what the 99 % objective allows.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than 3 times what the 99 % objective allows. Look for a slow store or a slow holder.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
       - alert: TowerLockLatencyBudgetBurn
         expr: |
@@ -125,7 +125,7 @@ groups:
           long: 3d
           short: 6h
         annotations:
-          summary: The lock latency budget is burning too fast.
+          summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the acquisitions of lock {{ $labels.lock }} in {{ $labels.job }} take over 250 ms, more than 1 times what the 99 % objective allows.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than the 99 % objective allows. Look for a slow store or a slow holder.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn

@@ -31,7 +31,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: expired}
             exp_annotations:
               summary: A lock was lost while its handler was running.
-              description: shop lost lock orders (expired) about 1 times in 5 minutes; two handlers may have run at once.
+              description: shop lost lock orders (expired) about 1 times in 5 minutes. Two handlers may have run concurrently, so check for duplicate work.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklost
       - eval_time: 24m
         alertname: TowerLockLost
@@ -39,7 +39,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: expired}
             exp_annotations:
               summary: A lock was lost while its handler was running.
-              description: shop lost lock orders (expired) about 1 times in 5 minutes; two handlers may have run at once.
+              description: shop lost lock orders (expired) about 1 times in 5 minutes. Two handlers may have run concurrently, so check for duplicate work.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklost
       - {eval_time: 30m, alertname: TowerLockLost}
   - name: losses on two instances are summed
@@ -54,7 +54,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: deleted}
             exp_annotations:
               summary: A lock was lost while its handler was running.
-              description: shop lost lock orders (deleted) about 5 times in 5 minutes; two handlers may have run at once.
+              description: shop lost lock orders (deleted) about 5 times in 5 minutes. Two handlers may have run concurrently, so check for duplicate work.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklost
   - name: a counter reset is no loss, and a loss after it counts
     interval: 1m
@@ -69,7 +69,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: expired}
             exp_annotations:
               summary: A lock was lost while its handler was running.
-              description: shop lost lock orders (expired) about 1 times in 5 minutes; two handlers may have run at once.
+              description: shop lost lock orders (expired) about 1 times in 5 minutes. Two handlers may have run concurrently, so check for duplicate work.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklost
   # Why every series must exist at 0 from the start.
   - name: a counter that is born at one is missed
@@ -101,8 +101,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders}
             exp_annotations:
-              summary: Requests run without their lock.
-              description: shop serves 1.00 requests per second of lock orders without holding it because the store is failing.
+              summary: Requests are running without their lock because the store is failing.
+              description: shop runs 1.00 requests per second without lock orders, so requests for the same resource can overlap. Restore access to Redis.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbypassed
   - name: a few unguarded requests during a short outage do not page
     interval: 1m
@@ -136,7 +136,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Lock renewals are failing.
-              description: 5.1% of the renewals of lock orders in shop fail.
+              description: 5.1% of the renewals of lock orders in shop fail, so running handlers may lose their locks. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrenewalsfailing
   - name: failed renewals are forgotten five minutes later
     interval: 1m
@@ -167,8 +167,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Locks are not released cleanly.
-              description: 1.1% of the releases of lock orders in shop fail, come late or find another owner. Keys that were not released stay until their ttl has passed.
+              summary: Lock releases are failing.
+              description: 1.1% of the releases of lock orders in shop fail, or find the lock already lost. An unreleased lock blocks requests until it expires. Check the panel 'Failed releases'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockreleasesfailing
   - name: failed releases are forgotten ten minutes later
     interval: 1m
@@ -195,16 +195,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, store: default}
             exp_annotations:
-              summary: The lock store no longer pushes changes.
-              description: shop gets no pushes from store default; waits are polled and a lost lock is noticed only at its next renewal.
+              summary: The lock store has stopped sending key-change notifications.
+              description: shop gets no notifications from store default. Locks still work, but waiting requests poll, and a lost lock is noticed only at its next renewal. Search the log for 'lock watch failed'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockwatchdown
       - eval_time: 89m
         alertname: TowerLockWatchDown
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, store: default}
             exp_annotations:
-              summary: The lock store no longer pushes changes.
-              description: shop gets no pushes from store default; waits are polled and a lost lock is noticed only at its next renewal.
+              summary: The lock store has stopped sending key-change notifications.
+              description: shop gets no notifications from store default. Locks still work, but waiting requests poll, and a lost lock is noticed only at its next renewal. Search the log for 'lock watch failed'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockwatchdown
   - name: no metrics at all warn, a gap of nine minutes does not
     interval: 1m
@@ -220,7 +220,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: No lock metrics are collected.
-              description: No target has exposed lock metrics for 10 minutes.
+              description: No target has exposed lock metrics for 10 minutes, so lock problems can go unnoticed. Check the /metrics endpoint and the scrape configuration.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockmetricsmissing
   # down, stopped: the service does not run.
   - name: a service whose metrics are missing while it runs warns, although another service has them
@@ -242,7 +242,7 @@ tests:
           - exp_labels: {severity: warning, job: shop}
             exp_annotations:
               summary: No lock metrics are collected.
-              description: No target of shop has exposed lock metrics for 10 minutes.
+              description: No target of shop has exposed lock metrics for 10 minutes, so lock problems can go unnoticed. Check the /metrics endpoint and the scrape configuration.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockmetricsmissing
       - eval_time: 75m
         alertname: TowerLockMetricsMissing
@@ -250,12 +250,12 @@ tests:
           - exp_labels: {severity: warning, job: shop}
             exp_annotations:
               summary: No lock metrics are collected.
-              description: No target of shop has exposed lock metrics for 10 minutes.
+              description: No target of shop has exposed lock metrics for 10 minutes, so lock problems can go unnoticed. Check the /metrics endpoint and the scrape configuration.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockmetricsmissing
           - exp_labels: {severity: warning, job: other}
             exp_annotations:
               summary: No lock metrics are collected.
-              description: No target of other has exposed lock metrics for 10 minutes.
+              description: No target of other has exposed lock metrics for 10 minutes, so lock problems can go unnoticed. Check the /metrics endpoint and the scrape configuration.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockmetricsmissing
   - name: one instance of two is enough
     interval: 1m
@@ -278,8 +278,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 1.5% of its acquisitions, more than 14.4 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 1.5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: burn over six hours, 0.61 % against 0.6 %
     interval: 1m
@@ -295,8 +295,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 6h, short: 30m}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 0.61% of its acquisitions, more than 6 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 0.61% of the requests for lock orders in shop got a store error, more than 6 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   # ended: the long window is over the limit, the short one at 70 % of it; begun: the short window is over it,
   # the long one at 87 %.
@@ -336,16 +336,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 5% of its acquisitions, more than 14.4 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - eval_time: 14m
         alertname: TowerLockErrorBudgetBurn
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 5% of its acquisitions, more than 14.4 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: errors on one of two instances are a share of both
     interval: 1m
@@ -360,8 +360,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 1.5% of its acquisitions, more than 14.4 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 1.5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: a restart in the middle changes nothing
     interval: 1m
@@ -378,8 +378,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 1.5% of its acquisitions, more than 14.4 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 1.5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: no traffic gives neither NaN nor an alert
     interval: 1m
@@ -413,8 +413,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
-              summary: The lock latency budget is burning too fast.
-              description: 14.5% of the acquisitions of lock orders in shop take over 250 ms, more than 14.4 times what the 99 % objective allows.
+              summary: Too many requests wait over 250 ms for their lock.
+              description: 14.5% of the requests that got lock orders in shop waited over 250 ms, more than 14.4 times what the 99 % objective allows. Look for a slow store or a slow holder.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: latency burn over six hours, 6.1 % against 6 %
     interval: 1m
@@ -430,8 +430,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 6h, short: 30m}
             exp_annotations:
-              summary: The lock latency budget is burning too fast.
-              description: 6.1% of the acquisitions of lock orders in shop take over 250 ms, more than 6 times what the 99 % objective allows.
+              summary: Too many requests wait over 250 ms for their lock.
+              description: 6.1% of the requests that got lock orders in shop waited over 250 ms, more than 6 times what the 99 % objective allows. Look for a slow store or a slow holder.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   # After an hour, no request is locked. orders, more: those without a lock have replaced them. quiet, grown: they continue as before.
   # little: there are too few. mixed: some are still locked. rare: the last lock was long ago. never: no request was ever locked.
@@ -467,26 +467,26 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: no_key}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock orders in shop runs without a lock (no_key). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: no_key}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock more in shop runs without a lock (no_key). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       - eval_time: 115m
         alertname: TowerLockNotLocking
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: no_key}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock orders in shop runs without a lock (no_key). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: no_key}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock more in shop runs without a lock (no_key). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
   - name: requests without a lock page if they replace those with one (disabled)
     interval: 1m
@@ -520,26 +520,26 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: disabled}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock orders in shop runs without a lock (disabled). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: disabled}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock more in shop runs without a lock (disabled). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       - eval_time: 115m
         alertname: TowerLockNotLocking
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: disabled}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock orders in shop runs without a lock (disabled). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: disabled}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock more in shop runs without a lock (disabled). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
   - name: bypasses that have ended do not page
     interval: 1m
@@ -579,13 +579,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Requests no longer compete for a lock.
-              description: At the rate of the last day, about 480 acquisitions of lock orders in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
+              summary: A lock is no longer contended, so its keys may be wrong.
+              description: Lock orders in shop was never found held in the last 30 minutes. That usually happens about 480 times. Check that requests for the same resource still use the same key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
           - exp_labels: {severity: warning, job: shop, lock: some}
             exp_annotations:
-              summary: Requests no longer compete for a lock.
-              description: At the rate of the last day, about 24 acquisitions of lock some in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
+              summary: A lock is no longer contended, so its keys may be wrong.
+              description: Lock some in shop was never found held in the last 30 minutes. That usually happens about 24 times. Check that requests for the same resource still use the same key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       - {eval_time: 8h, alertname: TowerLockContentionGone}
   # some: other requests get their lock. clients: they send no key.
@@ -607,7 +607,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders}
             exp_annotations:
               summary: All requests are rejected before they ask for their lock.
-              description: shop answers 2.00 requests per second of lock orders with 500 or 503, and none asks for its lock.
+              description: shop rejects all requests for lock orders (2.00 per second). If the status is 500, check that the lock layer matches its route. If it is 503, check for an overload or a shutdown.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockallrejected
       - {eval_time: 30m, alertname: TowerLockAllRejected}
   - name: refused requests above 3 % warn after ten minutes
@@ -631,7 +631,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Many requests do not get their lock.
-              description: 3.3% of the acquisitions of lock orders in shop end without it because it stays held. That is at least twice as many as usual.
+              description: 3.3% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
       - eval_time: 30m
         alertname: TowerLockRequestsRefused
@@ -639,7 +639,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Many requests do not get their lock.
-              description: 3.3% of the acquisitions of lock orders in shop end without it because it stays held. That is at least twice as many as usual.
+              description: 3.3% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   - name: refused requests on two instances are a share of both, and seven a minute are enough
     interval: 1m
@@ -654,7 +654,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Many requests do not get their lock.
-              description: 14.29% of the acquisitions of lock orders in shop end without it because it stays held. That is at least twice as many as usual.
+              description: 14.29% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   - name: as many refused requests as usual do not warn, more than twice as many do
     interval: 1m
@@ -671,7 +671,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Many requests do not get their lock.
-              description: 21% of the acquisitions of lock orders in shop end without it because it stays held. That is at least twice as many as usual.
+              description: 21% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # An hour without refusals, at 5 or 7 requests a minute, and then always 10 %.
   - name: times with under six requests a minute do not count for the usual refusals
@@ -707,8 +707,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, instance: a, lock: orders}
             exp_annotations:
-              summary: A handler does not finish.
-              description: a of shop has held a lock of orders for over 10 minutes, or has stopped a handler after max_hold.
+              summary: A handler has held its lock for too long.
+              description: A handler on instance a of shop has held lock orders for over 10 minutes, or was stopped at its max_hold limit. Look for a call that hangs.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockheldleak
   - name: handler that was stopped after max_hold warns for ten minutes
     interval: 1m
@@ -722,16 +722,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, instance: a, lock: orders}
             exp_annotations:
-              summary: A handler does not finish.
-              description: a of shop has held a lock of orders for over 10 minutes, or has stopped a handler after max_hold.
+              summary: A handler has held its lock for too long.
+              description: A handler on instance a of shop has held lock orders for over 10 minutes, or was stopped at its max_hold limit. Look for a call that hangs.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockheldleak
       - eval_time: 19m
         alertname: TowerLockHeldLeak
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, instance: a, lock: orders}
             exp_annotations:
-              summary: A handler does not finish.
-              description: a of shop has held a lock of orders for over 10 minutes, or has stopped a handler after max_hold.
+              summary: A handler has held its lock for too long.
+              description: A handler on instance a of shop has held lock orders for over 10 minutes, or was stopped at its max_hold limit. Look for a call that hangs.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockheldleak
       - {eval_time: 23m, alertname: TowerLockHeldLeak}
   - name: key without expiry warns after five minutes and is forgotten ten minutes later
@@ -748,7 +748,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Another program has set a lock key that never expires.
-              description: Requests for lock orders in shop are refused because of a key without expiry. It stays until it is deleted.
+              description: Requests for lock orders in shop are refused because their Redis key never expires. Find the key with `locks list`, and release it once the program that set it has finished.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       - eval_time: 28m
         alertname: TowerLockKeyWithoutExpiry
@@ -756,7 +756,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Another program has set a lock key that never expires.
-              description: Requests for lock orders in shop are refused because of a key without expiry. It stays until it is deleted.
+              description: Requests for lock orders in shop are refused because their Redis key never expires. Find the key with `locks list`, and release it once the program that set it has finished.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       - {eval_time: 32m, alertname: TowerLockKeyWithoutExpiry}
   # hanging: it does not come back. restarted: its counters begin again. long ago: restarted before. removed: it is no target any more.
@@ -789,17 +789,17 @@ tests:
           - exp_labels: {severity: warning, job: shop, instance: a}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: a of shop answered 60% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: Instance a of shop answered only 60% of its scrapes in 5 minutes, and has not restarted. Check whether the process hangs or has exited.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
           - exp_labels: {severity: warning, job: shop, instance: long ago}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: long ago of shop answered 60% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: Instance long ago of shop answered only 60% of its scrapes in 5 minutes, and has not restarted. Check whether the process hangs or has exited.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
           - exp_labels: {severity: warning, job: shop, instance: hanging}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: hanging of shop answered 0% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: Instance hanging of shop answered only 0% of its scrapes in 5 minutes, and has not restarted. Check whether the process hangs or has exited.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
       - eval_time: 45m
         alertname: TowerLockInstanceSilent
@@ -807,7 +807,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, instance: hanging}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: hanging of shop answered 0% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: Instance hanging of shop answered only 0% of its scrapes in 5 minutes, and has not restarted. Check whether the process hangs or has exited.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
   # b: it works. blip: for a minute only.
   - name: instance that cannot use the store pages after two minutes, although others can
@@ -824,7 +824,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, instance: a, store: main}
             exp_annotations:
               summary: An instance cannot use the lock store.
-              description: a of shop cannot use store main, so its requests fail or run without a lock.
+              description: Instance a of shop cannot use store main, so its requests fail or run without a lock. Check that Redis is running and reachable.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoredown
       - {eval_time: 22m, alertname: TowerLockStoreDown}
   - name: errors that do not heal page after two minutes, a single one and a failover do not
@@ -847,7 +847,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, store: main, kind: oom}
             exp_annotations:
               summary: The lock store refuses commands.
-              description: Store main refuses commands of shop with oom. This kind of error does not heal by itself.
+              description: Store main refuses commands from shop with the error oom. Retrying will not help. The runbook lists the fix for each error.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstorerefuses
   - name: errors that have ended are forgotten
     interval: 30s
@@ -860,7 +860,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, store: main, kind: oom}
             exp_annotations:
               summary: The lock store refuses commands.
-              description: Store main refuses commands of shop with oom. This kind of error does not heal by itself.
+              description: Store main refuses commands from shop with the error oom. Retrying will not help. The runbook lists the fix for each error.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstorerefuses
       - {eval_time: 12m, alertname: TowerLockStoreRefuses}
   - name: one slow instance of many warns once for all its commands, failed commands do not count
@@ -886,7 +886,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, store: main}
             exp_annotations:
               summary: The lock store answers slowly.
-              description: On the slowest instance of shop the 99th percentile of the commands to store main is 175ms.
+              description: Commands to store main take 175ms (99th percentile) on the slowest instance of shop. If all instances are slow, check Redis. Otherwise, check that instance's network and CPU.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoreslow
   - name: p99 of 150 ms warns and 99 ms does not
     interval: 1m
@@ -904,7 +904,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, store: main}
             exp_annotations:
               summary: The lock store answers slowly.
-              description: On the slowest instance of shop the 99th percentile of the commands to store main is 150ms.
+              description: Commands to store main take 150ms (99th percentile) on the slowest instance of shop. If all instances are slow, check Redis. Otherwise, check that instance's network and CPU.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoreslow
   - name: with little traffic, 15 slow commands in five minutes warn and 7 do not
     interval: 1m
@@ -922,7 +922,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, store: main}
             exp_annotations:
               summary: The lock store answers slowly.
-              description: On the slowest instance of shop the 99th percentile of the commands to store main is 225ms.
+              description: Commands to store main take 225ms (99th percentile) on the slowest instance of shop. If all instances are slow, check Redis. Otherwise, check that instance's network and CPU.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoreslow
   - name: slow commands are forgotten five minutes later
     interval: 1m
@@ -972,8 +972,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: outbox}
             exp_annotations:
-              summary: No instance runs the work of a leader.
-              description: No instance of shop leads outbox, so its work does not run.
+              summary: No instance is the leader.
+              description: No instance of shop is the leader for outbox, so the leader's work is not running. Check that the instances are up and can reach Redis.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknoleader
   - name: a leader whose instances are all gone fires for an hour
     interval: 1m
@@ -985,8 +985,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: outbox}
             exp_annotations:
-              summary: No instance runs the work of a leader.
-              description: No instance of shop leads outbox, so its work does not run.
+              summary: No instance is the leader.
+              description: No instance of shop is the leader for outbox, so the leader's work is not running. Check that the instances are up and can reach Redis.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknoleader
       - {eval_time: 70m, alertname: TowerLockNoLeader}
   - name: one instance without buckets fires for its job
@@ -1005,5 +1005,5 @@ tests:
           - exp_labels: {severity: warning, job: shop}
             exp_annotations:
               summary: The lock histograms lack their buckets.
-              description: shop exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire.
+              description: shop exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire. Set the buckets as described in guide/metrics.md.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing

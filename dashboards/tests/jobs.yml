@@ -26,8 +26,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: bills}
             exp_annotations:
-              summary: A job fails.
-              description: 100% of the recent runs of bills in shop have returned an error or panicked.
+              summary: Most runs of a job are failing.
+              description: 100% of the recent runs of bills in shop returned an error or panicked. Look for the cause in the log.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
       - {eval_time: 97m, alertname: TowerLockJobFailing}
     promql_expr_test:
@@ -104,7 +104,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: bills}
             exp_annotations:
               summary: A scheduled job is overdue or hangs.
-              description: A run of bills in shop had to start 7m 0s ago at the latest, and none has succeeded since.
+              description: Job bills in shop is 7m 0s past its start deadline without a successful run. Run `locks jobs` to see whether the job hangs, fails or never started.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjoboverdue
       - {eval_time: 131m, alertname: TowerLockJobOverdue}
   - name: job with a period of 5 s raises nothing although each scraped deadline has passed

@@ -114,8 +114,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 0.1171% of its acquisitions, more than 1 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 0.1171% of the requests for lock orders in shop got a store error, more than the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - {eval_time: 115h, alertname: TowerLockErrorBudgetBurn}
   # ended: the long window is over the limit, the short one at 70 % of it; begun: the short window is over it,
@@ -192,8 +192,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 1d, short: 2h}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 0.31% of its acquisitions, more than 3 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 0.31% of the requests for lock orders in shop got a store error, more than 3 times what the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: burn over three days, 0.11 % against 0.1 %
     interval: 1m
@@ -209,8 +209,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
-              summary: The lock store error budget is burning too fast.
-              description: Lock orders in shop fails 0.11% of its acquisitions, more than 1 times what the 99.9 % objective allows.
+              summary: Too many requests cannot lock because the store is failing.
+              description: 0.11% of the requests for lock orders in shop got a store error, more than the 99.9 % objective allows. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: latency burn over a day, 3.1 % against 3 %
     interval: 1m
@@ -226,8 +226,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 1d, short: 2h}
             exp_annotations:
-              summary: The lock latency budget is burning too fast.
-              description: 3.1% of the acquisitions of lock orders in shop take over 250 ms, more than 3 times what the 99 % objective allows.
+              summary: Too many requests wait over 250 ms for their lock.
+              description: 3.1% of the requests that got lock orders in shop waited over 250 ms, more than 3 times what the 99 % objective allows. Look for a slow store or a slow holder.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: latency burn over three days, 1.1 % against 1 %
     interval: 1m
@@ -243,8 +243,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
-              summary: The lock latency budget is burning too fast.
-              description: 1.1% of the acquisitions of lock orders in shop take over 250 ms, more than 1 times what the 99 % objective allows.
+              summary: Too many requests wait over 250 ms for their lock.
+              description: 1.1% of the requests that got lock orders in shop waited over 250 ms, more than the 99 % objective allows. Look for a slow store or a slow holder.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: pushes missing for more than a day are taken as the way it is
     interval: 1m
@@ -256,8 +256,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, store: default}
             exp_annotations:
-              summary: The lock store no longer pushes changes.
-              description: shop gets no pushes from store default; waits are polled and a lost lock is noticed only at its next renewal.
+              summary: The lock store has stopped sending key-change notifications.
+              description: shop gets no notifications from store default. Locks still work, but waiting requests poll, and a lost lock is noticed only at its next renewal. Search the log for 'lock watch failed'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockwatchdown
       - {eval_time: 28h, alertname: TowerLockWatchDown}
   - name: lock that is not used for hours is taken as switched off
@@ -271,8 +271,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: no_key}
             exp_annotations:
-              summary: A lock is not used any more.
-              description: Every request of lock orders in shop runs without a lock (no_key). Within the last day requests were locked.
+              summary: All requests are running without their lock.
+              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       - {eval_time: 79h, alertname: TowerLockNotLocking}
   - name: new requests without a key do not page if nothing was locked for a day
@@ -295,7 +295,7 @@ tests:
           - exp_labels: {severity: warning, job: shop}
             exp_annotations:
               summary: No lock metrics are collected.
-              description: No target of shop has exposed lock metrics for 10 minutes.
+              description: No target of shop has exposed lock metrics for 10 minutes, so lock problems can go unnoticed. Check the /metrics endpoint and the scrape configuration.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockmetricsmissing
       - {eval_time: 28h, alertname: TowerLockMetricsMissing}
   - name: instance that has not answered for a day is taken as removed
@@ -310,7 +310,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, instance: a}
             exp_annotations:
               summary: An instance that uses locks does not answer.
-              description: a of shop answered 0% of the scrapes in 5 minutes without a restart. It may hang or be gone.
+              description: Instance a of shop answered only 0% of its scrapes in 5 minutes, and has not restarted. Check whether the process hangs or has exited.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockinstancesilent
       - {eval_time: 28h, alertname: TowerLockInstanceSilent}
   - name: contention that is gone for hours is taken as normal
@@ -324,8 +324,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Requests no longer compete for a lock.
-              description: At the rate of the last day, about 300 acquisitions of lock orders in shop should have found it taken in 30 minutes, but none did. Its keys may be wrong.
+              summary: A lock is no longer contended, so its keys may be wrong.
+              description: Lock orders in shop was never found held in the last 30 minutes. That usually happens about 300 times. Check that requests for the same resource still use the same key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       - {eval_time: 29h45m, alertname: TowerLockContentionGone}
   - name: usual refusals are those of the last day
@@ -340,7 +340,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Many requests do not get their lock.
-              description: 12% of the acquisitions of lock orders in shop end without it because it stays held. That is at least twice as many as usual.
+              description: 12% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # few: 7 in the long window, and many before it. some: 15 on two instances.
   - name: a burn of 6h needs more than ten errors
@@ -431,8 +431,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: A lock that is usually busy is not requested any more.
-              description: No request of shop has asked for lock orders in 15 minutes. Before, requests did so around the clock.
+              summary: A lock that is normally in constant use gets no requests.
+              description: No request in shop has asked for lock orders in 15 minutes. Check whether the traffic stopped, or a deployment removed the lock from its route.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsgone
       - {eval_time: 38h, alertname: TowerLockRequestsGone}
   - name: job is remembered for a day without instances
