@@ -16,7 +16,7 @@ group_eval_order:
   - tower-lock.latency-slo
 tests:
   # Clean for 8 hours, then 3 % for four; each window is read when it covers a known part of that.
-  - name: a step of errors shows, short windows
+  - name: a step of errors or of slow requests shows, short windows
     interval: 1m
     input_series:
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x480 48000+47x240'}
@@ -25,6 +25,12 @@ tests:
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x480 0+3x240'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x480 0+0x240'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x480 432000+900x240'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x480 24000+47x240'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+50x480 24000+50x240'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="b",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x480 24000+50x240'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+50x480 24000+50x240'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="contended",le="0.25"}', values: '0+0x480 0+0x240'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+500x480 240000+500x240'}
     promql_expr_test:
       - expr: sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate5m > bool 0.0299) - sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate5m > bool 0.0301)
         eval_time: 8h15m
@@ -41,34 +47,6 @@ tests:
       - expr: sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate6h > bool 0.0147) - sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate6h > bool 0.0153)
         eval_time: 11h
         exp_samples: [{labels: '{}', value: 1}]
-  # Clean for 84 hours, then 3 % for four.
-  - name: a step of errors shows, long windows
-    interval: 30m
-    input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x168 16800+47x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="contended"}', values: '0+0x168 0+30x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="queue_full"}', values: '0+0x168 0+20x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x168 0+3x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x168 0+0x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x168 151200+900x12'}
-    promql_expr_test:
-      - expr: sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate1d > bool 0.0043) - sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate1d > bool 0.00454)
-        eval_time: 88h
-        exp_samples: [{labels: '{}', value: 1}]
-      - expr: sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate3d > bool 0.00144) - sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate3d > bool 0.001476)
-        eval_time: 88h
-        exp_samples: [{labels: '{}', value: 1}]
-  # Clean for 8 hours, then 3 % for four; each window is read when it covers a known part of that.
-  - name: a step of slow acquisitions shows, short windows
-    interval: 1m
-    input_series:
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x480 24000+47x240'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+50x480 24000+50x240'}
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="b",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x480 24000+50x240'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+50x480 24000+50x240'}
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="contended",le="0.25"}', values: '0+0x480 0+0x240'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+500x480 240000+500x240'}
-    promql_expr_test:
       - expr: sum(job_lock:tower_lock_slow_per_acquired:ratio_rate5m > bool 0.0299) - sum(job_lock:tower_lock_slow_per_acquired:ratio_rate5m > bool 0.0301)
         eval_time: 8h15m
         exp_samples: [{labels: '{}', value: 1}]
@@ -85,9 +63,15 @@ tests:
         eval_time: 11h
         exp_samples: [{labels: '{}', value: 1}]
   # Clean for 84 hours, then 3 % for four.
-  - name: a step of slow acquisitions shows, long windows
+  - name: a step of errors or of slow requests shows, long windows
     interval: 30m
     input_series:
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x168 16800+47x12'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="contended"}', values: '0+0x168 0+30x12'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="queue_full"}', values: '0+0x168 0+20x12'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x168 0+3x12'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x168 0+0x12'}
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x168 151200+900x12'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x168 8400+47x12'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+50x168 8400+50x12'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="b",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x168 8400+50x12'}
@@ -95,6 +79,12 @@ tests:
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="contended",le="0.25"}', values: '0+0x168 0+0x12'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+500x168 84000+500x12'}
     promql_expr_test:
+      - expr: sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate1d > bool 0.0043) - sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate1d > bool 0.00454)
+        eval_time: 88h
+        exp_samples: [{labels: '{}', value: 1}]
+      - expr: sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate3d > bool 0.00144) - sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate3d > bool 0.001476)
+        eval_time: 88h
+        exp_samples: [{labels: '{}', value: 1}]
       - expr: sum(job_lock:tower_lock_slow_per_acquired:ratio_rate1d > bool 0.0043) - sum(job_lock:tower_lock_slow_per_acquired:ratio_rate1d > bool 0.0046)
         eval_time: 88h
         exp_samples: [{labels: '{}', value: 1}]
@@ -343,67 +333,52 @@ tests:
               description: 12% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # few: 7 in the long window, and many before it. some: 15 on two instances.
-  - name: a burn of 6h needs more than ten errors
+  - name: a burn of 6h needs more than ten errors or slow requests
     interval: 6m
     input_series:
       - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
       - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
       - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="acquired"}', values: '0+100x2 200+0.12x70'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="contended"}', values: '0+100x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="few",outcome="acquired",le="0.25"}', values: '0x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="some",outcome="acquired"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="some",outcome="acquired"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="some",outcome="acquired",le="0.25"}', values: '0x72'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="6h"})
         eval_time: 7h
         exp_samples: [{labels: '{lock="some"}', value: 1}]
-  - name: a latency burn of 6h needs more than ten slow acquisitions
-    interval: 6m
-    input_series:
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="acquired"}', values: '0+100x2 200+0.12x70'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="contended"}', values: '0+100x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="few",outcome="acquired",le="0.25"}', values: '0x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="some",outcome="acquired"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="some",outcome="acquired"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="some",outcome="acquired",le="0.25"}', values: '0x72'}
-    promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockLatencyBudgetBurn", alertstate="firing", long="6h"})
         eval_time: 7h
         exp_samples: [{labels: '{lock="some"}', value: 1}]
   # few: 7 in the long window, and many before it. some: 15 on two instances.
-  - name: a burn of 1d needs more than ten errors
+  - name: a burn of 1d needs more than ten errors or slow requests
     interval: 24m
     input_series:
       - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
       - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
       - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="acquired"}', values: '0+100x2 200+0.12x70'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="contended"}', values: '0+100x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="few",outcome="acquired",le="0.25"}', values: '0x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="some",outcome="acquired"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="some",outcome="acquired"}', values: '0+0.125x72'}
+      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="some",outcome="acquired",le="0.25"}', values: '0x72'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="1d"})
         eval_time: 28h
         exp_samples: [{labels: '{lock="some"}', value: 1}]
-  - name: a latency burn of 1d needs more than ten slow acquisitions
-    interval: 24m
-    input_series:
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="acquired"}', values: '0+100x2 200+0.12x70'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="contended"}', values: '0+100x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="few",outcome="acquired",le="0.25"}', values: '0x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="some",outcome="acquired"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="some",outcome="acquired"}', values: '0+0.125x72'}
-      - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="some",outcome="acquired",le="0.25"}', values: '0x72'}
-    promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockLatencyBudgetBurn", alertstate="firing", long="1d"})
         eval_time: 28h
         exp_samples: [{labels: '{lock="some"}', value: 1}]
   # few: 7 in the long window, and many before it. some: 15 on two instances.
-  - name: a burn of 3d needs more than ten errors
+  - name: a burn of 3d needs more than ten errors or slow requests
     interval: 72m
     input_series:
       - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="few",outcome="error"}', values: '0+100x2 200+0.12x70'}
       - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="error"}', values: '0+0.125x72'}
       - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="some",outcome="error"}', values: '0+0.125x72'}
-    promql_expr_test:
-      - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="3d"})
-        eval_time: 84h
-        exp_samples: [{labels: '{lock="some"}', value: 1}]
-  - name: a latency burn of 3d needs more than ten slow acquisitions
-    interval: 72m
-    input_series:
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="acquired"}', values: '0+100x2 200+0.12x70'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="few",outcome="contended"}', values: '0+100x72'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="few",outcome="acquired",le="0.25"}', values: '0x72'}
@@ -411,6 +386,9 @@ tests:
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="b",lock="some",outcome="acquired"}', values: '0+0.125x72'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="some",outcome="acquired",le="0.25"}', values: '0x72'}
     promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="TowerLockErrorBudgetBurn", alertstate="firing", long="3d"})
+        eval_time: 84h
+        exp_samples: [{labels: '{lock="some"}', value: 1}]
       - expr: count by (lock) (ALERTS{alertname="TowerLockLatencyBudgetBurn", alertstate="firing", long="3d"})
         eval_time: 84h
         exp_samples: [{labels: '{lock="some"}', value: 1}]

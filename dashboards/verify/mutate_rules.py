@@ -145,9 +145,11 @@ def survives(position, mutant):
         chosen = [(interval, case) for interval, case in CASES if any(n in case for n in names)]
         window = re.search(r"long: (\w+)", RULES[position][2])
         likely = rf'long(: |=\\?"){window[1]}\b' if window else re.escape(name)
+        if "tower_lock_calls:increase" in name:
+            likely += "|errors_per_acquisitions:ratio_rate" + name.partition(":increase")[2]
         for interval, case in sorted(chosen, key=lambda c: not re.search(likely, c[1])):
-            # A case can also expect other alerts than the mutated one.
-            needed = wanted.union(*map(related, set(re.findall(r"TowerLock\w+", case))))
+            # A case can also check other alerts and recordings than the mutated one.
+            needed = wanted.union(*map(related, set(re.findall(r"TowerLock\w+|\w+:tower_lock_\w+:\w+", case))))
             groups = write_rules(folder / "rules.yml", needed, position, mutant)
             (folder / "test.yml").write_text("\n".join(
                 ["rule_files: [rules.yml]", interval, f"group_eval_order: [{', '.join(groups)}]", "tests:", case]))
