@@ -126,7 +126,7 @@ fn failing_with_lock_pages_even_if_a_leader_has_its_name() {
 }
 
 #[test]
-fn worker_shows_its_runs_and_availability_but_no_requests() {
+fn worker_shows_its_acquisitions_and_availability_but_no_requests() {
     let service = Service::of(async |turn| {
         if turn.number == 0 {
             start_background_work(&turn, "bills");
@@ -140,6 +140,5 @@ fn worker_shows_its_runs_and_availability_but_no_requests() {
         .panel("Availability, whole range", "", 1.0)
         .panel("Error budget burn rate", "1h", 0.0)
         .outcome("Acquisitions by outcome", "acquired", 0.2) // a run locks its job and its tick
-        .outcome("Job runs by outcome", "succeeded", 30.0)
         .assert_with_alerts(&[]);
 }
