@@ -35,7 +35,7 @@ COLORS = {
     # wakeups
     "push": "green", "ttl": "yellow", "poll": "orange", "local": "blue",
     # runs of jobs, and handlers without a client
-    "succeeded": "green", "failed": "red", "panicked": "dark-red", "stopped": "blue", "abandoned": "purple",
+    "succeeded": "green", "failed": "red", "panicked": "dark-red", "stopped": "blue", "abandoned": "purple", "rejected": "yellow",
     # gauges
     "waiting": "orange", "held": "blue",
     # clients
@@ -230,7 +230,7 @@ LABEL_VALUES = {
     "lost_total": ["expired", "deleted", "taken_over", "unconfirmed", "max_hold"],
     "bypassed_total": ["fail_open", "no_key", "disabled"],
     "job_runs_total": ["succeeded", "failed", "panicked", "stopped"],
-    "handlers_detached_total": ["succeeded", "failed", "panicked", "stopped", "abandoned"],
+    "handlers_detached_total": ["succeeded", "rejected", "failed", "panicked", "stopped", "abandoned"],
     "wakeups_total": ["push", "ttl", "poll", "local"],
 }
 
@@ -610,10 +610,10 @@ def overview():
                   parts(increase, "handlers_cancelled_total", "lock", window=WINDOW), "short", stack=True, bars=True,
                   total="all")),
         (8, lines("Handlers that outlived their client", "Handlers that OnDisconnect::RunToEnd kept running after their client left, "
-                  "counted when they end. No client saw these results, so check the log for any outcome except succeeded. failed: the "
-                  "handler returned a 5xx, an Err or a gRPC server error. stopped: the lock was lost, or a drain timed out. "
-                  "abandoned: the runtime ended, and the lock was left to expire; use serve_until. Handlers that end after the last "
-                  "scrape of their process are missing.",
+                  "counted when they end. No client saw these results, so look up failures in the log. rejected: the handler returned "
+                  "a 4xx. failed: the handler returned a 5xx, an Err or a gRPC server error. stopped: the lock was lost, or a drain "
+                  "timed out. abandoned: the runtime ended, and the lock was left to expire; use serve_until. Handlers that end after "
+                  "the last scrape of their process are missing.",
                   parts(increase, "handlers_detached_total", "outcome", window=WINDOW), "short", stack=True, bars=True,
                   total="all", legend="list")),
     )
