@@ -489,3 +489,12 @@ tests:
       - expr: count by (lock) (count_over_time(ALERTS{alertname="TowerLockErrorBudgetBurn"}[1d])) > bool 0
         eval_time: 7h
         exp_samples: [{labels: '{lock="removed"}', value: 1}]
+  - name: route that stops locking pages, even if it had far more requests over a day ago
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+1000x479 480000+10x1439 494400x30'}
+      - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="no_key"}', values: '0x1919 0+10x30'}
+    promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="TowerLockNotLocking",alertstate="firing"})
+        eval_time: 32h30m
+        exp_samples: [{labels: '{lock="orders"}', value: 1}]
