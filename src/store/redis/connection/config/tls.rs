@@ -125,7 +125,7 @@ fn check_order(chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'static>) 
     }
 }
 
-fn unusable(reason: impl Display) -> RedisError {
+pub(crate) fn unusable(reason: impl Display) -> RedisError {
     (ErrorKind::InvalidClientConfig, "the TLS settings cannot be used", reason.to_string()).into()
 }
 

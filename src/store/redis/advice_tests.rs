@@ -1,0 +1,243 @@
+//! Tests the choices that depend on the text of an error. The errors come from the code that
+//! produces them in service, so a test fails if rewording a message changes a choice.
+
+use std::io;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use redis::{Value, parse_redis_value};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+
+use super::RedisStore;
+use super::connection::transport::reply_check::is_refused;
+use super::protocol::classify::{refusal, store_error};
+use crate::store::StoreErrorKind;
+
+/// Pairs of a command name and the fake server's reply. The name `*` matches every command, and
+/// `PORT` in a reply is replaced with the server's port (`$PORT`: as a bulk string).
+type Replies<'a> = &'a [(&'a str, &'a str)];
+
+/// The fake server closes the connection after this reply, as Redis does in protected mode.
+const DENIED: &str = "-DENIED Redis is running in protected mode";
+
+async fn read_length(stream: &mut BufReader<TcpStream>) -> Option<usize> {
+    let mut line = String::new();
+    stream.read_line(&mut line).await.ok()?;
+    line.get(1..)?.trim().parse().ok()
+}
+
+async fn read_command(stream: &mut BufReader<TcpStream>) -> Option<Vec<String>> {
+    let mut words = Vec::new();
+    for _ in 0..read_length(stream).await? {
+        let mut word = vec![0; read_length(stream).await? + 2];
+        stream.read_exact(&mut word).await.ok()?;
+        words.push(String::from_utf8_lossy(&word).trim_end().to_owned());
+    }
+    Some(words)
+}
+
+/// The reply of a server that grants every lock to every client.
+fn grant(words: &[String], last_token: &mut String) -> String {
+    match words[0].as_str() {
+        "SET" => {
+            last_token.clone_from(&words[2]);
+            "+OK".to_owned()
+        }
+        "GET" => format!("${}\r\n{last_token}", last_token.len()),
+        "EVAL" | "EVALSHA" => match words[3..].split_at(words[2].parse().unwrap()) {
+            (_, []) => "-NOSCRIPT No matching script".to_owned(),
+            (_, [nonce]) => format!("*2\r\n:{nonce}\r\n:0"),
+            ([_, counter], [nonce, ..]) if counter.starts_with("fence:") => {
+                format!("*3\r\n:{nonce}\r\n:1\r\n$1\r\n1")
+            }
+            (_, [nonce, ..]) => format!(":{nonce}"),
+        },
+        name => format!("-ERR unknown command '{name}'"),
+    }
+}
+
+async fn serve(stream: TcpStream, replies: Replies<'_>) {
+    let port = stream.local_addr().unwrap().port().to_string();
+    let (mut stream, mut last_token) = (BufReader::new(stream), String::new());
+    while let Some(words) = read_command(&mut stream).await {
+        let reply = match replies.iter().find(|(name, _)| *name == "*" || *name == words[0]) {
+            Some((_, reply)) => {
+                reply.replace("$PORT", &format!("${}\r\n{port}", port.len())).replace("PORT", &port)
+            }
+            None => grant(&words, &mut last_token),
+        };
+        if stream.write_all(format!("{reply}\r\n").as_bytes()).await.is_err() || reply == DENIED {
+            break;
+        }
+    }
+}
+
+/// Runs `test` with a store for `url`, in which `HOST` is replaced with a fake server's address.
+async fn with_store<T>(url: &str, replies: Replies<'_>, test: impl AsyncFnOnce(RedisStore) -> T) -> T {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = url.replace("HOST", &listener.local_addr().unwrap().to_string());
+    let mut test = Box::pin(test(RedisStore::new(&url).unwrap()));
+    let mut connections = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            result = &mut test => return result,
+            accepted = listener.accept() => connections.push(serve(accepted.unwrap().0, replies)),
+            Some(()) = connections.next() => {}
+        }
+    }
+}
+
+/// Asserts that the diagnosis contains `expected`, and returns the diagnosis.
+async fn assert_diagnosis(url: &str, replies: Replies<'_>, expected: &str) -> String {
+    let report = with_store(url, replies, async |store| store.diagnose("shop:").await.to_string()).await;
+    assert!(report.contains(expected), "{expected:?} is not in:\n{report}");
+    report
+}
+
+fn error_reply(text: &str) -> Value {
+    parse_redis_value(format!("-{text}\r\n").as_bytes()).unwrap()
+}
+
+#[tokio::test]
+async fn server_at_its_connection_limit_gets_advice_on_maxclients_and_none_on_tls() {
+    let replies = [("*", "-ERR max number of clients reached")];
+    for url in ["redis://HOST", "redis://:number@HOST"] {
+        let report = assert_diagnosis(url, &replies, "maxclients").await;
+        assert!(!report.contains("rediss://"), "{report}");
+    }
+}
+
+#[tokio::test]
+async fn lock_granted_to_several_connections_gets_advice_on_the_load_balancer() {
+    assert_diagnosis("redis://HOST", &[], "-> Check the load balancer").await;
+}
+
+#[tokio::test]
+async fn sentinel_url_for_a_plain_server_gets_advice_on_the_scheme() {
+    assert_diagnosis("redis+sentinel://HOST/main", &[], "-> Check the scheme: redis+sentinel://").await;
+}
+
+#[tokio::test]
+async fn refused_write_gets_the_advice_for_its_cause() {
+    for (reply, advice) in [
+        ("-MISCONF Redis is configured to save RDB snapshots", "cannot write to its disk"),
+        ("-NOREPLICAS Not enough good replicas to write.", "min-replicas-to-write"),
+        ("-READONLY You can't write against a read only replica.", "Use the address of the master"),
+        ("-NOPERM No permissions to access a key", "permissions that guide/redis.md lists"),
+    ] {
+        let replies = [("SET", reply), ("EVAL", reply), ("EVALSHA", reply)];
+        assert_diagnosis("redis://HOST", &replies, advice).await;
+    }
+}
+
+#[tokio::test]
+async fn replica_that_the_sentinels_report_as_master_gets_advice_on_failover() {
+    let master = "*2\r\n$9\r\n127.0.0.1\r\n$PORT";
+    let replies = [("SENTINEL", master), ("HELLO", "*2\r\n+role\r\n+replica")];
+    assert_diagnosis("redis+sentinel://HOST/main", &replies, "SENTINEL FAILOVER").await;
+}
+
+#[tokio::test]
+async fn refused_select_gets_advice_on_database_0() {
+    assert_diagnosis("redis://HOST/3", &[("SELECT", "-ERR DB index is out of range")], "database 0").await;
+}
+
+#[tokio::test]
+async fn connection_closed_after_an_error_reply_gets_no_advice_on_tls() {
+    let report = assert_diagnosis("redis://HOST", &[("*", DENIED)], "protected mode").await;
+    assert!(!report.contains("rediss://"), "{report}");
+}
+
+#[tokio::test]
+async fn cluster_url_for_a_plain_server_gets_advice_on_the_scheme() {
+    let replies = [("CLUSTER", "-ERR This instance has cluster support disabled")];
+    assert_diagnosis("redis-cluster://HOST", &replies, "redis:// or rediss://").await;
+}
+
+#[tokio::test]
+async fn forbidden_asking_fails_the_check_and_unknown_asking_does_not() {
+    let slots = ("CLUSTER", "*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n$9\r\n127.0.0.1\r\n:PORT");
+    let asking = ("ASKING", "-NOPERM User shop has no permissions to run the 'asking' command");
+    assert_diagnosis("redis-cluster://HOST", &[slots, asking], "'asking'").await;
+    assert_diagnosis("redis-cluster://HOST", &[slots], "locks           work").await;
+}
+
+#[tokio::test]
+async fn forbidden_scan_gets_advice_on_the_account_and_unknown_scan_on_the_proxy() {
+    for (reply, advice) in [
+        ("-NOPERM User shop has no permissions to run the 'scan' command", "administrator"),
+        ("-ERR unknown command 'SCAN'", "twemproxy"),
+    ] {
+        let scan = async |store: RedisStore| store.scan("shop:").await.unwrap_err();
+        let error = with_store("redis://HOST", &[("SCAN", reply)], scan).await;
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn only_an_unknown_login_error_is_cut_where_it_matches_the_password() {
+    for (reply, expected) in [
+        ("-WRONGPASS invalid username-password pair or user is disabled.", "user is disabled"),
+        ("-ERR AUTH <password> called without any password configured", "password configured"),
+        ("-ERR rejected password", "rejected …"),
+    ] {
+        assert_diagnosis("redis://:password@HOST", &[("AUTH", reply)], expected).await;
+    }
+}
+
+#[test]
+fn error_that_names_evalsha_counts_as_a_forbidden_command() {
+    assert!(is_refused(&error_reply("ERR EVALSHA is disabled")));
+    assert!(!is_refused(&error_reply("ERR upstream failure")));
+}
+
+#[test]
+fn command_that_a_proxy_could_not_forward_counts_as_not_sent() {
+    for (reply, is_unresolved) in
+        [("ERR Connection refused", false), ("ERR no upstream host", false), ("upstream failure", true)]
+    {
+        assert_eq!(refusal(&error_reply(reply)).unwrap().is_unresolved(), is_unresolved, "{reply}");
+    }
+}
+
+#[test]
+fn too_many_open_files_does_not_count_as_an_outage() {
+    let error = store_error(&io::Error::other("Too many open files (os error 24)").into());
+    assert_eq!(error.kind(), StoreErrorKind::Connect);
+    assert_eq!(error.evidence(), error.clone().key_only().evidence());
+}
+
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[test]
+fn tls_error_gets_the_advice_for_its_cause() {
+    use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys, OtherError};
+
+    use super::connection::config::tls::unusable;
+    use super::connection::open::stage::Stage;
+
+    let handshake = |error: Error| io::Error::new(io::ErrorKind::InvalidData, error).into();
+    // rustls passes these errors on from webpki, and does not export their type.
+    let webpki = |name: &str| {
+        Error::from(CertificateError::Other(OtherError(std::sync::Arc::new(io::Error::other(name)))))
+    };
+    let valid_for = |presented| {
+        let expected = "redis.test".try_into().unwrap();
+        Error::from(CertificateError::NotValidForNameContext { expected, presented })
+    };
+    for (error, expected) in [
+        (handshake(CertificateError::UnknownIssuer.into()), "`ca_certificates`"),
+        (handshake(CertificateError::BadSignature.into()), "`ca_certificates`"),
+        (handshake(webpki("CaUsedAsEndEntity")), "`ca_certificates`"),
+        (unusable(webpki("UnsupportedCertVersion")), "`client_certificate` must be X.509 v3"),
+        (unusable(Error::from(InconsistentKeys::KeyMismatch)), "key does not belong"),
+        (handshake(webpki("UnsupportedCertVersion")), "subjectAltName"),
+        (handshake(valid_for(Vec::new())), "subjectAltName"),
+        (handshake(valid_for(vec!["other.test".to_owned()])), "`server_name`"),
+        (handshake(Error::AlertReceived(AlertDescription::HandshakeFailure)), "valid `client_certificate`"),
+    ] {
+        let error = store_error(&error);
+        let advice = Stage::Tls.advice(&error, false).unwrap_or_default();
+        assert!(advice.contains(expected), "{error}: {advice:?}");
+    }
+}
