@@ -1,5 +1,15 @@
--- Takes the first free place, or confirms the one that is already ours.
--- Answers the number of the place, or 0, ms until the first one expires (-1: none does) and its value.
+-- Acquires the first free place of a semaphore (`at_most`). Each place is a lock with its own key.
+-- If a place is already ours, resets its TTL instead.
+--
+-- KEYS          the places
+-- ARGV[1], [2]  the nonce and our token
+-- ARGV[3]       the TTL in ms
+-- Reply         {nonce, index in KEYS} if that place is now ours
+--               {nonce, 0, remaining ms (-1: no expiry), the holder's value} if all are held;
+--                 this describes the place that expires first
+--               an error if the server refuses writes (see not_ours.lua)
+-- Inherits      nonce, token, read, is_refused, REPORTED_BYTES (begin.lua)
+
 local places = KEYS
 local ttl = ARGV[3]
 
@@ -13,7 +23,7 @@ for number, key in ipairs(places) do
   if holder == token then
     -- The answer to an earlier attempt was lost.
     redis.call('PEXPIRE', key, ttl)
-    return {call, number}
+    return {nonce, number}
   elseif not holder then
     first_free = first_free or number
   elseif not first_free then
@@ -26,11 +36,11 @@ for number, key in ipairs(places) do
 end
 
 if first_free then
-  if redis.call('SET', places[first_free], token, 'NX', 'PX', ttl) then return {call, first_free} end
+  if redis.call('SET', places[first_free], token, 'NX', 'PX', ttl) then return {nonce, first_free} end
   -- Some servers run other commands during a script, and one of them has taken the place.
-  return {call, 0, 0, ''}
+  return {nonce, 0, 0, ''}
 end
 -- An old master may name an outdated holder. This write changes nothing, but fails there.
 local written = redis.pcall('SET', places[1], '', 'NX', 'PX', 1)
 if is_refused(written) then return written end
-return {call, 0, blocker_ms, string.sub(blocker, 1, REPORTED_BYTES)}
+return {nonce, 0, blocker_ms, string.sub(blocker, 1, REPORTED_BYTES)}

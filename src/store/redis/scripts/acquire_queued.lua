@@ -1,5 +1,22 @@
--- As acquire_place.lua, in order of arrival. The keys are the places, and then the queue.
--- A refusal also has the position in the queue, or 0 if the token does not wait in it.
+-- Acquires a lock, or a place of a semaphore, in order of arrival. Free places are offered to older
+-- waiters first. If none is left for us, our token joins the queue.
+--
+-- KEYS          the places (one for an ordinary lock), then the queue
+-- ARGV[1], [2]  the nonce and our token
+-- ARGV[3]       the TTL in ms
+-- ARGV[4]       the number of the place in KEYS[1], counted from 1
+-- ARGV[5]       how many ms the caller has waited
+-- ARGV[6]       how many more ms the caller will wait; 0 leaves the queue after this attempt
+-- ARGV[7]       how many ms an offer to the caller must last, not counting ARGV[8]
+-- ARGV[8]       the caller's polling interval in ms, per position in the queue
+-- Reply         {nonce, index in KEYS} if that place is now ours
+--               {nonce, 0, remaining ms (-1: no expiry), the holder's value, position} otherwise;
+--                 the position counts from 1, and is 0 if our token does not wait in the queue
+--               an error if the server refuses writes (see not_ours.lua)
+-- Inherits      nonce, token, read, is_refused, REPORTED_BYTES (begin.lua)
+--               now, busy_since, pause_until, entries, previous_entry, stored, save, oldest_for,
+--                 offer, LIFE_MS, LONGEST_OFFER_MS (queue.lua)
+
 local place_count = #KEYS - 1
 local ttl = ARGV[3]
 local first_place = tonumber(ARGV[4])
@@ -24,7 +41,7 @@ for number = 1, place_count do
     -- The place was offered to us, or the answer to an earlier attempt was lost.
     redis.call('PEXPIRE', KEYS[number], ttl)
     if previous_entry then save() end
-    return {call, number}
+    return {nonce, number}
   elseif not holder then
     free[#free + 1] = number
   elseif #free == 0 then
@@ -73,7 +90,7 @@ elseif #free > 0 then
 end
 if taken then
   if stored then save() end
-  return {call, taken}
+  return {nonce, taken}
 end
 
 -- Only entries that accept one of our places are ahead of us.
@@ -95,4 +112,4 @@ if is_last_attempt or not is_saved then position = NO_POSITION end
 -- An old master may name an outdated holder. If `save` has sent no write that fails there, this is one.
 if not written and #free == 0 then written = redis.pcall('SET', KEYS[1], '', 'NX', 'PX', 1) end
 if is_refused(written) then return written end
-return {call, 0, blocker_ms, string.sub(blocker or '', 1, REPORTED_BYTES), position}
+return {nonce, 0, blocker_ms, string.sub(blocker or '', 1, REPORTED_BYTES), position}

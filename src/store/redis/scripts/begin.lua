@@ -1,11 +1,17 @@
--- The beginning of all scripts. `commands.rs` joins the files, so later ones use these names.
+-- The first file of every script. A script is several files joined together, so a file inherits the
+-- locals of the files before it. The `script!` list in ../commands.rs shows the files of each
+-- script.
+--
+-- ARGV[1]       the nonce: a random number that identifies this command
+-- ARGV[2]       our token: the value that the lock's key has while the caller holds it
+-- Provides      nonce, token, read, is_refused, REPORTED_BYTES
 --
 -- The scripts run on Lua 5.1 (Redis) and 5.4 (Dragonfly, Garnet), which compares no text with a
 -- number. So a script converts each argument that it calculates with. A ttl is only passed on, and
 -- stays text.
 
 -- Each answer repeats this number, so that the client notices a reply to another command.
-local call = tonumber(ARGV[1])
+local nonce = tonumber(ARGV[1])
 local token = ARGV[2]
 
 -- One byte more than the longest token, which is enough to show that a value is no token.

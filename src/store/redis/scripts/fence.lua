@@ -1,5 +1,14 @@
--- Mints the next fencing token if the lock is ours.
--- Answers 1 and the number as text, otherwise as not_ours.lua. Numbers stay below 2^53, which Lua keeps exact.
+-- Issues the next fencing token if the lock is ours. Fencing tokens stay below 2^53, so Lua
+-- represents them exactly.
+--
+-- KEYS[1]       the lock
+-- KEYS[2]       the counter, which stores the last fencing token
+-- ARGV[1], [2]  the nonce and our token
+-- ARGV[3]       the margin for the counter's expiry, in ms
+-- Reply         {nonce, 1, the fencing token as text} if the lock is ours
+--               Otherwise the script continues in not_ours.lua.
+-- Inherits      nonce, token, read (begin.lua)
+-- Provides      lock, holder
 --
 -- Numbers are the server's time in microseconds, or one more than the last number if that is
 -- greater. So the last number is needed only until the clock has passed it. The counter expires
@@ -18,5 +27,5 @@ if holder == token then
   -- Lua 5.1 would write a number of this size with an exponent.
   local text = string.format('%.0f', number)
   redis.call('SET', counter, text, 'PX', string.format('%.0f', ttl_ms))
-  return {call, 1, text}
+  return {nonce, 1, text}
 end

@@ -1,10 +1,19 @@
--- The end of the scripts that change only our own lock, which define `lock` and `holder`.
--- Answers an array of the call and 0 (no holder) or -1 (another holder).
+-- The last file of the scripts that act only on our own lock. Reports why the lock is not ours.
 --
--- After a fail-over, this may be the old master, which keeps its connections although it is an
--- outdated replica now, or has lost its replicas. Then it refuses every write. So all scripts but
--- holder.lua and a look after a report write before they answer, even if there is nothing to change. A master that refuses the
--- write because it is full still knows the holder.
+-- After a failover, this server may be the old master, whose data is outdated. If it has become a
+-- replica, or has too few replicas, it refuses every write. To detect that, scripts attempt a write
+-- before they reply, even if there is nothing to change. The exceptions are holder.lua, and
+-- look.lua after a notification. An out-of-memory error is ignored: a full master still knows the
+-- holder.
+--
+-- KEYS, ARGV    not read here
+-- Reply         {nonce, 0} if the lock is free
+--               {nonce, -1} if another token holds it
+--               nonce if it is ours (only after look.lua)
+--               an error if the server refuses writes
+-- Inherits      nonce, token, is_refused (begin.lua)
+--               lock, holder (the file that follows begin.lua)
+
 local written
 if holder then
   written = redis.pcall('SET', lock, '', 'NX', 'PX', 1)
@@ -13,5 +22,5 @@ else
 end
 if is_refused(written) then return written end
 -- Only look.lua gets here with our own lock.
-if holder == token then return call end
-return {call, holder and -1 or 0}
+if holder == token then return nonce end
+return {nonce, holder and -1 or 0}

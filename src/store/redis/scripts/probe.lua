@@ -1,4 +1,11 @@
--- Uses each command of a lock on the last of one or two keys, which is new.
+-- Tests whether the server permits the commands that locks need, by running them on a test key.
+--
+-- KEYS          one or two keys: the first selects the server, and the last is the test key
+-- ARGV[1], [2]  the nonce and our token
+-- ARGV[3]       the test key's TTL in ms; 1 deletes the key before the script returns
+-- Reply         nonce, or the error of the command that failed
+-- Inherits      nonce, token (begin.lua)
+
 local key = KEYS[#KEYS]
 local ttl = ARGV[3]
 
@@ -11,4 +18,4 @@ redis.call('GET', key)
 redis.call('PTTL', key)
 redis.call('PEXPIRE', key, ttl)
 if ttl == AT_ONCE then redis.call('DEL', key) end
-return call
+return nonce

@@ -1,4 +1,13 @@
--- Reads the queue of a key, which is one string:
+-- Reads a lock's queue of waiting processes, and defines the functions that change it.
+--
+-- KEYS[#KEYS]   the queue
+-- ARGV          not read here
+-- Reply         none: the script continues in acquire_queued.lua or release_queued.lua
+-- Inherits      token, REPORTED_BYTES (begin.lua)
+-- Provides      now, busy_since, pause_until, entries, previous_entry, stored, save, oldest_for,
+--                 offer, LIFE_MS, LONGEST_OFFER_MS
+--
+-- The queue is stored as one string:
 --
 --   2 <clock> <busy since, or 0> <pause until>
 --   <waiting since> <valid until> <ms of an offer> <first place> <last place> <token>

@@ -1,5 +1,22 @@
--- The rest of release_unqueued.lua.
--- Answers as release.lua, or 2 if the queue decides who is next, and the next token is not.
+-- The main part of the queued release. If the lock is ours, offers it to the oldest waiter, hands
+-- it over to the next token, or frees it. If the lock is not ours, removes our token from the
+-- queue.
+--
+-- KEYS[1]       the lock
+-- KEYS[2]       the queue
+-- ARGV[1], [2]  the nonce and our token
+-- ARGV[3]       the number of the place in KEYS[1] (default 1)
+-- ARGV[4]       how many ms a pause leaves the lock free for clients outside the queue (default 5)
+-- ARGV[5]       after how many ms of continuous use a pause is due (default 500)
+-- ARGV[6]       only for a handover within the process: the next token
+-- ARGV[7], [8]  only for a handover: the next token's TTL, and how long it has waited, both in ms
+-- Reply         nonce if the lock was handed over, or was freed and no process waits for it
+--               {nonce, 2} if the lock was offered to a waiter, or was freed for a pause
+--               Otherwise the script continues in not_ours.lua.
+-- Inherits      nonce, token (begin.lua)
+--               lock, holder, next_token (release_queued_fast_path.lua)
+--               now, busy_since, pause_until, previous_entry, save, oldest_for, offer,
+--                 LIFE_MS (queue.lua)
 
 -- The client leaves out arguments that have these usual values (`release_args`).
 local place = tonumber(ARGV[3] or 1)
@@ -14,7 +31,7 @@ local PASSED_ON = 2
 if next_token and holder == next_token then
   -- The hand-over is repeated, because its answer was lost.
   redis.call('PEXPIRE', lock, next_ttl)
-  return call
+  return nonce
 end
 if holder == token then
   -- A full server refuses SET only as the first write of a script, so another write comes first.
@@ -25,7 +42,7 @@ if holder == token then
   local is_paused = now < pause_until
   if waiter and not is_paused then busy_since = busy_since or now end
 
-  local answer = {call, PASSED_ON}
+  local answer = {nonce, PASSED_ON}
   if waiter and is_paused then
     redis.call('DEL', lock)
   elseif waiter and now - busy_since >= pause_after_ms then
@@ -35,14 +52,14 @@ if holder == token then
     redis.call('DEL', lock)
   elseif next_token and (not waiter or now - next_waited_ms <= waiter.since) then
     redis.call('SET', lock, next_token, 'XX', 'PX', next_ttl)
-    if not waiter then return call end
-    answer = call
+    if not waiter then return nonce end
+    answer = nonce
   elseif waiter then
     offer(lock, index, 'XX')
   else
     busy_since = nil
     redis.call('DEL', lock)
-    answer = call
+    answer = nonce
   end
   save()
   return answer

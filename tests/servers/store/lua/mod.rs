@@ -24,7 +24,7 @@ fn calls(script: &str) -> &'static [(&'static str, &'static str)] {
             ("taken lock queue", "ours 30000 1 20 18446744073709551615 1990 300"),
             ("lock free queue", "ours 30000 2 5000 300 50 4"),
         ],
-        "release_unqueued" => &[
+        "release_queued_fast_path" => &[
             ("lock queue", "ours"),
             ("lock queue", "ours 2 7 100"),
             ("lock queue", "ours 1 0 3600000"),
