@@ -29,15 +29,15 @@ struct Options {
     #[arg(long, default_value = "127.0.0.1:3000")]
     listen: SocketAddr,
 
-    /// URL of the Redis server that stores the locks; without it, this is the only instance
+    /// URL of the Redis server that stores the locks; without it, they are stored in memory
     #[arg(long, env = "REDIS_URL", hide_env_values = true)]
     redis_url: Option<String>,
 
-    /// Name of this instance, for the logs of the others
+    /// Name of this instance, shown as the lock holder in other instances' logs
     #[arg(long, default_value = "faulty-job", value_parser = OwnerLabel::new)]
     instance: OwnerLabel,
 
-    /// The ttl of the locker
+    /// Time until a lock expires if it is not renewed
     #[arg(long, default_value = "30s", value_parser = arguments::duration)]
     ttl: Duration,
 
@@ -45,11 +45,11 @@ struct Options {
     #[arg(long, default_value = "bills")]
     name: String,
 
-    /// The period of the job
+    /// Interval between runs of the job
     #[arg(long, default_value = "2s", value_parser = arguments::duration)]
     every: Duration,
 
-    /// How late a run may start
+    /// How long after its scheduled time a run may still start
     #[arg(long, default_value = "3s", value_parser = arguments::duration)]
     start_within: Duration,
 
@@ -57,7 +57,7 @@ struct Options {
     #[arg(long, default_value = "1s", value_parser = arguments::duration)]
     work: Duration,
 
-    /// What goes wrong in each run
+    /// The fault to simulate in each run
     #[arg(long)]
     fault: Option<Fault>,
 }

@@ -18,10 +18,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tower_redis_lock::{Leadership, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key};
 
-/// Works on one instance at a time, and prints `leading` or `stopped` at each change.
+/// Elects one leader among its instances. Prints `leading` when this instance becomes the leader,
+/// and `stopped` when it stops leading.
 #[derive(Parser)]
 struct Options {
-    /// URL of the Redis server that stores the lock; without it, this is the only instance
+    /// URL of the Redis server that stores the lock; without it, the lock is stored in memory
     #[arg(long, env = "REDIS_URL", hide_env_values = true)]
     redis_url: Option<String>,
 
@@ -29,7 +30,7 @@ struct Options {
     #[arg(long, env = "LOCK_TTL", default_value = "10s", value_parser = arguments::duration)]
     ttl: Duration,
 
-    /// Name of this instance, for the logs of the others
+    /// Name of this instance, shown as the lock holder in other instances' logs
     #[arg(long, env = "INSTANCE", default_value = "leader", value_parser = OwnerLabel::new)]
     instance: OwnerLabel,
 

@@ -35,7 +35,7 @@ const WORK: Duration = Duration::from_millis(20);
 
 #[derive(Parser)]
 struct Options {
-    /// Redis for the locks; without it, they are kept in memory
+    /// URL of the Redis server that stores the locks; without it, they are stored in memory
     #[arg(long, env = "REDIS_URL", hide_env_values = true)]
     redis_url: Option<String>,
     /// Run the handlers without a lock

@@ -22,22 +22,22 @@ use tower_redis_lock::{LockError, Locker, MemoryStore, OwnerLabel, RedisStore, R
 /// How long a run may continue after SIGTERM. Kubernetes kills the process after 30 s.
 const DRAIN_LIMIT: Duration = Duration::from_secs(20);
 
-/// Sends the bills of each period once.
+/// Runs a simulated billing job once per interval, on only one of the running instances.
 #[derive(Parser)]
 struct Options {
-    /// URL of the Redis server that stores the locks; without it, this is the only instance
+    /// URL of the Redis server that stores the locks; without it, they are stored in memory
     #[arg(long, env = "REDIS_URL", hide_env_values = true)]
     redis_url: Option<String>,
 
-    /// Name of this instance, for the logs of the others
+    /// Name of this instance, shown as the lock holder in other instances' logs
     #[arg(long, env = "INSTANCE", default_value = "worker", value_parser = OwnerLabel::new)]
     instance: OwnerLabel,
 
-    /// The period of the job
+    /// Interval between runs of the job
     #[arg(long, default_value = "10s", value_parser = period)]
     every: Duration,
 
-    /// How long the work takes
+    /// How long each simulated run takes
     #[arg(long, default_value = "1s", value_parser = arguments::duration)]
     work: Duration,
 }

@@ -18,11 +18,11 @@ pub(crate) struct Tls {
     #[arg(long, global = true, env = "REDIS_CERT", allow_hyphen_values = true)]
     redis_cert: Option<PathBuf>,
 
-    /// PEM file with the key of the client certificate
+    /// PEM file with the private key of the client certificate
     #[arg(long, global = true, env = "REDIS_KEY", allow_hyphen_values = true)]
     redis_key: Option<PathBuf>,
 
-    /// Name in the certificate of Redis, if it differs from the host in the URL
+    /// Host name in the Redis server's certificate, if it differs from the host in the URL
     #[arg(long, global = true, env = "REDIS_SERVER_NAME")]
     pub(crate) redis_server_name: Option<String>,
 }
@@ -43,7 +43,7 @@ impl Tls {
         let given = given.collect::<Vec<_>>().join(", ");
         if !given.is_empty() {
             if cfg!(not(feature = "tls-rustls")) {
-                return Err(format!("{given} needs --all-features"));
+                return Err(format!("{given} needs --all-features: this program was built without TLS"));
             }
             #[cfg(feature = "tls-rustls")]
             {

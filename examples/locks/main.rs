@@ -60,7 +60,7 @@ const AT_A_TIME: usize = 128;
 #[derive(Debug, Parser)]
 #[command(name = "locks")]
 struct Options {
-    /// The Redis URL, as in the service
+    /// The Redis URL that the service uses
     #[arg(
         long,
         global = true,
@@ -83,25 +83,28 @@ struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Report whether locks work on this server, and what works less well; exit with 1 if they cannot
+    /// Check the Redis server for configuration problems; exit with 1 if locks cannot work on it
     Doctor,
-    /// List the locks below the prefix, the longest held first
+    /// List the locks whose keys start with the prefix, longest held first
     List {
-        /// The debug page of an instance, such as 10.0.0.7:3000/debug/locks; adds how long locks are held
+        /// Also show how long locks have been held, using an instance's debug page, such as
+        /// 10.0.0.7:3000/debug/locks
         #[arg(long, value_name = "URL", value_parser = inspection::url)]
         inspect: Vec<Uri>,
     },
-    /// List the scheduled jobs: the state of each, who runs it since when, and its last success
+    /// List the scheduled jobs, each with its state, the instance that runs it, and its last success
     ///
     /// STATE describes the newest try: running, succeeded, failed, stopped (by a shutdown or the loss
     /// of its lock) or crashed (killed or aborted). A killed run counts as running until its locks have
-    /// expired. "held" means that the job's key is held without a running try: by a run by hand, or
-    /// briefly by an instance before or after its try.
-    /// SINCE is when that try began or ended, and BY whether a name or a key identifies the job.
-    /// LAST SUCCESS is the tick of the newest run that has succeeded. Times are UTC.
+    /// expired. "held" means that the job's key is held although no try is running: either by a
+    /// manual run, or briefly before or after a try.
     ///
-    /// A job appears with its first run, and stays for over a week after its removal. Version 0.1.3 stores neither TRIES nor SINCE, and its jobs
-    /// disappear five minutes after start_within has passed.
+    /// SINCE is when that try began or ended. BY shows whether a name or a key identifies the job.
+    /// LAST SUCCESS is the scheduled time of the latest successful run. Times are UTC.
+    ///
+    /// A job appears with its first run, and stays listed for over a week after it is removed from
+    /// the service. Jobs run by version 0.1.3 have no TRIES or SINCE, and disappear five minutes
+    /// after start_within has passed.
     Jobs,
     /// Show the most contended keys of an instance in the last 5 to 10 minutes
     Hot {
@@ -111,16 +114,16 @@ enum Command {
     },
     /// Show one lock and its token, or one scheduled job
     Show {
-        /// The key, as `list` shows it or without its escapes, or the name of a job: up to 256 bytes
+        /// A lock key (as `list` prints it, or unescaped) or a job name; at most 256 bytes
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
     },
-    /// Show a key as logs and /debug/locks do
+    /// Print the digest (hash) that identifies a key in logs and in /debug/locks
     Digest {
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
     },
-    /// Release a lock that is held under this token; its handler may still be running
+    /// Force the release of a lock if the given token holds it; the holder's work may still be running
     Release {
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
@@ -136,7 +139,11 @@ enum Command {
 fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
     // A longer key would be shortened again.
     if text.len() > 256 {
-        return Err("a shortened key cannot be given: use redis-cli, with the prefix".to_owned());
+        return Err(
+            "this is a shortened key, which this tool cannot look up: use redis-cli, and include the \
+             prefix in the key"
+                .to_owned(),
+        );
     }
     LockKey::new(text.as_encoded_bytes()).map_err(|error| error.to_string())
 }

@@ -89,7 +89,7 @@ impl Schedule {
     /// If `period` is shorter than 1 ms, or longer than 366 days.
     pub fn every(period: Duration) -> Result<Self, ConfigError> {
         if !(MILLISECOND..=LONGEST_PERIOD).contains(&period) {
-            return Err(ConfigError::new("period", "must be 1 ms to 366 days"));
+            return Err(ConfigError::new("period", "must be between 1 ms and 366 days"));
         }
         let schedule = Self::from_fn(move |time| {
             // For any time before 1970, the next tick is the Unix epoch. Such times occur in tests
@@ -209,7 +209,7 @@ impl Schedule {
 
     /// The first time after `time` at which the job is due, including the schedule's offset.
     pub(super) fn after(&self, time: WallTime) -> Result<WallTime, NoTick> {
-        let out_of_range = NoTick::Broken("its offset or its ticks are out of range");
+        let out_of_range = NoTick::Broken("the schedule's offset or next run time is out of range");
         let time = self.not_before.map_or(time, |first| time.max(just_before(first)));
         let time = time.checked_sub(self.offset).ok_or(out_of_range)?;
         // Some cron functions copy their argument's fractional seconds into the result, which would
@@ -223,7 +223,7 @@ impl Schedule {
                 return tick.checked_add(self.offset).ok_or(out_of_range);
             }
         }
-        Err(NoTick::Broken("its function has over 10,000 ticks in a second"))
+        Err(NoTick::Broken("the schedule function returned over 10,000 run times within one second"))
     }
 
     /// Calls the user's schedule function for the first tick after `time`. The offset is not added.
@@ -234,14 +234,14 @@ impl Schedule {
             let Some(asked) = time.checked_add(nudge) else { break };
             let answer = catch_unwind(AssertUnwindSafe(|| (self.next_after)(asked)));
             let tick =
-                answer.map_err(|_| NoTick::Broken("its function has panicked"))?.ok_or(NoTick::Ended)?;
+                answer.map_err(|_| NoTick::Broken("the schedule function panicked"))?.ok_or(NoTick::Ended)?;
             if tick > asked {
                 return Ok(tick);
             }
         }
         Err(NoTick::Broken(
-            "its function stands still or ignores its argument: it must return the first tick after \
-             the given time, not after the current time",
+            "the schedule function did not advance: it must return the first run time after its argument, \
+             not after the current time",
         ))
     }
 
@@ -297,7 +297,10 @@ impl Schedule {
         // `tick` for any argument between `now` and `tick`.
         let half = tick.duration_since(now).unwrap_or_default() / 2;
         let is_stable = half.is_zero() || self.after(now + half) == Ok(tick);
-        (!is_stable).then_some("its ticks depend on the time that is given, so each instance runs its own")
+        (!is_stable).then_some(
+            "the schedule function returns relative times (such as its argument plus an hour), so \
+             instances disagree on when the job is due: return fixed times",
+        )
     }
 }
 

@@ -47,8 +47,9 @@ pub(super) fn warn_of_shortening(length: usize) {
             tracing::warn!(
                 length,
                 count,
-                "lock key shortened: LockKey::new keeps 256 bytes. If another program locks the whole \
-                 key, use LockKey::exact, otherwise LockKey::from_parts"
+                "lock key shortened, because it exceeds the 256 bytes that LockKey::new allows. Use \
+                 LockKey::exact if another program must lock the same full key. Otherwise use \
+                 LockKey::from_parts"
             );
         });
     }

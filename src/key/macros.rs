@@ -32,7 +32,8 @@ macro_rules! lock_key {
                     while let [byte, rest @ ..] = unread {
                         ::std::assert!(
                             !::std::matches!(byte, b':' | b'{'),
-                            "lock_key! takes parts without colons and braces: write lock_key!(\"order\", id)"
+                            "the parts of lock_key! must not contain colons or braces: write \
+                             lock_key!(\"order\", id)"
                         );
                         unread = rest;
                     }

@@ -46,69 +46,69 @@ macro_rules! catalogue {
 
 catalogue! {
     CALLS = "tower_lock_calls_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Requests and calls that asked for locks, each counted once. Excludes schedules, leaders and cache hits. skipped: another caller did the work. cancelled: the caller left, or a shutdown began.";
+        "Requests and calls that asked for locks, counted once however many keys they lock. Excludes scheduled jobs, leader elections and cache hits. The outcome is skipped if another caller did the work, and cancelled if the caller stopped waiting or a shutdown began.";
     ACQUISITIONS = "tower_lock_acquisitions_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Finished acquisitions, one for each key of a call. skipped: another caller ran the job or filled the cache.";
+        "Lock acquisitions by outcome, counted once per key. The outcome is skipped if another caller ran the job or filled the cache.";
     ACQUIRE_DURATION = "tower_lock_acquire_duration_seconds", Histogram(lock, outcome: AcquisitionOutcome),
-        "Time from a request or call to its outcome, including the waits for all its keys. Excludes schedules and leaders.";
+        "How long a request or call took to acquire all its locks, or to give up. Excludes scheduled jobs and leader elections.";
     CONTENTION = "tower_lock_contention_total", Counter(lock),
         "Acquisitions that found the lock held, regardless of their outcome.";
     WAITING = "tower_lock_waiting", Gauge(lock),
-        "Acquisitions under way.";
+        "Lock acquisitions currently in progress in this process.";
     QUEUE_DEPTH = "tower_lock_queue_depth", Histogram(lock),
-        "Requests of this process, the holder included, ahead of an acquisition that had to queue.";
+        "How many requests in this process already held or waited for the key when a request had to queue.";
     WAKEUPS = "tower_lock_wakeups_total", Counter(lock, cause: WakeCause),
-        "Waits between two attempts, by what ended them.";
+        "How many times a waiting request woke up to try its lock again, by cause.";
     HANDOVERS = "tower_lock_handovers_total", Counter(lock),
         "Locks passed directly to a waiter of this process, without a release in between.";
     KEYS_WITHOUT_EXPIRY = "tower_lock_keys_without_expiry_total", Counter(lock),
-        "Attempts refused by a key that never expires, which another program has set.";
+        "Attempts to acquire a lock that failed because another program set its key without a TTL.";
     ACQUIRE_TIMEOUT = "tower_lock_acquire_timeout_seconds", Gauge(lock),
-        "The configured max_wait.";
+        "The configured max_wait: how long a request may wait for its lock.";
     HELD = "tower_lock_held", Gauge(lock),
         "Locks that this process holds.";
     OLDEST_HOLD = "tower_lock_oldest_hold_seconds", Gauge(lock),
-        "Age of the oldest held lock, set at each renewal; 0 if none was renewed. Not for leaders.";
+        "Age of the oldest lock that this process holds, updated at each renewal; 0 if no held lock has been renewed. Excludes leader elections.";
     HOLD_DURATION = "tower_lock_hold_duration_seconds", Histogram(lock),
-        "How long locks were held, until the end of the release or the loss. Not for leaders.";
+        "How long locks were held before they were released or lost. Excludes leader elections.";
     LEASE_TTL = "tower_lock_lease_ttl_seconds", Gauge(lock),
-        "The configured ttl.";
+        "The configured TTL: how long a lock lasts unless it is renewed.";
     RENEWALS = "tower_lock_renewals_total", Counter(lock, outcome: RenewalOutcome),
-        "Finished renewal attempts.";
+        "Attempts to renew a lock, by outcome.";
     RENEWAL_MARGIN = "tower_lock_renewal_margin_ratio", Histogram(lock),
-        "Share of the ttl, 0 to 1, that was left when a renewal succeeded.";
+        "Fraction of the TTL (0 to 1) that was left when a lock was renewed. Near 0, the lock almost expired.";
     LOST = "tower_lock_lost_total", Counter(lock, reason: CountedLoss),
         "Locks lost while they were held.";
     HANDLERS_ABORTED = "tower_lock_handlers_aborted_total", Counter(lock),
         "Handlers stopped because their lock was lost.";
     HANDLERS_CANCELLED = "tower_lock_handlers_cancelled_total", Counter(lock),
-        "Handlers dropped while they held a lock, by a disconnect or an outer timeout.";
+        "Handlers that a client disconnect or an outer timeout cancelled while they held a lock.";
     HANDLERS_DETACHED = "tower_lock_handlers_detached_total", Counter(lock, outcome: DetachedOutcome),
-        "Handlers that RunToEnd kept running without a client, counted when they end. rejected: 4xx. failed: 5xx or an error. stopped: the lock was lost. abandoned: the runtime ended first.";
+        "Handlers that kept running after their client disconnected (RunToEnd), counted when they end. The outcome is rejected for a 4xx response, failed for a 5xx response or an error, stopped if the lock was lost, and abandoned if the runtime shut down first.";
     RELEASES = "tower_lock_releases_total", Counter(lock, outcome: ReleaseOutcome),
-        "Locks that are not held any more, each counted once. skipped: the lock was lost, or left to expire.";
+        "Lock releases by outcome, counted once per lock. The outcome is skipped if the lock was lost or left to expire.";
     CLEANUPS = "tower_lock_cleanups_total", Counter(lock, outcome: CleanupOutcome),
-        "Clean-ups after commands with an unknown result. dropped: too many were waiting.";
+        "Cleanups, which remove a lock that an unanswered command may have left in the store. The outcome is dropped if the cleanup queue was full.";
     FORCED_RELEASES = "tower_lock_forced_releases_total", Counter(lock, outcome: ForcedReleaseOutcome),
-        "Calls of force_release.";
+        "Attempts to release a lock with force_release, by outcome.";
     LEADER = "tower_lock_leader", Gauge(lock),
-        "1 while this process leads, otherwise 0. Exists from the first call of run_as_leader.";
+        "1 while this process is the leader, otherwise 0. Absent until run_as_leader is first called.";
     JOB_RUNS = "tower_lock_job_runs_total", Counter(lock, outcome: RunOutcome),
-        "Runs of run_on_schedule and run_once in this process. stopped: by a loss, a shutdown or an abort. Only for jobs.";
+        "Job runs in this process (run_on_schedule and run_once), by outcome. The outcome is stopped if the run lost its lock, was cancelled or was ended by a shutdown. Only for jobs.";
     JOB_MISSED_TICKS = "tower_lock_job_missed_ticks_total", Counter(lock),
-        "Ticks whose time to start has passed without a success. Every instance can count the same tick, so do not sum them. Only for schedules.";
+        "Scheduled runs that passed their start deadline without succeeding. Several instances can count the same run, so do not sum across instances. Only for schedules.";
     JOB_LAST_SUCCESS = "tower_lock_job_last_success_timestamp_seconds", Gauge(lock),
-        "The newest tick that has succeeded, on any instance; 0 if none is known. Only for schedules.";
+        "Scheduled time of the job's latest successful run on any instance; 0 if none is known. Only for schedules.";
     JOB_DEADLINE = "tower_lock_job_deadline_timestamp_seconds", Gauge(lock),
-        "By when the oldest tick without a success has to start; +Inf if the job has ended. Of several keys, the three gauges show the one with the earliest deadline. Only for schedules.";
+        "Deadline for starting the oldest scheduled run that has not succeeded yet; +Inf if the job has ended. If a job has several keys, all job gauges describe the key with the earliest deadline. Only for schedules.";
     JOB_PERIOD = "tower_lock_job_period_seconds", Gauge(lock),
-        "Time from that tick to the next one. Only for schedules.";
+        "Interval between the job's oldest pending run and the run scheduled after it. Only for schedules.";
     BYPASSED = "tower_lock_bypassed_total", Counter(lock, reason: BypassReason),
         "Requests that ran without a lock.";
     REJECTIONS = "tower_lock_rejections_total", Counter(lock, status: RejectionStatus),
-        "Responses made by the layer instead of the handler.";
+        "Requests that the lock layer answered with an error, by HTTP status.";
     STORE_UP = "tower_lock_store_up", Gauge(store),
-        "1 while the lock store can be used; 0 after a second without an answer.";
+        "1 while the lock store is usable; 0 once it has not answered for a second.";
     STORE_ERRORS = "tower_lock_store_errors_total",
         Counter(store, operation: Operation, kind: StoreErrorKind),
         "Failed store operations.";
@@ -116,11 +116,11 @@ catalogue! {
         Histogram(store, operation: Operation, outcome: OperationOutcome),
         "Duration of one store operation.";
     STORE_RECONNECTS = "tower_lock_store_reconnects_total", Counter(store),
-        "Connections that replaced a broken one, or one to a former master.";
+        "Reconnections to the lock store, after a connection broke or the master changed.";
     STORE_DELAYED = "tower_lock_store_delayed_acquisitions_total", Counter(store),
-        "Acquisitions whose work waited up to 0.5 s, because the server may have been restarted or replaced.";
+        "Lock acquisitions delayed by up to 0.5 s as a precaution, because Redis may have restarted or failed over.";
     WATCH_UP = "tower_lock_watch_up", Gauge(store),
-        "1 while the store pushes changes of keys, 0 while it is polled, NaN before the first watch.";
+        "1 while the store sends notifications of key changes, 0 while this process polls instead. NaN until notifications are first needed.";
     BUILD_INFO = "tower_lock_build_info", Gauge(version),
         "Always 1; the label contains the version of the crate.";
 }

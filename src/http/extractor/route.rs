@@ -113,8 +113,8 @@ impl KeyExtractor for RouteKey {
 fn without_parameter(head: &Parts, name: &str) -> KeyError {
     match head.extensions.get::<MatchedPath>() {
         Some(route) => {
-            let advice =
-                "correct the name, or lock only routes that have it, with post(handler).route_layer(locks)";
+            let advice = "correct the name, or add the lock only to routes with this parameter, as in \
+                 post(handler).route_layer(locks)";
             let route = route.as_str();
             KeyError::Application(format!("the route {route:?} has no parameter {{{name}}}: {advice}").into())
         }
@@ -128,8 +128,10 @@ fn without_route(head: &Parts) -> KeyError {
         Some(_) => KeyError::NoRoute,
         // axum 0.8 has not routed this request. Either the layer is outside the router, or the
         // application uses a different axum version, with incompatible extension types.
-        None => {
-            KeyError::Application("the lock is outside of an axum 0.8 router: add it with route_layer".into())
-        }
+        None => KeyError::Application(
+            "the lock layer is outside of an axum 0.8 router, so it cannot read path parameters: \
+                 add it with route_layer"
+                .into(),
+        ),
     }
 }

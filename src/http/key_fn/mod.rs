@@ -156,8 +156,8 @@ impl<B> FromFn<B> {
             Refusal::Layer(Rejection::NoKey(error)) => metrics.without_key(error),
             Refusal::Layer(Rejection::TooManyKeys) => {
                 let reason = format_args!(
-                    "more keys than max_keys ({max_keys}), or with repeats over {MAX_LISTED} keys or \
-                     {MAX_HASHED} bytes"
+                    "the key function returned more keys than max_keys ({max_keys}), or its list, \
+                     including duplicates, exceeds {MAX_LISTED} keys or {MAX_HASHED} bytes"
                 );
                 log.refused(Event::TooManyKeys, &reason);
             }

@@ -158,7 +158,10 @@ impl Upload {
 
     fn overloaded(&self) -> Rejection {
         let bytes = self.limits.max_buffered;
-        let reason = format_args!("bodies fill max_buffered ({bytes} bytes), and this upload is the slowest");
+        let reason = format_args!(
+            "buffered bodies reached max_buffered ({bytes} bytes), so the slowest upload was \
+             rejected"
+        );
         self.metrics.log().refused(Event::MaxBuffered, &reason);
         Rejection::Overloaded
     }

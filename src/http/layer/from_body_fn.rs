@@ -55,7 +55,8 @@ impl LockLayer<FromFn<RequestBody>> {
         Fut: Future<Output: IntoKeys> + Send,
     {
         let limit_of = |_: &mut Parts, limit: Option<usize>| {
-            let setting = "body_limit: raise it, or leave the body to the handler with read_body_if";
+            let setting = "body_limit: raise it, or use read_body_if so that the lock layer does not read \
+                this body";
             Some(SizeLimit { bytes: limit.unwrap_or(BODY_LIMIT), setting })
         };
         let keys = FromFn::new(identity, limit_of, move |head, upload| {

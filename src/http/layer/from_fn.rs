@@ -94,14 +94,17 @@ fn limit_of(head: &mut Parts, of_layer: Option<usize>) -> Option<SizeLimit> {
     head.extensions = limited.extensions;
     let bytes = body.size_hint().upper()?.try_into().ok()?;
     let setting = match (of_layer, bytes) {
-        (Some(_), _) => "body_limit: raise it, or leave the body to the handler with read_body_if",
+        (Some(_), _) => {
+            "body_limit: raise it, or use read_body_if so that the lock layer does not read this \
+             body"
+        }
         (None, BODY_LIMIT) => {
-            "axum by default. The lock does not see a limit inside of it: put DefaultBodyLimit outside \
-             the lock, or leave the body to the handler with read_body_if"
+            "axum by default. To raise it, put DefaultBodyLimit outside the lock layer. Or use \
+             read_body_if so that the lock layer does not read this body"
         }
         (None, _) => {
-            "the DefaultBodyLimit outside the lock: raise that one, or leave the body to the handler \
-             with read_body_if"
+            "the DefaultBodyLimit outside the lock layer: raise it, or use read_body_if so that the lock \
+             layer does not read this body"
         }
     };
     Some(SizeLimit { bytes, setting })

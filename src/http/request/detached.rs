@@ -110,8 +110,9 @@ fn log_panic(held: Option<&HeldLock>, panic: &(dyn Any + Send)) {
             key = lock.map(|(metrics, key)| tracing::field::debug(metrics.key_display().show(key))),
             panic = text,
             suppressed,
-            "handler panicked after its client had disconnected: it then runs in a new task, without the \
-             task-locals of outer layers. If it uses one, enter it inside the LockLayer"
+            "handler panicked after its client had disconnected. After a disconnect, the handler moves to \
+             a new task and loses the task-locals of outer layers. If it needs one, set that task-local \
+             inside the LockLayer"
         );
     });
 }

@@ -54,9 +54,9 @@ pub async fn a_clean_up_covers_an_acquire_that_timed_out<S: LockStore>(store: &S
 pub async fn a_clean_up_of_an_unknown_token_does_not_free_the_lock<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "clean-up-other");
     let never_sent = holder.rival();
-    assert_ne!(never_sent.clean_up().await, Release::Released, "of a free lock");
+    assert_ne!(never_sent.clean_up().await, Release::Released, "cleanup of a free lock");
     holder.lock(LONG).await;
-    assert_ne!(never_sent.clean_up().await, Release::Released, "of a lock that another token holds");
+    assert_ne!(never_sent.clean_up().await, Release::Released, "cleanup of a lock that another token holds");
     never_sent.refused().await;
     assert_eq!(holder.release().await, Release::Released);
 }

@@ -24,7 +24,7 @@ pub async fn of_concurrent_attempts_exactly_one_wins<S: LockStore>(store: &S) {
         let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
         let answers = join_all(claims.iter().map(|claim| claim.acquire(LONG))).await;
         let winners = answers.iter().filter(|answer| **answer == Acquire::Acquired).count();
-        assert_eq!(winners, 1, "winners of 32 concurrent attempts");
+        assert_eq!(winners, 1, "exactly one of 32 concurrent attempts must win");
         let releases = join_all(claims.iter().map(Claim::release)).await;
         let released = releases.iter().filter(|release| **release == Release::Released).count();
         assert_eq!(released, 1, "32 releases of one lock: {releases:?}");
@@ -35,7 +35,11 @@ pub async fn of_concurrent_attempts_exactly_one_wins<S: LockStore>(store: &S) {
 pub async fn a_token_that_holds_the_lock_acquires_it_again_with_a_fresh_ttl<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "again");
     let again = async |ttl, attempt: Attempt<'_>| {
-        assert_eq!(done("acquire", store.acquire(attempt).await), Acquire::Acquired, "of its own lock");
+        assert_eq!(
+            done("acquire", store.acquire(attempt).await),
+            Acquire::Acquired,
+            "a token must be able to acquire its own lock again"
+        );
         let remaining = holder.rival().refused().await;
         assert!(
             remaining <= ttl && remaining + LIMIT > ttl,

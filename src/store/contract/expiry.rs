@@ -52,10 +52,10 @@ pub async fn a_renewal_replaces_the_ttl<S: LockStore>(store: &S) {
 /// A renewal of a lock that no longer exists fails.
 pub async fn a_renewal_never_creates_a_lock<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "renew-missing");
-    assert_eq!(holder.renew(LONG).await, Renewal::Missing, "of a lock that was never acquired");
+    assert_eq!(holder.renew(LONG).await, Renewal::Missing, "renewal of a lock that was never acquired");
     holder.lock(LONG).await;
     assert_eq!(holder.release().await, Release::Released);
-    assert_eq!(holder.renew(LONG).await, Renewal::Missing, "of a lock that was released");
+    assert_eq!(holder.renew(LONG).await, Renewal::Missing, "renewal of a lock that was released");
     holder.rival().lock(LONG).await;
 }
 

@@ -17,7 +17,7 @@ pub async fn fencing_tokens_grow_strictly_over_all_holders<S: LockStore>(store: 
         }
         for _ in 0..round % 3 {
             let number = holder.number().await;
-            assert!(number > last, "{number} after {last}");
+            assert!(number > last, "fencing tokens must increase, but got {number} after {last}");
             last = number;
         }
         assert_eq!(holder.release().await, Release::Released);
@@ -33,7 +33,7 @@ pub async fn fencing_tokens_grow_over_an_expiry<S: LockStore>(store: &S) {
     assert_eq!(holder.renew(SHORT).await, Renewal::Renewed);
     next.lock_when_free().await;
     let later = next.number().await;
-    assert!(later > earlier, "{later} after {earlier}");
+    assert!(later > earlier, "fencing tokens must increase, but got {later} after {earlier}");
     assert_eq!(holder.fence().await, Fence::NotOwned, "a holder whose lock had expired got a fencing token");
     assert_eq!(next.release().await, Release::Released);
 }
@@ -42,10 +42,10 @@ pub async fn fencing_tokens_grow_over_an_expiry<S: LockStore>(store: &S) {
 pub async fn only_the_holder_gets_a_fencing_token<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "fence-other");
     let rival = holder.rival();
-    assert_eq!(holder.fence().await, Fence::Missing, "for a lock without holder");
+    assert_eq!(holder.fence().await, Fence::Missing, "fencing token for a lock without holder");
     holder.lock(LONG).await;
-    assert_eq!(rival.fence().await, Fence::NotOwned, "for the lock of another token");
+    assert_eq!(rival.fence().await, Fence::NotOwned, "fencing token for the lock of another token");
     holder.number().await;
     assert_eq!(holder.release().await, Release::Released);
-    assert_eq!(holder.fence().await, Fence::Missing, "for a lock that was released");
+    assert_eq!(holder.fence().await, Fence::Missing, "fencing token for a lock that was released");
 }

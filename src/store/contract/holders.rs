@@ -34,7 +34,7 @@ pub async fn a_refusal_names_the_holder<S: LockStore>(store: &S) {
 pub async fn holder_returns_the_token_and_the_remaining_time<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "holder");
     let next = holder.rival();
-    assert_eq!(holder.holder().await, None, "of a lock that was never acquired");
+    assert_eq!(holder.holder().await, None, "holder of a lock that was never acquired");
     holder.lock(LONG).await;
     let seen = async |claim: &Claim<'_, S>, most: Duration| {
         let info = claim.holder().await.unwrap_or_else(|| panic!("{:?} has no holder", claim.key));
@@ -51,7 +51,7 @@ pub async fn holder_returns_the_token_and_the_remaining_time<S: LockStore>(store
     holder.lock_when_free().await;
     seen(&holder, LONG).await;
     assert_eq!(holder.release().await, Release::Released);
-    assert_eq!(holder.holder().await, None, "of a lock that was released");
+    assert_eq!(holder.holder().await, None, "holder of a lock that was released");
 }
 
 /// `LockStore::holder` is read-only: it never acquires, extends or releases the lock.

@@ -64,7 +64,7 @@ pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockS
     let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
     let answers = join_all(claims.iter().map(|claim| claim.acquire_place(LONG))).await;
     let acquired = answers.iter().filter(|answer| matches!(answer, AcquirePlace::Acquired(_))).count();
-    assert_eq!(acquired, 3, "of 32 concurrent attempts on 3 places");
+    assert_eq!(acquired, 3, "winners of 32 concurrent attempts on 3 places");
 }
 
 /// A retry gets the permit that its token already holds, even if a lower-numbered permit has become

@@ -17,12 +17,16 @@ pub async fn a_release_never_frees_the_lock_of_another<S: LockStore>(store: &S) 
 pub async fn a_release_frees_the_lock_once<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "release-twice");
     let rival = holder.rival();
-    assert_eq!(holder.release().await, Release::Missing, "of a lock that was never acquired");
+    assert_eq!(holder.release().await, Release::Missing, "release of a lock that was never acquired");
     holder.lock(LONG).await;
     assert_eq!(holder.release().await, Release::Released);
-    assert_eq!(holder.release().await, Release::Missing, "for the second time");
+    assert_eq!(holder.release().await, Release::Missing, "second release of the same lock");
     rival.lock(LONG).await;
-    assert_eq!(holder.release().await, Release::NotOwned, "of a lock that another token has acquired since");
+    assert_eq!(
+        holder.release().await,
+        Release::NotOwned,
+        "release of a lock that another token has acquired since"
+    );
     assert_eq!(rival.release().await, Release::Released);
 }
 
@@ -30,18 +34,26 @@ pub async fn a_release_frees_the_lock_once<S: LockStore>(store: &S) {
 pub async fn a_hand_over_gives_the_lock_to_the_next_holder_in_one_step<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "hand-over");
     let (next, rival) = (holder.rival(), holder.rival());
-    assert_eq!(holder.hand_over(&next, LONG).await, Release::Missing, "of a free lock");
+    assert_eq!(holder.hand_over(&next, LONG).await, Release::Missing, "handover of a free lock");
     next.lock(LONG).await;
-    assert_eq!(holder.hand_over(&rival, LONG).await, Release::NotOwned, "of a lock that another token holds");
+    assert_eq!(
+        holder.hand_over(&rival, LONG).await,
+        Release::NotOwned,
+        "handover of a lock that another token holds"
+    );
     assert_eq!(next.hand_over(&holder, LONG).await, Release::Released);
     let earlier = holder.number().await;
     assert_eq!(holder.hand_over(&next, LIMIT * 3).await, Release::Released);
     let remaining = rival.refused().await;
     assert!(remaining <= LIMIT * 3 && remaining > LIMIT, "{remaining:?} of 15 s after a hand-over");
-    assert_eq!(holder.renew(LONG).await, Renewal::NotOwned, "by the previous holder");
+    assert_eq!(
+        holder.renew(LONG).await,
+        Renewal::NotOwned,
+        "the previous holder must not own the lock after a handover"
+    );
     assert_eq!(holder.release().await, Release::NotOwned);
     let later = next.number().await;
-    assert!(later > earlier, "{later} after {earlier}");
-    assert_eq!(next.hand_over(&next, LONG).await, Release::Released, "to the same token");
+    assert!(later > earlier, "fencing tokens must increase, but got {later} after {earlier}");
+    assert_eq!(next.hand_over(&next, LONG).await, Release::Released, "handover to the same token");
     assert_eq!(next.release().await, Release::Released);
 }

@@ -117,5 +117,8 @@ async fn release_after_attempt(
 /// The error for a cleanup that cannot make sure that its release runs after the attempt. The
 /// contract of `LockStore::clean_up` requires the error kind `Connect` in this case.
 fn order_is_lost(cause: &str) -> StoreError {
-    StoreError::new(StoreErrorKind::Connect, format!("an attempt may still arrive: {cause}"))
+    StoreError::new(
+        StoreErrorKind::Connect,
+        format!("an earlier command to acquire the lock may still reach Redis: {cause}"),
+    )
 }

@@ -62,13 +62,15 @@ fn advice(error: &StoreError) -> &'static str {
             "Check the load balancer or proxy: it must send a key to the same master on every connection."
         }
         _ if says("unknown command") => {
-            "Check the scheme: redis+sentinel:// is for the addresses of sentinels, and only for those."
+            "Check the scheme: redis+sentinel:// is required for sentinels, and does not work for other \
+             servers."
         }
         NoReplicas if says("MISCONF") => "Redis cannot write to its disk: its log says why.",
         NoReplicas => {
-            "Start the replicas, or lower min-replicas-to-write: after a fail-over, a master has one replica less."
+            "The master has too few replicas to accept writes, which can happen after a failover. Start \
+             the replicas, or lower min-replicas-to-write."
         }
-        ReadOnly if says("sentinels") => "Wait for the fail-over, or start one with SENTINEL FAILOVER.",
+        ReadOnly if says("sentinels") => "Wait for the failover, or start one with SENTINEL FAILOVER.",
         Server => "Check the scheme, the database and the master name of the URL.",
         Connect | Timeout | Protocol => {
             "Check the scheme, host and port of the URL, the network, and the servers behind a proxy."
@@ -76,7 +78,7 @@ fn advice(error: &StoreError) -> &'static str {
         Auth => "Check the user and the password; special characters must be percent-encoded.",
         Tls => "Check the certificates: guide/redis.md lists the settings for TLS.",
         NoPermission => "Give the user the permissions that guide/redis.md lists.",
-        ReadOnly => "Use the address of the master, not that of a replica.",
+        ReadOnly => "Use the address of the master instead of a replica.",
         OutOfMemory => "Give the server more memory.",
         _ => "Look up the kind of error in guide/troubleshooting.md.",
     }
@@ -121,7 +123,8 @@ pub(super) fn tls(connector: &Connector) -> Finding {
         Some(ConnectionAddr::TcpTls { insecure: true, .. }) => Finding::weak(
             "TLS",
             "on, but certificates are not verified (#insecure)",
-            "Any server on the way can read the password: use `ca_certificates` if the provider has a CA.",
+            "An attacker on the network could read the password: remove #insecure, and set \
+             `ca_certificates` if the server uses a private CA.",
         ),
         Some(ConnectionAddr::TcpTls { .. }) => Finding::good("TLS", "on"),
         Some(_) => Finding::good("TLS", "off"),
@@ -145,7 +148,8 @@ pub(super) fn role(connector: &Connector) -> Option<Finding> {
 }
 
 pub(super) fn prefix(prefix: &[u8]) -> Option<Finding> {
-    let advice = "Instances exclude each other only with exactly the same prefix, such as shop:prod:.";
+    let advice = "Check the prefix for mistakes: instances share locks only if their prefixes are identical, \
+         such as \"shop:prod:\".";
     Some(Finding::weak("prefix", prefix_problem(prefix)?, advice))
 }
 
@@ -167,7 +171,14 @@ impl Warned {
         if topic != ROLE && !topics.contains(&topic) {
             topics.push(topic);
             drop(topics);
-            log::write(move || tracing::warn!(topic, state, advice, "lock store has a weakness"));
+            log::write(move || {
+                tracing::warn!(
+                    topic,
+                    state,
+                    advice,
+                    "Redis configuration problem (lock store has a weakness)"
+                )
+            });
         }
     }
 }

@@ -110,8 +110,10 @@ impl RedisStore {
                 return closed.with_advice(Some(NO_SCAN)).with_source(error);
             }
             StoreErrorKind::Protocol if self.router.is_one_address() => {
-                let joined =
-                    StoreError::new(error.kind(), "SCAN failed: the reply is not that of one server");
+                let joined = StoreError::new(
+                    error.kind(),
+                    "SCAN failed: the reply seems to come from more than one server",
+                );
                 return joined.with_advice(Some(JOINED)).with_source(error);
             }
             StoreErrorKind::NoPermission | StoreErrorKind::Server if self.router.is_one_address() => NO_SCAN,

@@ -33,8 +33,8 @@ pub(super) enum Topology {
 const HAS_TLS: bool = cfg!(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"));
 /// The default port of Redis Sentinel, used if the URL gives none.
 const SENTINEL_PORT: u16 = 26_379;
-const SCHEMES: &str = "must be redis://, redis+sentinel://, redis-cluster:// or unix://, or begin with rediss for TLS, \
-    as in rediss://:password@host:6380";
+const SCHEMES: &str = "must be redis://, redis+sentinel://, redis-cluster:// or unix://. For TLS, replace \
+    redis with rediss, as in rediss://:password@host:6380";
 const HOST: &str = "must be a name or an IP address, as in redis://:password@host:6379 (rediss:// for TLS)";
 
 /// Reads `scheme://[user:password@]host[:port][,host…][/name][/database][?options][#insecure]`.
@@ -69,9 +69,11 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
         // An `@` after the host suggests a password with an unencoded `/`, `?` or `#`. For example,
         // `redis://user:pa/ss@host` parses as host `user` and port `pa`. Report the password as the
         // problem, instead of the port.
-        Some(rest) if rest.contains('@') => {
-            refuse("password", "must come before the host, and be encoded: write / ? # in a password as %2F %3F %23, and @ as %40")
-        }
+        Some(rest) if rest.contains('@') => refuse(
+            "password",
+            "must come before the host and be percent-encoded: write / as %2F, ? as %3F, # as \
+                 %23 and @ as %40",
+        ),
         _ => error,
     })
 }
@@ -118,7 +120,8 @@ impl Parts<'_> {
         {
             return Err(refuse(
                 "hosts",
-                "must follow one scheme: redis-cluster://host1,host2 or redis+sentinel://host1,host2/name",
+                "must be listed after a single cluster or sentinel scheme: redis-cluster://host1,host2 or \
+                 redis+sentinel://host1,host2/name",
             ));
         }
         match self.database.parse::<u32>() {
@@ -225,9 +228,12 @@ fn unknown_option(name: &str) -> ConfigError {
     let has = |words: &[&str]| words.iter().any(|word| name.contains(word));
     let rule = match name {
         "protocol" => return refuse("protocol", "must be resp2 or resp3"),
-        "db" | "database" => "must be protocol=…; the database is a path, as in redis://localhost/3",
+        "db" | "database" => {
+            "cannot select the database: put its number in the path, as in redis://localhost/3"
+        }
         _ if has(&["cert_reqs", "verif", "insecure", "unauthorized", "check_hostname"]) => {
-            "cannot choose what is verified: rediss://host/ verifies certificates, and rediss://host/#insecure does not"
+            "cannot configure certificate verification: rediss://host/ verifies certificates, and \
+             rediss://host/#insecure does not"
         }
         _ if has(&["ssl", "tls"]) => {
             "cannot set up TLS: write rediss:// for TLS, and give certificates to RedisStore::builder"
@@ -235,9 +241,10 @@ fn unknown_option(name: &str) -> ConfigError {
         _ if has(&["pass", "user"]) && !has(&["sentinel"]) => {
             "cannot contain credentials: write redis://user:password@host"
         }
-        _ if has(&["timeout"]) => "cannot set time limits: use command_timeout in LockSettings",
+        _ if has(&["timeout"]) => "cannot set timeouts: use command_timeout in LockSettings",
         _ => {
-            "must be protocol, or with redis+sentinel:// sentinel_username and sentinel_password (encode & in a password as %26)"
+            "include an unknown name: only `protocol` is supported, plus sentinel_username and \
+             sentinel_password for redis+sentinel:// (encode & in a password as %26)"
         }
     };
     refuse("options", rule)

@@ -108,8 +108,10 @@ impl<'a> AcquisitionMetrics<'a> {
             self.metrics.log().write(event, Details { holder: Some(holder), ..details });
         } else if let AcquireError::QueueFull = error {
             let key = self.metrics.key_display().show(key);
-            let reason =
-                format_args!("max_waiters requests wait for the key {key}, or too many for all keys");
+            let reason = format_args!(
+                "the queue for the key {key} has reached max_waiters, or too many requests are \
+                     waiting across all keys"
+            );
             self.metrics.log().refused(Event::QueueFull, &reason);
         }
     }

@@ -210,7 +210,10 @@ impl LockMetrics {
         error: Option<&StoreError>,
         held_for: Duration,
     ) -> LogLine {
-        let reason = error.map_or_else(|| "lock was not held any more".to_owned(), ToString::to_string);
+        let reason = error.map_or_else(
+            || "the lock had already expired, or was deleted or taken over".to_owned(),
+            ToString::to_string,
+        );
         let (metrics, key, token) = (self.clone(), key.clone(), token.clone());
         Box::new(move || {
             let details = Details { held_for: Some(held_for), owner: Some(&token), ..Details::of(&key) };
@@ -273,7 +276,10 @@ impl LockMetrics {
     /// Records a cleanup that was skipped because too many releases and cleanups are already
     /// queued.
     pub(crate) fn clean_up_dropped(&self, key: &LockKey) {
-        self.log_clean_up(key, "too many are waiting".to_owned());
+        self.log_clean_up(
+            key,
+            "skipped, because too many releases and cleanups are already queued".to_owned(),
+        );
         self.count_clean_up(CleanupOutcome::Dropped);
     }
 

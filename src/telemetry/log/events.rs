@@ -59,90 +59,128 @@ macro_rules! events {
 
 events! {
     // A lock is lost or released.
-    Lost: WARN, FiveIn10s, "lock lost";
-    ReleaseFailed: WARN, FiveInAMinute, "lock release failed";
-    CleanupFailed: WARN, FiveInAMinute, "lock clean-up failed";
+    Lost: WARN, FiveIn10s, "lock lost: its work is no longer protected";
+    ReleaseFailed: WARN, FiveInAMinute,
+        "lock release failed: if the key is still in the store, it expires after its TTL";
+    CleanupFailed: WARN, FiveInAMinute,
+        "lock clean-up failed: an unanswered command may have left the key locked until its TTL expires";
     ForcedRelease: WARN, Unlimited, "lock released by force";
 
     // A lock could not be acquired.
-    HeldHere: INFO, OneInAMinute, "lock held by this process";
-    HeldElsewhere: INFO, OneInAMinute, "lock held by another process";
-    Kept: INFO, OneInAMinute, "lock kept on purpose: its work is done, and must not run again yet";
-    LimitReached: INFO, OneInAMinute, "lock limit reached";
-    QueueFull: INFO, OneInAMinute, "lock queue full";
-    NoExpiry: WARN, OneIn10s, "lock key has no expiry";
+    HeldHere: INFO, OneInAMinute,
+        "lock not acquired: lock held by this process, for another request or task";
+    HeldElsewhere: INFO, OneInAMinute, "lock not acquired: lock held by another process";
+    Kept: INFO, OneInAMinute,
+        "lock not acquired: the work already finished, and must not run again yet (lock kept on purpose)";
+    LimitReached: INFO, OneInAMinute,
+        "lock limit reached: the key already has as many holders as at_most allows";
+    QueueFull: INFO, OneInAMinute, "lock queue full: the request was rejected without waiting";
+    NoExpiry: WARN, OneIn10s,
+        "lock key has no expiry: another program set it without a TTL, so the lock cannot be acquired \
+         until that key is deleted";
 
     // Mistakes in the application.
     ReleasedDuringWork: ERROR, FiveIn10s,
-        "lock released before its work has ended: call HeldLock::keep before tokio::spawn";
+        "lock released before its work has ended: the work is now unprotected. If it runs in a spawned \
+         task, call HeldLock::keep before tokio::spawn";
     AcquiredTwice: ERROR, FiveIn10s,
-        "lock requested by the work that already holds it: acquire it once, with one Locker";
+        "lock requested by the work that already holds it: the second acquisition failed. Acquire the key \
+         only once, and use a single Locker";
     Forked: ERROR, FiveInAMinute,
-        "locker was built before a fork, so its locks are not renewed or cleaned up: build it after the fork";
+        "locker was built before the process forked, so its locks are not renewed or cleaned up: build it \
+         after the fork";
     HandlerCancelled: WARN, Unlimited,
-        "handler cancelled by a disconnect or an outer timeout: its lock is released, but a write that it has sent can \
-         still complete. Call on_disconnect with OnDisconnect::RunToEnd to let handlers finish, or with \
-         OnDisconnect::Stop to accept this";
+        "handler cancelled by a disconnect or an outer timeout: its lock is released, but a write that it \
+         already sent may still complete. Set on_disconnect to OnDisconnect::RunToEnd to let handlers \
+         finish, or to OnDisconnect::Stop to silence this warning";
     DetachedFailed: WARN, FiveIn10s, "handler failed after its client had disconnected, so no client saw the error";
-    KeyNotDerived: ERROR, FiveIn10s, "lock key cannot be derived";
+    KeyNotDerived: ERROR, FiveIn10s,
+        "lock key cannot be derived, so the request was rejected: check how the lock is set up for this \
+         route";
 
     // A request is refused. The level is `WARN` if the cause may be a limit that is set too low.
-    KeyMissing: INFO, OneInAMinute, "lock key missing in request";
+    KeyMissing: INFO, OneInAMinute,
+        "invalid lock key, or lock key missing in request: the request was rejected";
     StoreUnusable: INFO, OneInAMinute, "request refused: lock store cannot be used";
     ShuttingDown: INFO, OneInAMinute, "request refused: locker is shutting down";
-    Detached: WARN, OneInAMinute, "request refused: too many handlers run without a client";
+    Detached: WARN, OneInAMinute,
+        "request refused: too many handlers are still running after their clients disconnected";
     Disconnected: INFO, OneInAMinute, "request refused: client has disconnected";
     KeyFunction: INFO, OneInAMinute, "request refused by the key function";
     TooManyKeys: INFO, OneInAMinute, "request refused: too many keys";
     BodyTooLarge: WARN, OneInAMinute, "request refused: body too large";
-    BodyTimeout: INFO, OneInAMinute, "request refused: body too slow";
+    BodyTimeout: INFO, OneInAMinute, "request refused: body did not arrive in time";
     BodyUnreadable: INFO, OneInAMinute, "request refused: body cannot be read";
-    MaxBuffered: WARN, OneInAMinute, "request refused: max_buffered is full";
+    MaxBuffered: WARN, OneInAMinute, "request refused: the memory for buffering request bodies is full";
 
     // Jobs, leaders and cache fills. These are logged because the caller may ignore the result, or
     // may have been dropped.
     JobFailed: WARN, FiveIn10s, "job returned an error: the next call of run_once runs it again";
-    JobCanRepeat: ERROR, FiveIn10s, "job took longer than at_least: the next call of run_once runs it again";
+    JobCanRepeat: ERROR, FiveIn10s,
+        "job took longer than at_least, so the next call of run_once runs it again: set at_least well \
+         above the job's duration";
     Scheduled: INFO, Unlimited, "job scheduled";
-    RunStarted: DEBUG, Unlimited, "job's run started";
+    RunStarted: DEBUG, Unlimited, "job run started";
     RunSucceeded: INFO, Unlimited, "job succeeded";
     FrequentRunSucceeded: DEBUG, Unlimited, "job succeeded";
-    RunFailed: ERROR, FiveIn10s, "job failed: it is repeated after a pause, until start_within has passed";
-    RunStopped: WARN, FiveIn10s, "job stopped: an instance runs it again, unless start_within has passed";
-    LastRunFailed: ERROR, FiveIn10s, "job failed: no try is left for this tick";
-    LastRunStopped: WARN, FiveIn10s, "job stopped: no try is left for this tick";
+    RunFailed: ERROR, FiveIn10s,
+        "job failed: it will be retried after a backoff, unless its start_within deadline passes first";
+    RunStopped: WARN, FiveIn10s,
+        "job stopped before it finished: this or another instance will retry it, unless its start_within \
+         deadline passes first";
+    LastRunFailed: ERROR, FiveIn10s, "job failed: this scheduled run will not be retried";
+    LastRunStopped: WARN, FiveIn10s,
+        "job stopped before it finished: this scheduled run will not be retried";
     RunInterrupted: ERROR, FiveIn10s,
-        "job interrupted: its process has crashed, or has lost its lock or dropped the job";
+        "job interrupted: the process that ran it crashed, lost the lock or cancelled the job";
     JobStartedTwice: ERROR, FiveIn10s,
-        "job started twice with one key: only one of them runs each tick, so give each its own key with run_on_schedule_for";
+        "job started twice with one key: only one of the two jobs runs at each scheduled time. Give each \
+         job its own key with run_on_schedule_for";
     RecordInFuture: WARN, OneInAMinute,
-        "job's record is ignored, because its tick is in the future: the clock of an instance is or was wrong";
+        "job's record is ignored, because it describes a run in the future: check the system clocks of all \
+         instances";
     SuccessInFuture: WARN, FiveInAMinute,
-        "job succeeded for a tick in the future, so earlier ticks are skipped: the clock of an instance is or was wrong";
-    RecordUnusable: ERROR, OneIn10s, "job's record cannot be read, so the job does not run: delete its key";
-    TicksMissed: WARN, FiveInAMinute, "job missed a tick";
-    ClockSet: WARN, FiveInAMinute, "job's clock was set: ticks can be missed, and none runs a second time";
+        "job succeeded for a tick in the future, so runs scheduled before that time are skipped: check the \
+         system clocks of all instances";
+    RecordUnusable: ERROR, OneIn10s,
+        "job's record cannot be read, so the job does not run: delete the record's key from the store";
+    TicksMissed: WARN, FiveInAMinute, "job missed a tick (a scheduled run)";
+    ClockSet: WARN, FiveInAMinute,
+        "job's clock was set: the system clock jumped, so scheduled runs may be missed, but none runs twice";
     ScheduleBroken: ERROR, OneIn10s, "job's schedule is faulty";
-    ScheduleEnded: INFO, Unlimited, "job ended: its schedule has no further tick";
-    Leading: INFO, FiveInAMinute, "leader started";
+    ScheduleEnded: INFO, Unlimited, "job ended: its schedule has no more runs";
+    Leading: INFO, FiveInAMinute, "leader started: this instance won the leader election";
     Resigned: WARN, Unlimited,
-        "leader's work returned: this instance does not stand by until it calls run_as_leader again";
+        "leader's work returned, so this instance left the leader election: call run_as_leader again to \
+         rejoin";
     LeaderContinues: WARN, Unlimited,
-        "leader still works after shutdown: let it return after Leadership::shutting_down";
-    NoFill: WARN, FiveInAMinute, "value not filled within max_wait";
-    FillFailed: WARN, FiveInAMinute, "fill failed: the next caller fills the cache";
-    FillDropped: WARN, FiveInAMinute, "fill dropped with its caller: use single_flight_to_end";
-    FillIsSlow: WARN, FiveInAMinute, "fill runs for longer than max_wait";
-    FillNotFound: WARN, FiveInAMinute, "value missing after its fill: let fill store it where look_up reads";
+        "leader still works after shutdown began: make its work return when Leadership::shutting_down \
+         completes";
+    NoFill: WARN, FiveInAMinute,
+        "cache value not filled within max_wait: gave up waiting for another caller to compute it";
+    FillFailed: WARN, FiveInAMinute, "cache fill failed: the next caller will try to compute the value";
+    FillDropped: WARN, FiveInAMinute,
+        "cache fill dropped with its caller: the caller was cancelled before the value was computed. Use \
+         single_flight_to_end to let the fill finish";
+    FillIsSlow: WARN, FiveInAMinute,
+        "cache fill runs for longer than max_wait, so callers that wait for the value may time out: raise \
+         max_wait, or speed up the fill";
+    FillNotFound: WARN, FiveInAMinute,
+        "cache value missing after its fill: the `fill` function must write the entry that `look_up` \
+         reads";
 
     // Graceful shutdown.
     ServerDropped: WARN, Unlimited,
-        "server dropped by serve_until, because it has not ended: let it stop at its StopSignal, or increase the limit";
+        "server dropped by serve_until, because it did not shut down in time: make the server stop on its \
+         StopSignal, or raise the timeout of serve_until";
     LeftToExpire: WARN, FiveIn10s,
         "lock left to expire, because the runtime ended before the work had finished: shut down with \
          Locker::serve_until or Locker::drain, and give it a timeout that is longer than the work";
-    DrainWaitsForWork: INFO, FiveInAMinute, "drain waits for the work of this lock";
-    DrainWaitsForRelease: INFO, FiveInAMinute, "drain waits until the store confirms that this lock is released";
+    DrainWaitsForWork: INFO, FiveInAMinute,
+        "shutting down: drain waits for the work that holds this lock to finish";
+    DrainWaitsForRelease: INFO, FiveInAMinute,
+        "shutting down: drain waits until the store confirms that this lock is released";
     UsedAfterDrain: WARN, FiveInAMinute,
-        "lock not released by drain, because its work still runs: increase the limit, or let the work stop at a loss";
+        "lock not released by drain, because its work was still running at the shutdown timeout: raise the \
+         timeout, or cancel the work when its lock is lost";
 }

@@ -43,7 +43,7 @@ async fn install_all_exports_a_handle_that_another_thread_makes_before_the_first
     metrics::counter!("old_total").increment(3);
     assert_exported(service, &["new_total 2", "old_total 3", r#"tower_lock_held{lock="default"} 0"#]).await;
     let error = install_all().unwrap_err().to_string();
-    assert!(error.contains("If this is a second call, clone the first result"), "{error}");
+    assert!(error.contains("twice, clone the first result"), "{error}");
 }
 
 #[tokio::test]

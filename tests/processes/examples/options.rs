@@ -114,8 +114,8 @@ async fn address_to_listen_on_can_have_a_host_name() {
 #[tokio::test]
 async fn duration_that_is_too_short_is_refused_in_words() {
     for (example, option, value, words) in [
-        ("worker", "--every", "0s", "'--every <EVERY>': the period must be 1 ms to"),
-        ("worker", "--every", "2y", "'--every <EVERY>': the period must be 1 ms to"),
+        ("worker", "--every", "0s", "'--every <EVERY>': the period must be between 1 ms and"),
+        ("worker", "--every", "2y", "'--every <EVERY>': the period must be between 1 ms and"),
         ("leader", "--ttl", "0s", "error: ttl must be"),
     ] {
         let error = failure(command(example).args([option, value])).await;

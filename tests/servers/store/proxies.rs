@@ -163,7 +163,7 @@ async fn error_for_a_forbidden_time_says_how_to_start_without_fencing_tokens() {
     let locker = waiting_locker(&redis.url(), ms(0));
     let error = locker.check().await.unwrap_err().to_string();
     assert!(
-        error.contains("only fencing tokens need TIME") && error.contains("check_without_fencing"),
+        error.contains("fencing tokens need the TIME command") && error.contains("check_without_fencing"),
         "{error}"
     );
     locker.check_without_fencing().await.unwrap();

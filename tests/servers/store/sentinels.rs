@@ -42,7 +42,7 @@ async fn locks_work_although_the_first_sentinel_is_silent() {
     contract::a_watch_returns_the_owner_and_reports_the_next_change(&store).await;
 
     let error = RedisStore::new(&url.replace("/m", "/nosuch")).unwrap().probe("").await.unwrap_err();
-    assert!(error.to_string().contains(r#"in the URL, but ["m"]"#), "{error}");
+    assert!(error.to_string().contains(r#"in the URL; the known names are ["m"]"#), "{error}");
 }
 
 #[tokio::test]
@@ -349,7 +349,7 @@ async fn answer_of_most_sentinels_wins_and_the_other_sentinel_is_logged_once() {
     );
     let url = format!("redis+sentinel://{},{},{}/m", outdated.addr(), second.addr(), third.addr());
     let store = RedisStore::new(&url).unwrap();
-    let lines = || logged.lines_with("another master");
+    let lines = || logged.lines_with("a different master");
     let start = Instant::now();
     eventually("the line, and two seconds without another one", secs(20), async || {
         store.probe("").await.unwrap();

@@ -33,7 +33,7 @@ async fn check_no_loss_is_reported(release: impl AsyncFnOnce(&Locker, LockGuard)
     redis.until_no_key("p:k", secs(5)).await;
     assert!(!matches!(released, Err(LockError::Lost(_))), "{released:?}");
     assert_eq!((recorded.releases("not_owned"), recorded.sum(LOST, &[])), (0.0, 0.0), "{}", logged.text());
-    assert_eq!([logged.lines_with("not held"), logged.lines_with("lock lost")].concat(), [""; 0]);
+    assert_eq!([logged.lines_with("had already expired"), logged.lines_with("lock lost")].concat(), [""; 0]);
 }
 
 #[tokio::test]

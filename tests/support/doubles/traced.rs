@@ -45,9 +45,11 @@ impl Traced {
         Self { seen, _collecting: subscribe(subscriber) }
     }
 
-    /// The spans or events of a name, in order.
+    /// The spans or events of a name, in order. A name of several words matches every message that
+    /// contains it, as a search in the log would.
     pub fn all(&self, name: &str) -> Vec<Traces> {
-        self.seen.lock().iter().filter(|traces| traces.name == name).cloned().collect()
+        let matches = |text: &str| if name.contains(' ') { text.contains(name) } else { text == name };
+        self.seen.lock().iter().filter(|traces| matches(&traces.name)).cloned().collect()
     }
 
     /// The only span or event with this name.

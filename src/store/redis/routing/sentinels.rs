@@ -311,8 +311,10 @@ impl Sentinels {
         if let Some(choice) = &mut *self.choice.lock() {
             choice.asked = now;
         }
-        let error = failure.unwrap_or_else(|| StoreError::new(StoreErrorKind::Connect, "there are none"));
-        let advice = "sentinels have their own password: append ?sentinel_password=… to the URL, with + as %2B and & as %26";
+        let error =
+            failure.unwrap_or_else(|| StoreError::new(StoreErrorKind::Connect, "no sentinel is available"));
+        let advice = "sentinels have their own password: append ?sentinel_password=… to the URL, and \
+            encode + as %2B and & as %26";
         let advice = (error.kind() == StoreErrorKind::Auth).then_some(advice);
         Err(error.in_step("asking the sentinels").with_advice(advice))
     }
@@ -353,11 +355,12 @@ impl Sentinels {
         let reply = reply.map_err(|error| error.in_step("asking a sentinel for the master"))?;
         match &reply.value {
             Value::Nil => {
-                let known = groups(sentinel, limit).await.map(|known| format!(", but {known:?}"));
+                let known =
+                    groups(sentinel, limit).await.map(|known| format!("; the known names are {known:?}"));
                 // The message does not repeat the master name from the URL. In a malformed URL,
                 // that name may be a part of the password.
                 let message = format!(
-                    "they know no group of servers with the master name in the URL{}",
+                    "the sentinel does not know the master name in the URL{}",
                     known.unwrap_or_default()
                 );
                 Err(StoreError::new(StoreErrorKind::Server, message))
@@ -422,7 +425,11 @@ impl Sentinel {
                 drop(opinion);
                 let sentinel = self.server.connector().name(Stage::Greeting);
                 log::write(move || {
-                    tracing::warn!(sentinel, "sentinel names another master than the one in use")
+                    tracing::warn!(
+                        sentinel,
+                        "sentinel reports a different master than this process uses: check that all \
+                         sentinels agree"
+                    )
                 });
             }
             _ => {}

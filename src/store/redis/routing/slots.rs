@@ -143,7 +143,10 @@ pub(crate) async fn owners(node: &Arc<Node>, limit: Duration) -> Result<(Vec<Sha
     let Ok([Value::Array(slots), info]) = replies else { return Err(reply.unexpected("a reply")) };
     let shards: Vec<_> = slots.into_iter().filter_map(shard).collect();
     if shards.is_empty() {
-        return Err(StoreError::new(StoreErrorKind::ClusterDown, "the node knows no owner of any slot"));
+        return Err(StoreError::new(
+            StoreErrorKind::ClusterDown,
+            "the cluster node reports that no slots are assigned",
+        ));
     }
     // If the node refuses `CLUSTER INFO`, assume that the cluster is healthy. Otherwise a missing
     // permission would look like an outage, during which requests may run without their lock.

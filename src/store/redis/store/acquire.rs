@@ -16,7 +16,13 @@ use crate::store::{Acquire, AcquirePlace, Attempt, Holder, LockStore, StoreError
 impl RedisStore {
     pub(super) fn avoid_get(&self, reason: &'static str) {
         if self.get.turn_off() {
-            log::write(move || tracing::info!(reason, "lock store acquires locks by script from now on"));
+            log::write(move || {
+                tracing::info!(
+                    reason,
+                    "lock store acquires locks by script from now on, instead of with SET and GET: no \
+                 action is needed"
+                )
+            });
         }
     }
 

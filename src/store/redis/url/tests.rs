@@ -19,7 +19,7 @@ fn wrong_url_is_refused_with_the_name_of_the_part() {
     check("redis://:secret@0.0.0.0/", "host");
     check("redis://:secret@localhost/secret", "database");
     check("redis://localhost/0?protocol=secret", "protocol");
-    check("redis://localhost/?db=3", "options of the Redis URL must be protocol=…; the database is a path");
+    check("redis://localhost/?db=3", "options of the Redis URL cannot select the database");
     check("redis://localhost/?secret=3", "options");
     check("unix:///run/redis.sock?database=3", "options");
     check("redis+sentinel://h1/name?db=3", "options");
@@ -28,7 +28,7 @@ fn wrong_url_is_refused_with_the_name_of_the_part() {
     for url in ["redis://:sec#ret@localhost/", "redis://:sec/ret@localhost/", "redis://u:sec?ret@localhost/"]
     {
         let Err(error) = parse(url) else { panic!("{url} was accepted") };
-        assert!(error.to_string().contains("in a password as %2F %3F %23"), "{url}: {error}");
+        assert!(error.to_string().contains("/ as %2F, ? as %3F, # as %23"), "{url}: {error}");
     }
     check("redis+sentinel://:secret@h1,h2", "master name");
     check("redis+sentinel://:secret@h1,:7/name", "host");
@@ -102,7 +102,7 @@ fn form_of_another_client_is_refused_with_the_right_form() {
         ("redis://host?ssl_cert_reqs=none", "#insecure"),
         ("redis://host?password=secret", "user:password@host"),
         ("redis://h1:1,h2:2", "redis-cluster://"),
-        ("redis-cluster://h1:1,redis://h2:2", "one scheme"),
+        ("redis-cluster://h1:1,redis://h2:2", "a single cluster or sentinel scheme"),
     ] {
         let Err(error) = parse(url) else { panic!("{url} was accepted") };
         assert!(error.rule().contains(advice) && !error.to_string().contains("secret"), "{url}: {error}");

@@ -118,7 +118,7 @@ async fn upload_with_the_least_progress_ends_although_it_sends_single_bytes() {
     assert_eq!(status(&app, vec![0; 400 * KIB]).await, 200);
     assert_eq!(trickling.end().await, 503);
     assert!(!tiny.has_ended() && !later.has_ended());
-    assert!(logged.lines_with("max_buffered is full")[0].contains("WARN"));
+    assert!(logged.lines_with("request bodies is full")[0].contains("WARN"));
 }
 
 /// Each upload takes 320 ms, and four fit at a time if they have begun one after the other.
@@ -222,7 +222,7 @@ async fn key_function_with_3_mb_of_long_keys_joins_earlier_keys_and_those_of_clo
     assert_eq!(send(&app, json("/", &order(100_000, 0..30))).await.status, 200);
     let (of_closure, without_text) = results.try_recv().unwrap();
     assert_eq!(of_closure, Ok(Some(expected)));
-    assert!(without_text.unwrap_err().to_string().contains("build it in the closure"));
+    assert!(without_text.unwrap_err().to_string().contains("build the key inside the closure"));
 }
 
 #[test]

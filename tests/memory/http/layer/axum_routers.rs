@@ -228,7 +228,7 @@ async fn route_without_the_parameter_of_the_key_gets_500_and_a_log_line() {
     let health = Router::new().route("/health", get(|| async {})).route_layer(layer(&store));
     assert_eq!(send(&health, Method::GET, "/health").await.0, StatusCode::INTERNAL_SERVER_ERROR);
     let advice =
-        r#"the route \"/health\" has no parameter {id}: correct the name, or lock only routes that have it"#;
+        r#"the route \"/health\" has no parameter {id}: correct the name, or add the lock only to routes"#;
     assert_eq!(logged.lines_with(advice).len(), 1, "{:?}", logged.lines_with("has no parameter"));
     assert_eq!(status(&twice, "/7/orders/42").await, StatusCode::INTERNAL_SERVER_ERROR);
     assert_eq!(status(&outside_the_router, "/orders/42").await, StatusCode::NOT_FOUND);
@@ -237,7 +237,7 @@ async fn route_without_the_parameter_of_the_key_gets_500_and_a_log_line() {
     let request = Request::post("/orders/42").body(Body::empty()).unwrap();
     let response = layer(&store).layer(plain).oneshot(request).await.unwrap();
     assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR);
-    assert_eq!(logged.lines_with("the lock is outside of an axum 0.8 router").len(), 1);
+    assert_eq!(logged.lines_with("the lock layer is outside of an axum 0.8 router").len(), 1);
     assert_eq!((runs.load(Ordering::Relaxed), store.commands()), (0, 0));
 }
 

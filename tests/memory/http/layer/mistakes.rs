@@ -79,7 +79,7 @@ async fn handler_that_acquires_the_lock_of_its_layer_again_is_logged() {
         let locks = LockLayer::new(layers.clone(), |_: &Parts| key("42"));
         let app = Router::new().route("/", get(handler).route_layer(locks));
         assert_eq!(status(&app, "/").await, StatusCode::CONFLICT);
-        traced.only("lock requested by the work that already holds it: acquire it once, with one Locker");
+        traced.only("lock requested by the work that already holds it");
     }
 }
 
@@ -115,7 +115,7 @@ async fn hold_at_least_after_the_release_is_logged() {
     let held = guard.held().clone();
     guard.release().await.unwrap();
     held.hold_at_least(secs(60));
-    traced.only("lock released before its work has ended: call HeldLock::keep before tokio::spawn");
+    traced.only("lock released before its work has ended");
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,7 +126,7 @@ async fn work_that_outlives_its_request_without_keep_is_logged() {
     let app = Router::new().route("/", get(handler).route_layer(locks));
     assert_eq!(status(&app, "/").await, StatusCode::OK);
     sleep(secs(2)).await;
-    traced.only("lock released before its work has ended: call HeldLock::keep before tokio::spawn");
+    traced.only("lock released before its work has ended");
 }
 
 #[tokio::test(start_paused = true)]

@@ -345,7 +345,7 @@ async fn new_requests_get_503_while_1000_handlers_run_without_a_client() {
     let logged = test_support::doubles::logged::Logged::start();
     let answer = send(&service, post("/other")).await;
     assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(logged.lines_with("1000 handlers continue with OnDisconnect::RunToEnd").len(), 1);
+    assert_eq!(logged.lines_with("1000 handlers for OnDisconnect::RunToEnd").len(), 1);
     assert!(matches!(answer.rejection, Some(Rejection::Overloaded)));
     gate.open_for(1001);
     eventually("the handlers to end", secs(5), async || ends.load(Ordering::Relaxed) == 1000).await;

@@ -104,7 +104,10 @@ async fn run_that_is_drained_after_its_window_is_missed_on_both_instances() {
     leaving.locker.drain(secs(1)).await;
     sleep(MINUTE).await;
     assert_eq!((service.ticks().len(), service.missed()), (1, 2.0));
-    service.check_logged(&["job stopped: no try is left", "tick=2027-01-07T02:00:00Z"]);
+    service.check_logged(&[
+        "job stopped before it finished: this scheduled run will not be retried",
+        "tick=2027-01-07T02:00:00Z",
+    ]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -244,7 +244,7 @@ async fn each_tenant_that_uses_up_its_tries_is_logged() {
         |n| Running::start(locker.run_on_schedule_for(&key(&format!("t{n}")), nightly().max_tries(2), fails));
     let _jobs: Vec<_> = (0..100).map(job).collect();
     service.until(TICK + 2 * HOUR).await;
-    let lines = ["repeated after a pause", "no try is left", "missed a tick"];
+    let lines = ["retried after a backoff", "will not be retried", "missed a tick"];
     assert_eq!(lines.map(|text| service.check_logged(&[text])), [5, 100, 100]);
 }
 

@@ -32,7 +32,7 @@ async fn function_that_ignores_its_argument_is_an_error() {
     let upcoming = move |_| Some(at(HOUR * ((MINUTE + began.elapsed()).as_secs() / 3600 + 1) as u32));
     let _instance = service.start(&Schedule::from_fn(upcoming), succeeds);
     sleep(secs(1)).await;
-    service.check_logged(&["ERROR", "schedule is faulty", "ignores its argument"]);
+    service.check_logged(&["ERROR", "schedule is faulty", "did not advance"]);
 }
 
 #[tokio::test(start_paused = true)]

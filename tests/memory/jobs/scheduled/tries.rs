@@ -28,7 +28,11 @@ async fn tick_gets_max_tries_on_any_number_of_instances_and_the_next_one_gets_th
         let pause = HOUR / max_tries.max(10);
         assert!(service.starts().windows(2).all(|pair| pair[1].time - pair[0].time >= pause));
         assert_eq!(service.missed(), f64::from(instances));
-        service.check_logged(&["no try is left", "tick=2027-01-07T02:00:00Z", &format!("try={max_tries}")]);
+        service.check_logged(&[
+            "will not be retried",
+            "tick=2027-01-07T02:00:00Z",
+            &format!("try={max_tries}"),
+        ]);
         service.until(2 * DAY).await;
         assert_eq!(service.ticks().len(), 2 * max_tries as usize);
     }

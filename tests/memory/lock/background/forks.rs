@@ -45,7 +45,7 @@ fn locker_that_was_built_before_a_fork_logs_that() {
             logged.text()
         });
     };
-    assert!(output.contains("ERROR") && output.contains("built before a fork"), "{output}");
+    assert!(output.contains("ERROR") && output.contains("built before the process forked"), "{output}");
 }
 
 #[test]
@@ -60,9 +60,13 @@ fn locker_whose_background_task_runs_in_the_parent_logs_the_fork() {
         };
         // Without a running task, the child starts its own.
         drop(lock_on_new_runtime());
-        in_a_fork(|| format!("ended: {}", lock_on_new_runtime().0.contains("built before a fork")));
+        in_a_fork(|| {
+            format!("ended: {}", lock_on_new_runtime().0.contains("built before the process forked"))
+        });
         let _runtime = lock_on_new_runtime();
-        return in_a_fork(|| format!("running: {}", lock_on_new_runtime().0.contains("built before a fork")));
+        return in_a_fork(|| {
+            format!("running: {}", lock_on_new_runtime().0.contains("built before the process forked"))
+        });
     };
     assert!(output.contains("ended: false") && output.contains("running: true"), "{output}");
 }

@@ -81,9 +81,12 @@ async fn panic_for_a_task_local_of_an_outer_layer_is_logged_with_its_cause_and_f
     redis.until_no_key("shop:order:42", secs(10)).await;
     let lines = log.lines_with("handler panicked after its client had disconnected");
     let [line] = &lines[..] else { panic!("{}", log.text()) };
-    for words in
-        ["ERROR", "enter it inside the LockLayer", r#"lock="payments""#, "cannot access a task-local"]
-    {
+    for words in [
+        "ERROR",
+        "set that task-local inside the LockLayer",
+        r#"lock="payments""#,
+        "cannot access a task-local",
+    ] {
         assert!(line.contains(words), "{words}: {line}");
     }
     assert!(line.contains("key=") && !line.contains("order:42"), "{line}");

@@ -80,8 +80,8 @@ impl FailoverSign {
             Self::Silent => "a connection has stopped answering",
             Self::RefusedWrite => "a write was refused",
             Self::RefusedConnection => "a connection has failed",
-            Self::LowerId => "its connection ids have started again",
-            Self::OtherAddress => "its name has another address",
+            Self::LowerId => "the server's client IDs were reset",
+            Self::OtherAddress => "DNS returned a new address",
             Self::Promoted => "another server has become the master",
         }
     }
@@ -327,7 +327,8 @@ impl Server {
                     server,
                     reason = evidence.as_str(),
                     delay = ?START_DELAY,
-                    "lock store may have been replaced: held locks are checked, and new work waits"
+                    "lock store may have been replaced by a restart or failover: verifying held locks, and \
+                     briefly delaying new ones"
                 )
             });
         }

@@ -36,8 +36,8 @@ const MAX_SPARE: usize = 4;
 /// The timeout for asking a server whether it is still a master. It is generous, because the query
 /// runs in the background and no request waits for it.
 const ROLE: Duration = Duration::from_secs(2);
-pub(crate) const ON_REPLICA: &str =
-    "Its locks do not exclude those on the master: use the master's address, and set replica-read-only yes.";
+pub(crate) const ON_REPLICA: &str = "A lock taken on a replica can also be taken on the master: use the \
+    master's address, and set replica-read-only yes.";
 
 #[derive(Clone)]
 pub(crate) struct Connector {

@@ -177,9 +177,12 @@ impl Connector {
             && greeting != Greeting::Tracking
             && self.shared.hello.turn_off()
         {
-            log::write(
-                || tracing::info!(target: LOG_TARGET, "lock store closes connections after HELLO, so it is not sent"),
-            );
+            log::write(|| {
+                tracing::info!(
+                    target: LOG_TARGET,
+                    "lock store closes connections after HELLO: connecting without that command from now on"
+                )
+            });
         }
         again.or(Ok(minimal))
     }

@@ -36,7 +36,8 @@ impl Stage {
         let says = |words| error.to_string().contains(words);
         Some(match (self, error.kind()) {
             (_, Tls) if says("UnknownIssuer") || says("CaUsedAsEndEntity") || says("BadSignature") => {
-                "the certificate is from an unknown authority: give the CA that has signed it to `ca_certificates`"
+                "the certificate is from an unknown authority: add the CA that signed it to \
+                 `ca_certificates`"
             }
             (_, Tls) if says("UnsupportedCertVersion") && says("settings cannot be used") => {
                 "the `client_certificate` must be X.509 v3: sign it with an extension, such as extendedKeyUsage"
@@ -45,17 +46,21 @@ impl Stage {
             (_, Tls) if says("UnsupportedCertVersion") || says("not valid for any names") => {
                 "the server needs an X.509 v3 certificate with a subjectAltName; a Common Name is not enough"
             }
-            (_, Tls) if says("not valid for name") => "`server_name` sets the name in its certificate",
+            (_, Tls) if says("not valid for name") => {
+                "set `server_name` to a name in the server's certificate"
+            }
             (_, Tls) if says("fatal alert") => "the server may require a valid `client_certificate`",
             _ if says("selecting the database") => "the server may have only database 0",
             (_, Connect) if says("max number of clients") || says("after the reply") => return None,
             (Self::Credentials, Timeout) => "the `credentials` function has not returned",
             (Self::Dns, Connect | Timeout) if is_announced => {
-                "DNS has not resolved the name; `map_address` can replace it"
+                "DNS has not resolved this host name, which Sentinel or the cluster announced; use \
+                 `map_address` to map it to a reachable address"
             }
             (Self::Dns, Connect | Timeout) => "DNS has not resolved the name of the host",
             (Self::Start | Self::Socket, Connect | Timeout) if is_announced => {
-                "`map_address` can replace this address"
+                "Sentinel or the cluster announced this address; if it is unreachable from here, translate \
+                 it with `map_address`"
             }
             (Self::Tls, Connect | Timeout) => "no TLS handshake: if this port has no TLS, write redis://",
             (Self::PlainGreeting, Connect | Protocol | Timeout) => {

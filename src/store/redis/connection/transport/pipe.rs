@@ -52,7 +52,7 @@ const BUSY: usize = 4;
 /// half the command timeout, or 250 ms by default.
 const TICK: Duration = Duration::from_millis(200);
 
-const RUNTIME_ENDED: &str = "the runtime of the connection has ended";
+const RUNTIME_ENDED: &str = "the tokio runtime that ran the connection has shut down";
 
 /// The handle through which tasks send commands on the connection. Dropping it stops the driver
 /// task and closes the connection.
@@ -180,7 +180,10 @@ impl SendQueue {
             return false;
         }
         if self.unanswered + self.waiting.len() >= MAX_PENDING {
-            let error = io::Error::new(io::ErrorKind::TimedOut, "too many commands wait for an answer");
+            let error = io::Error::new(
+                io::ErrorKind::TimedOut,
+                "too many commands are already waiting for a reply from Redis",
+            );
             let _ = answer.send(Err(error.into()));
             return false;
         }
@@ -398,7 +401,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             let Some(waiting) = self.waiting.front_mut() else {
                 return Err(match self.last_error {
                     Some(_) => self.closed(),
-                    None => unexpected("a reply without a command"),
+                    None => unexpected("Redis sent a reply although no command was pending"),
                 });
             };
             waiting.missing -= 1;

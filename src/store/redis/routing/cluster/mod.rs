@@ -200,7 +200,10 @@ impl Cluster {
                 if redirects <= REDIRECTS {
                     continue;
                 }
-                error = StoreError::new(StoreErrorKind::ClusterDown, "the nodes disagree about the owner");
+                error = StoreError::new(
+                    StoreErrorKind::ClusterDown,
+                    "the cluster nodes disagree about which of them owns the key's slot",
+                );
                 if may_be_executed {
                     error = error.maybe_sent();
                 }

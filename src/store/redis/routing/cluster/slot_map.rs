@@ -122,7 +122,7 @@ impl Cluster {
         let mut others = entries.into_iter();
         let mut answers = FuturesUnordered::new();
         let mut failure =
-            StoreError::new(StoreErrorKind::Timeout, format!("no node answers within {limit:?}"));
+            StoreError::new(StoreErrorKind::Timeout, format!("no cluster node answered within {limit:?}"));
         let first = async {
             loop {
                 let next = nodes.next();
@@ -137,7 +137,7 @@ impl Cluster {
                 tokio::select! {
                     Some((answer, node)) = answers.next() => match answer {
                         Ok((shards, _)) if self.state.lock().slots.is_replaced(node.connector(), &shards) => {
-                            let message = "the node was replaced by another one";
+                            let message = "a different cluster node now answers at this address";
                             failure = StoreError::new(StoreErrorKind::ClusterDown, message);
                         }
                         Ok(answer) => return Some((answer, node)),
