@@ -1,12 +1,15 @@
 //! The README's program: one locked route and `/metrics`. It needs a Redis server.
 
+use std::time::Duration;
+
 use axum::{Router, extract::Path, routing::post};
+use tokio::signal::unix::{SignalKind, signal};
 use tower_redis_lock::telemetry::prometheus;
 use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RedisStore, RouteKey};
 
 // With `HeldLock` as a parameter, the handler never runs without a lock.
 async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
-    tokio::time::sleep(std::time::Duration::from_secs(3)).await; // the work
+    tokio::time::sleep(Duration::from_secs(3)).await; // the work
     format!("order {id} shipped")
 }
 
@@ -20,7 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?; // 42 and 042 are one order
     // A disconnect must not release the lock in the middle of a write.
-    let locks = LockLayer::new(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::new(locker.clone(), per_order).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new()
         .route("/orders/{id}/ship", post(ship).route_layer(locks))
         .route_service("/metrics", metrics);
@@ -28,5 +31,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;
     eprintln!("listening on http://{}", listener.local_addr()?);
-    Ok(axum::serve(listener, app).await?)
+    // On SIGTERM (Unix), running handlers get 20 s to finish.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    locker.serve_until(terminate.recv(), Duration::from_secs(20), server).await?;
+    Ok(())
 }
