@@ -5,6 +5,7 @@
 mod manual_runs;
 mod cache;
 mod cooldown;
+mod debug_locks;
 mod errors;
 mod handler;
 mod import;
@@ -12,6 +13,8 @@ mod last_scrape;
 mod leader;
 mod nightly;
 mod payment;
+mod pool;
+mod stack;
 mod stalled_upload;
 mod stream;
 mod tenants;

@@ -1,23 +1,34 @@
 //! "Payments and other critical work" in `guide/layers.md`.
 
 use std::cell::Cell;
+use std::time::Duration;
 
 use axum::middleware::{Next, from_fn};
 use axum::routing::{MethodRouter, post};
-use axum::{Extension, Router, extract::Request, response::Response};
+use axum::{Extension, Router, body::Body, extract::Request, http::StatusCode, response::Response};
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
+use tower::ServiceExt;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
 
-use super::{End, LAYERS, Server, Work, check_recipe};
+use super::{End, LAYERS, Server, Service, Work, at, check_recipe};
 
 pub(super) fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
     Ok(LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?)
         .settings(settings) // the handler continues if its lock is lost
         .on_disconnect(OnDisconnect::RunToEnd)) // and if its client disconnects
+}
+
+async fn charge() -> Result<(), StatusCode> {
+    let call = tokio::time::timeout(Duration::from_secs(10), call_provider());
+    call.await.map_err(|_| StatusCode::GATEWAY_TIMEOUT)? // the charge may still succeed
+}
+
+async fn call_provider() -> Result<(), StatusCode> {
+    Work::run().await.map_err(|_| StatusCode::BAD_GATEWAY)
 }
 
 tokio::task_local!(static USER: User);
@@ -56,9 +67,24 @@ async fn instance(redis: &RedisServer) -> (Locker, Server) {
 }
 
 #[test]
-fn recipes_are_those_of_the_guide() {
+fn recipe_is_that_of_the_guide() {
     check_recipe(LAYERS, "fn payments", include_str!("payment.rs"));
-    check_recipe(LAYERS, "fn pay_route", include_str!("payment.rs"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_to_a_hanging_provider_ends_and_frees_the_lock_with_or_without_a_client() {
+    let locks = payments(Service::starting_at(at(0, 0)).instance()).unwrap();
+    let app = Router::new().route("/orders/{id}/pay", post(charge).route_layer(locks));
+    let status_within = async |patience| {
+        let request = app.clone().oneshot(Request::post(PAY).body(Body::empty()).unwrap());
+        Some(tokio::time::timeout(patience, request).await.ok()?.unwrap().status().as_u16())
+    };
+    assert_eq!(status_within(secs(11)).await, Some(504));
+    assert_eq!(status_within(secs(1)).await, None);
+    assert_eq!(status_within(secs(5)).await, Some(409));
+    tokio::time::sleep(secs(10)).await;
+    Work::end(End::Success);
+    assert_eq!(status_within(secs(5)).await, Some(200));
 }
 
 #[tokio::test]

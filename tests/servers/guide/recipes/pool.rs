@@ -1,0 +1,34 @@
+//! "If you already have a Redis client" in `guide/redis.md`.
+
+use test_support::eventually::{eventually, secs};
+use test_support::redis_server::RedisServer;
+use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
+use tower_redis_lock::{Locker, RedisStore, lock_key};
+
+use super::check_recipe;
+
+#[test]
+fn recipe_is_that_of_the_guide() {
+    let page = include_str!("../../../../guide/redis.md").replace("```rs", "```rust");
+    check_recipe(&page, "bb8::Pool", include_str!("pool.rs"));
+}
+
+#[tokio::test]
+async fn stores_from_the_url_and_from_the_pool_lock_while_the_pool_is_exhausted()
+-> Result<(), tower::BoxError> {
+    let redis = RedisServer::start().await;
+    let url = &*redis.url();
+    let pool = bb8::Pool::builder().build(RedisConnectionManager::new(url)?).await?; // for your data
+    let locker = Locker::new(RedisStore::new(url)?, "shop:prod:")?;
+
+    let _all_ten = futures_util::future::try_join_all((0..10).map(|_| pool.get())).await?;
+    let from_pool = Locker::new(RedisStore::from_pool(pool.clone()), "shop:prod:")?;
+    let key = lock_key!("order", 42)?;
+    for locker in [locker, from_pool] {
+        // The default command timeout can fire on a busy machine, so the call is repeated.
+        let read_lock = |_held| redis.get("shop:prod:order:42");
+        let is_stored = async || matches!(locker.with_lock(&key, read_lock).await, Ok(Some(_)));
+        eventually("a lock in Redis", secs(60), is_stored).await;
+    }
+    Ok(())
+}
