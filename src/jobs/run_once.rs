@@ -49,6 +49,9 @@ impl Locker {
     /// [`HeldLock::hold_at_least`]. An error nested inside `Ok`, such as the `Ok(Err(_))` from
     /// `timeout(limit, job())`, counts as a success.
     ///
+    /// During that time, [`holder`](Self::holder) shows `(finished)`. To allow another run, call
+    /// [`force_release`](Self::force_release).
+    ///
     /// # How long is `at_least`?
     ///
     /// Choose a duration longer than the job takes. If the job outlasts `at_least`, an error is

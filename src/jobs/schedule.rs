@@ -1,4 +1,7 @@
 //! When a job is due: [`Schedule`]. This module is pure computation, without a clock or I/O.
+//!
+//! Cron expressions and time zones are not built in. Cron crates differ in how they handle weekdays
+//! and daylight saving time, so the user picks one.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

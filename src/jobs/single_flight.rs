@@ -1,5 +1,7 @@
 //! Prevents cache stampedes. One caller fills a cache, and the others wait for its value:
 //! [`Locker::single_flight`].
+//!
+//! No values are passed between callers, so values need not be `Clone`.
 
 use std::future::Future;
 use std::time::Duration;

@@ -18,6 +18,10 @@ impl<B> LockLayer<FromFn<B>> {
     /// list has over 10,000 entries. It also gets 400 if the long entries (over 256 bytes each)
     /// both number more than `keys` and total more than 16 MiB.
     ///
+    /// If the client sends a list, return an iterator from the key function, as in
+    /// `items.into_iter().map(move |item| lock_key!("stock", item))`. The layer can then reject a
+    /// huge list without building every key.
+    ///
     /// # Panics
     ///
     /// If `keys` is zero or above 10,000.

@@ -1,4 +1,7 @@
 //! [`LockLayer`]. Its constructors and options have files of their own.
+//!
+//! The source of keys is a type parameter, because a layer that reads the body needs trait bounds
+//! on the body type. The default source accepts any body type.
 
 // rustdoc lists methods in module order, so the most commonly used modules are declared first.
 mod from_head;
@@ -76,6 +79,9 @@ use crate::lock::Locker;
 ///
 /// If two nested layers use the same key, only the outer layer acquires the lock, and the outer
 /// layer's settings apply, including `on_lost`.
+///
+/// The layer is always ready, so a `load_shed` directly outside it never sheds. A concurrency limit
+/// outside it also counts waiting requests. See the [layer order](crate::guide::layers#layer-order).
 ///
 /// # Request bodies
 ///

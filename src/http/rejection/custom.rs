@@ -1,4 +1,7 @@
 //! [`IntoErrorResponse`]: custom responses for rejected requests.
+//!
+//! `reject_with` replaces default responses as they pass back through the layer, so it also covers
+//! rejections from extractors and handlers.
 
 use bytes::Bytes;
 use http::Response;

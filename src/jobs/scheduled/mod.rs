@@ -12,6 +12,10 @@
 //! process counts towards `max_tries`. **A tick is skipped if it or a later tick has already
 //! succeeded,** so changing the schedule does not repeat past runs.
 //!
+//! The mark is an ordinary lock, so the engine renews it, and can flag it as finished afterwards if
+//! a run succeeds during an outage. A job holds no lock while it waits to retry, so manual runs and
+//! requests can lock its key between tries.
+//!
 //! Every instance tracks a tick until it knows the result. All instances therefore export the same
 //! gauges, and any of them can retry a run that was killed. During a rolling upgrade, some
 //! instances may run version 0.1.3 of this crate, which takes both locks but ignores the record.

@@ -3,6 +3,9 @@
 //! Acquisitions that find their lock held are counted in a [frequent-items sketch](datasketches::frequencies) for
 //! each lock name. There are two sketches, for the current five minutes and the five minutes before, so the counts
 //! cover 5 to 10 minutes.
+//!
+//! The sketch has a known error bound. The crates `topk` and `heavykeeper` have more dependencies
+//! and no better bound.
 
 use std::collections::HashMap;
 use std::fmt;

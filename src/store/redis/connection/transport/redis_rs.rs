@@ -1,6 +1,9 @@
 //! A transport backed by the `redis` crate. Used when connecting requires settings that only that
 //! crate can access: a pool's configuration, a `Client`'s certificates, or TLS features enabled on
 //! `redis` itself.
+//!
+//! This transport needs about a third more instructions per request than `pipe`. With 1 ms of
+//! latency to Redis, throughput is the same.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
