@@ -34,7 +34,8 @@ use crate::telemetry::{Details, Event};
 /// value. With a lower TTL, a brief Redis stall would make runs lose their locks. With 3 s, two
 /// renewal attempts fit in a third of the TTL, even if both take the default `command_timeout`.
 const SHORTEST_TTL: Duration = Duration::from_secs(3);
-const AT_LIMIT: &str = "the job waited for max_concurrent until start_within had passed: raise one of them";
+const AT_LIMIT: &str = "the job waited for a free max_concurrent slot until its start_within deadline passed: raise \
+     max_concurrent or start_within";
 
 impl Job {
     pub(super) async fn follow<F: Future<Output = Result<(), String>>>(
@@ -135,7 +136,7 @@ impl Job {
         } else if followed.was_delayed_by_store() || self.ticker.was_delayed_past(tick.due) {
             self.record.miss(tick.due, SLOW_STORE);
         } else {
-            self.record.miss(tick.due, "no run has succeeded within start_within");
+            self.record.miss(tick.due, "no run succeeded before the start_within deadline");
         }
         None
     }

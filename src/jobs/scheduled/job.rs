@@ -110,10 +110,14 @@ impl Job {
     /// duplicate key.
     async fn register(&self) -> Registered {
         if self.max_tries == 0 {
-            self.metrics.log(Event::ScheduleBroken, &"max_tries is 0, and counts as 1");
+            self.metrics
+                .log(Event::ScheduleBroken, &"max_tries is 0, so 1 is used instead: set it to at least 1");
         }
         if self.max_concurrent == Some(0) {
-            self.metrics.log(Event::ScheduleBroken, &"max_concurrent is 0, and counts as 1");
+            self.metrics.log(
+                Event::ScheduleBroken,
+                &"max_concurrent is 0, so 1 is used instead: set it to at least 1",
+            );
         }
         let registered = Registered::new(&self.locker.context.engine, &self.key);
         if registered.is_shared() {

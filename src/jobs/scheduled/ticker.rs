@@ -147,7 +147,7 @@ impl Ticker {
             let reason = if self.was_delayed_past(first) {
                 SLOW_STORE
             } else {
-                "an earlier run, a pause or a change of the clock took their time"
+                "the start deadline passed during an earlier run, a process pause or a clock jump"
             };
             self.metrics.missed(first, missed, reason);
             self.started = end;

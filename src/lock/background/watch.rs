@@ -275,7 +275,8 @@ impl Watch {
                 self.observers.clear();
                 log::write(|| {
                     tracing::debug!(
-                        "lock watch not supported by this store: waiting requests retry at intervals"
+                        "lock watch not supported: this store sends no key change notifications, so \
+                         waiting requests poll"
                     )
                 });
             }
@@ -321,7 +322,7 @@ impl Watch {
                     self.metrics.set_watch_up(Some(true));
                 }
                 if std::mem::take(&mut self.failure_logged) {
-                    log::write(|| tracing::info!("lock watch restored"));
+                    log::write(|| tracing::info!("lock watch restored: key change notifications work again"));
                 }
                 observer.found(ownership);
             }
@@ -354,7 +355,11 @@ impl Watch {
         if !std::mem::replace(&mut self.failure_logged, true) && !error.is_logged() {
             let error = error.to_string();
             log::write(move || {
-                tracing::warn!(error, "lock watch failed, so the store is asked at intervals")
+                tracing::warn!(
+                    error,
+                    "lock watch failed: key change notifications are unavailable, falling back to \
+                     polling"
+                )
             });
         }
     }
@@ -401,7 +406,9 @@ impl Drop for Watch {
 /// the watch survives and retries the command later.
 async fn caught<T>(command: impl Future<Output = Result<T, StoreError>>) -> Result<T, StoreError> {
     let result = AssertUnwindSafe(command).catch_unwind().await;
-    let panicked = || StoreError::new(StoreErrorKind::Connect, "a panic").key_only();
+    let panicked = || {
+        StoreError::new(StoreErrorKind::Connect, "a panic occurred while reading a watched key").key_only()
+    };
     result.unwrap_or_else(|_| Err(panicked()))
 }
 

@@ -358,7 +358,10 @@ impl<'a> Pass<'a> {
         if is_removal {
             let is_first = !was_removed.swap(true, Ordering::Relaxed);
             if is_first && self.traces.may_hold_lock() {
-                metrics.log().debug(owned.key, format_args!("lock cleaned up: its request has ended"));
+                metrics.log().debug(
+                    owned.key,
+                    format_args!("lock cleaned up in the background after its request ended"),
+                );
                 metrics.cleaned_up(self.cleanup.key(), &Ok(release));
             }
         }

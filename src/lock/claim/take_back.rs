@@ -40,7 +40,10 @@ use crate::lock::table::{AcquireOptions, GRACE, Interruption, STEP_EVERY};
 use crate::telemetry::LockMetrics;
 
 fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
-    metrics.log().debug(key, format_args!("lock taken back: the future that acquires it is not polled"));
+    metrics.log().debug(
+        key,
+        format_args!("lock revoked from a waiting caller, because its future is not being polled"),
+    );
 }
 
 /// Periodically scans the table for requests whose futures are no longer being polled, and releases

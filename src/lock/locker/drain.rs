@@ -67,7 +67,13 @@ impl Locker {
     pub async fn drain(&self, limit: Duration) -> ShutdownReport {
         let shutdown = &self.context.engine.shutdown;
         let locks = shutdown.tasks.len();
-        log::write(move || tracing::info!(locks, ?limit, "locker drains: new work is refused"));
+        log::write(move || {
+            tracing::info!(
+                locks,
+                ?limit,
+                "shutting down: locker drains its running work and refuses new work"
+            )
+        });
         let mut has_ended = self.refuse_and_wait(limit.min(LOG_AFTER)).await;
         if !has_ended {
             self.log_awaited();
@@ -78,13 +84,14 @@ impl Locker {
             if has_ended { ShutdownReport { unfinished: 0, stopped: 0 } } else { self.stop_work().await };
         log::write(move || match report {
             ShutdownReport { unfinished: 0, stopped } => {
-                tracing::info!(stopped, "locker drained: no lock is left")
+                tracing::info!(stopped, "locker drained: no locks are held any more")
             }
             ShutdownReport { unfinished, stopped } => {
                 tracing::warn!(
                     unfinished,
                     stopped,
-                    "locker not drained: the remaining locks expire after their TTL, unless the exit drops their guards first"
+                    "locker not drained before the shutdown timeout: any lock that is not released at exit \
+                     expires after its TTL"
                 )
             }
         });

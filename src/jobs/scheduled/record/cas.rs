@@ -47,7 +47,7 @@ pub(crate) async fn read(
     let Some(token) = holder.token().cloned() else {
         return Err(StoreError::new(
             StoreErrorKind::WrongType,
-            "another program has stored a value in its key",
+            "another program stored a value in the key of the job's record",
         ));
     };
     let (record, days) = holder.label().and_then(Record::from_label).unzip();

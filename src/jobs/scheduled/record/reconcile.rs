@@ -166,7 +166,10 @@ impl Reconciler {
             let Checked::UpToDate = self.resolve_overrun(&version).await? else { continue };
             return Ok(version);
         }
-        Err(StoreError::new(StoreErrorKind::Protocol, "the record of a job keeps changing"))
+        Err(StoreError::new(
+            StoreErrorKind::Protocol,
+            "the job's record could not be updated, because other writers keep changing it",
+        ))
     }
 
     /// Writes the outcome of this instance's last try to the record. If the write fails, the next
@@ -267,7 +270,7 @@ impl Reconciler {
     fn log_crash(&self, Record { tick, tries, .. }: Record) {
         let mut details = Details { try_number: Some(tries), ..Details::of_tick(from_unix_millis(tick)) };
         if tries >= self.schedule.max_tries {
-            details.reason = Some(&"no try is left for this tick");
+            details.reason = Some(&"this scheduled run will not be retried");
             self.metrics.write_lost_tick(Event::RunInterrupted, details);
         } else {
             self.metrics.write(Event::RunInterrupted, details);
@@ -402,7 +405,8 @@ impl Reconciler {
 }
 
 /// The reason that is logged when a tick is missed because its last run ended too late for a retry.
-pub(crate) const LATE_END: &str = "its last run has not succeeded, and start_within has passed";
+pub(crate) const LATE_END: &str =
+    "the last attempt did not succeed, and the start_within deadline has passed";
 
 impl PendingWrite {
     /// Applies this pending write to the record in `version`. Returns `None` if nothing needs to

@@ -40,7 +40,7 @@ async fn run_that_kills_its_process_is_repeated_at_once_and_then_after_pauses() 
         }
         let texts = ["ERROR", "job interrupted", "lock=\"bills\"", "tick=2027-01-07T02:00:00Z"];
         assert_eq!(service.check_logged(&texts), starts.len());
-        assert_eq!(service.check_logged(&["job interrupted", "no try is left"]), 1);
+        assert_eq!(service.check_logged(&["job interrupted", "will not be retried"]), 1);
     }
 }
 

@@ -136,7 +136,8 @@ async fn wait_and_take_back_are_logged_at_debug_without_the_key() {
     assert!(poll!(&mut waiter).is_pending());
     holder.release().await.unwrap();
     sleep(secs(3)).await;
-    for event in ["lock waits: another request", "lock handed over", "lock taken back", "lock cleaned up"] {
+    for event in ["waiting for lock: another request", "lock handed over", "lock revoked", "lock cleaned up"]
+    {
         assert_eq!(logged.lines_with(event).len(), 1, "{event}: {}", logged.text());
     }
     let _guard = waiter.await.unwrap();
