@@ -335,21 +335,21 @@ mod tests {
     }
 
     #[test]
-    fn period_that_is_zero_or_absurd_is_refused() {
+    fn schedule_period_of_zero_1_ns_or_367_days_is_refused() {
         for period in [Duration::ZERO, Duration::from_nanos(1), DAY * 367, Duration::MAX] {
             assert_eq!(Schedule::every(period).expect_err("refused").field(), "period");
         }
     }
 
     #[test]
-    fn late_tick_is_current_within_its_window_and_the_next_one_afterwards() {
+    fn schedule_returns_a_past_tick_until_its_start_window_ends_and_then_the_next_tick() {
         let nightly = Schedule::every(DAY).expect("valid").offset(2 * HOUR);
         let due = |now| nightly.current(at(0), at(now)).expect("a tick").due;
         assert_eq!([119, 120, 179, 180].map(due), [120, 120, 120, 120 + 1440].map(at));
     }
 
     #[test]
-    fn newest_of_millions_of_missed_ticks_is_current() {
+    fn schedule_returns_the_newest_tick_after_millions_of_missed_ticks() {
         let often = Schedule::every(MILLISECOND).expect("valid");
         let tick = often.current(at(0), at(600)).expect("a tick");
         assert_eq!((tick.due, tick.window), (at(600), MILLISECOND));
@@ -357,14 +357,14 @@ mod tests {
     }
 
     #[test]
-    fn last_tick_of_a_schedule_is_still_run_late() {
+    fn final_tick_of_a_schedule_can_start_late_and_then_the_schedule_ends() {
         let once = Schedule::from_fn(|time| Some(at(10)).filter(|tick| *tick > time));
         assert_eq!(once.current(at(0), at(30)), Ok(Tick { due: at(10), window: HOUR, period: None }));
         assert_eq!(once.current(at(10), at(30)), Err(NoTick::Ended));
     }
 
     #[test]
-    fn function_that_includes_the_given_time_advances_and_one_that_repeats_it_does_not() {
+    fn inclusive_schedule_function_advances_but_identity_function_is_an_error() {
         let hourly = Schedule::every(HOUR).expect("valid");
         let inclusive = Schedule::from_fn(move |time| hourly.after(time - Duration::from_nanos(1)).ok());
         assert_eq!(inclusive.after(at(60)), Ok(at(120)));
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn function_that_keeps_the_fraction_of_a_second_gives_all_instances_the_same_tick() {
+    fn schedule_function_that_keeps_subseconds_still_gives_the_same_tick_at_each_call() {
         let hourly = Schedule::every(HOUR).expect("valid");
         let with_fraction = Schedule::from_fn(move |time| {
             Some(hourly.after(time).ok()? + Duration::from_nanos(since_1970(time).subsec_nanos().into()))
@@ -384,13 +384,13 @@ mod tests {
     }
 
     #[test]
-    fn function_that_counts_from_the_given_time_is_not_stable() {
+    fn schedule_function_that_adds_an_hour_to_its_argument_is_reported_as_faulty() {
         assert!(Schedule::from_fn(|time| Some(time + HOUR)).fault(at(0), at(60)).is_some());
         assert_eq!(Schedule::every(HOUR).expect("valid").fault(at(0), at(60)), None);
     }
 
     #[test]
-    fn first_tick_of_1970_is_not_left_out() {
+    fn daily_schedule_queried_at_the_unix_epoch_returns_the_tick_of_that_day() {
         let (nightly, epoch) = (Schedule::every(DAY).expect("valid").offset(2 * HOUR), at(0) - DAY * 20_000);
         assert_eq!(nightly.after(epoch), Ok(epoch + 2 * HOUR));
     }

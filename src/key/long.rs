@@ -166,7 +166,7 @@ mod tests {
     /// This test can safely exhaust the process-wide memory budget, because no other unit test
     /// needs to retain a key text longer than 1 KiB.
     #[test]
-    fn texts_beyond_64_mib_are_kept_only_if_they_are_short_or_joined_at_once() {
+    fn full_text_of_a_long_key_is_dropped_beyond_a_64_mib_budget_unless_it_is_being_joined() {
         let keep = |mib: usize| WholeText::keep(vec![0; mib * 1024 * 1024]);
         let first = keep(60).expect("fits");
         assert!(keep(5).is_none());

@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn places_are_named_below_the_prefix_and_the_first_is_the_key() {
+    fn first_semaphore_place_uses_the_key_itself_and_the_others_get_numbered_keys() {
         let names = |keys: Vec<LockKey>| keys.iter().map(ToString::to_string).collect::<Vec<_>>();
         let expected =
             ["shop:exports:acme", "shop:place:2:{shop:exports:acme}", "shop:place:3:{shop:exports:acme}"];
@@ -78,21 +78,21 @@ mod tests {
     }
 
     #[test]
-    fn key_without_limit_is_its_only_place() {
+    fn places_of_a_key_without_a_limit_returns_only_that_key() {
         let key = LockKey::new("k").expect("valid");
         assert_eq!(key.places(), [key]);
         assert_eq!(limited(1).places(), [limited(1)]);
     }
 
     #[test]
-    fn joined_key_keeps_the_limit_of_a_part() {
+    fn joined_key_inherits_the_concurrency_limit_of_its_part() {
         let tenant = LockKey::new("acme").expect("valid");
         let joined = LockKey::join(&[tenant, limited(3)]).expect("valid");
         assert_eq!(joined.places().len(), 3);
     }
 
     #[test]
-    fn fingerprint_of_a_place_is_that_of_the_key_and_a_number() {
+    fn semaphore_place_fingerprint_is_the_key_fingerprint_plus_the_place_number() {
         let key = limited(2).prefixed(b"shop:");
         let shown: Vec<_> = key.places().iter().map(LockKey::fingerprint).collect();
         assert_eq!(shown, [format!("{}/1", key.fingerprint()), format!("{}/2", key.fingerprint())]);

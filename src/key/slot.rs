@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn name_is_in_the_slot_of_its_key_for_any_braces() {
+    fn companion_key_is_in_the_same_cluster_slot_as_its_lock_key_for_any_braces() {
         let keys = ["a", "{a}", "a{b}c", "{{}}", "o:{eu}:{1}", "x}y", "{}", "}{"];
         for (prefix, keys) in [("", &keys[..]), ("{shop}:", &keys), ("shop{", &["a", "b}"])] {
             let names = keys.iter().map(|key| {
@@ -118,7 +118,7 @@ mod tests {
     /// `companion_key` may try thousands of names before one is in the right slot. Each try must
     /// hash only a short number, because a client can make the key itself very long.
     #[test]
-    fn search_for_a_name_hashes_only_a_number() {
+    fn companion_of_a_key_with_unmatched_or_empty_braces_gets_a_numeric_hash_tag() {
         for key in ["x{y", "x}y", "{}"] {
             let name = companion_key(b"fence:", key.as_bytes());
             let hashed = tag(&name).expect("has braces");
@@ -130,7 +130,7 @@ mod tests {
     /// keys, and a semaphore needs a name for each of its up to 255 permits.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "modules of one level do not import each other")]
-    fn thousand_names_for_keys_with_one_brace_are_found_within_two_seconds() {
+    fn thousand_companion_keys_for_keys_with_one_brace_are_computed_within_2_s() {
         let start = Instant::now();
         for number in 0..1000 {
             companion_key(b"shop:place:2:", format!("shop:{number}}}").as_bytes());
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn key_without_braces_becomes_the_hashed_part() {
+    fn key_without_braces_becomes_the_hash_tag_of_its_companion_key() {
         assert_eq!(companion_key(b"fence:", b"orders:order:42"), b"fence:{orders:order:42}");
     }
 }

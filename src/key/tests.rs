@@ -82,7 +82,7 @@ fn debug_escapes_non_printable_bytes() {
 }
 
 #[test]
-fn prefix_of_another_locker_is_not_taken_for_the_own_one() {
+fn key_prefixed_by_another_locker_still_gets_the_prefix_of_this_locker() {
     let key = LockKey::new("42").expect("valid");
     let of_other = key.prefixed(b"orders-");
     assert_eq!(of_other.prefixed(b"orders").as_bytes(), b"orders:orders-42");

@@ -36,7 +36,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_up_to_the_limit() {
+    fn backoff_delay_doubles_up_to_its_maximum() {
         let mut backoff = Backoff::new(ms(50), ms(500), 7);
         for step in [50, 100, 200, 400, 500, 500, 500] {
             let delay = backoff.next_delay();

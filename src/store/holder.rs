@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_shown_as_eight_digits_and_label() {
+    fn holder_display_shows_the_first_eight_token_digits_and_the_label() {
         let token = OwnerToken::labelled(&OwnerLabel::new("orders-1/req-7").expect("valid"));
         let holder = Holder::from_value(token.as_str().as_bytes(), None);
         assert_eq!(holder, Holder::new(token.clone(), None));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn text_of_another_program_is_quoted_escaped_and_cut() {
+    fn foreign_lock_value_is_displayed_quoted_escaped_and_truncated() {
         check("cron on db-2", r#""cron o"…"#);
         check("x", r#"""…"#);
         check("a\" level=error \\", r#""a\" level"…"#);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_long_or_binary_value_is_unknown() {
+    fn empty_oversized_or_binary_lock_value_gives_a_holder_without_a_token() {
         for value in [&b""[..], b"\xff\xfe", &[b'x'; 129]] {
             assert_eq!(Holder::from_value(value, None).token(), None, "{value:?}");
         }

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn guide_contains_the_catalogue() {
+    fn metrics_guide_lists_every_metric_of_the_catalogue() {
         let table: String = CATALOGUE.iter().map(row).collect();
         let guide = include_str!("../../guide/metrics.md").replace('\r', "");
         assert!(guide.contains(&format!("--- |\n{table}\n")), "put this into guide/metrics.md:\n{table}");

@@ -82,7 +82,7 @@ fn sources(folder: &str) -> Vec<(String, String)> {
 }
 
 #[test]
-fn imports_point_down_and_crates_are_named_in_their_places() {
+fn modules_import_only_lower_layers_and_use_restricted_crates_only_where_allowed() {
     let files = sources("");
     let modules = files.iter().filter(|(path, _)| path != "lib.rs");
     let broken: Vec<_> = modules.flat_map(|(path, text)| broken_rules(path, text)).collect();
@@ -199,7 +199,7 @@ fn cycles(files: &[(String, String)]) -> Vec<String> {
 }
 
 #[test]
-fn only_the_engine_and_its_holds_import_each_other() {
+fn only_import_cycle_is_between_the_engine_hold_and_claim_modules() {
     // The engine has the table of all holds, and each hold and its claim have the engine.
     let cycle = [
         "lock/claim -> lock/engine",
@@ -226,7 +226,7 @@ fn cycle_through_a_re_export_is_found() {
 }
 
 #[test]
-fn parts_of_the_redis_client_import_only_from_below() {
+fn redis_client_modules_import_only_lower_layers() {
     let imports = imports(&sources(""));
     let inside: Vec<_> = imports.iter().filter(|(from, _)| from.len() == 3 && from[1] == "redis").collect();
     assert!(inside.len() > REDIS.len());
@@ -237,7 +237,7 @@ fn parts_of_the_redis_client_import_only_from_below() {
 }
 
 #[test]
-fn lines_that_break_a_rule_are_found() {
+fn import_check_reports_lines_that_break_the_layering_rules() {
     for (path, line) in [
         ("lock/guard.rs", "use crate::http::LockLayer;"),
         ("http/layer.rs", "use crate::inspect::Inspection;"),

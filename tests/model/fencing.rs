@@ -152,7 +152,7 @@ fn fencing_tokens_grow_in_all_states() {
 }
 
 #[test]
-fn fencing_tokens_without_one_safeguard_do_not_grow() {
+fn fencing_model_violates_token_order_if_any_safeguard_is_removed() {
     for without in [Safeguard::Owner, Safeguard::LastNumber, Safeguard::Margin, Safeguard::Clock] {
         assert!(is_broken(GROW, Fencing { without: Some(without) }), "without {without:?}");
     }

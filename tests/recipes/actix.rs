@@ -45,7 +45,7 @@ async fn ship_order(id: u64) -> String {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn actix_recipe_matches_the_code_in_the_guide() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
     let mut blocks = include_str!("../../guide/jobs.md").split("```").skip(1).step_by(2);
     let block = blocks.find(|block| block.contains("actix_web")).unwrap().strip_prefix("rs").unwrap();
@@ -61,7 +61,7 @@ fn check_refusal(response: &str, status: u16, slug: &str) {
 }
 
 #[test]
-fn clients_get_the_responses_of_the_layer_through_a_panic_a_restart_and_a_drain() {
+fn actix_recipe_answers_409_if_locked_and_503_during_an_outage_or_drain() {
     actix_web::rt::System::new().block_on(async {
         let mut redis = RedisServer::start().await;
         let locker = tower_redis_lock::Locker::new(RedisStore::new(&redis.url()).unwrap(), "shop:").unwrap();

@@ -115,7 +115,7 @@ fn sessions() -> Sessions {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn session_recipe_matches_the_code_in_the_guide() {
     let page = include_str!("../../guide/layers.md").replace("```rs", "```rust");
     check_is_pasted(&page, "AuthSession", include_str!("sessions.rs"));
 }
@@ -127,7 +127,7 @@ async fn all_updates_survive_with_a_session_layer_inside_the_lock() {
 }
 
 #[tokio::test]
-async fn one_update_survives_without_a_session_layer_inside_the_lock() {
+async fn concurrent_session_updates_are_lost_without_a_session_layer_inside_the_lock() {
     assert_eq!(items_after_race(without_inner_layer, sessions()).await, 1);
 }
 

@@ -49,7 +49,7 @@ async fn deposit_ten_times(address: &str, path: &'static str) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn transaction_recipe_matches_the_code_in_the_guide() {
     let mut code = include_str!("../../guide/layers.md").split('`');
     let recipe = code.find(|code| code.starts_with("post(deposit)")).unwrap();
     assert!(include_str!("transactions.rs").contains(&format!("let inside = {recipe};")), "{recipe}");
@@ -90,7 +90,7 @@ async fn deposits_are_lost_only_if_the_transaction_layer_is_outside_the_lock() {
 
 /// "Cancellation and timeouts" in `guide/guarantees.md`.
 #[tokio::test]
-async fn request_that_is_dropped_during_its_commit_loses_a_deposit_unless_it_runs_to_its_end() {
+async fn cancelling_a_request_during_its_commit_loses_a_deposit_except_in_run_to_end_mode() {
     let (database, redis) = (Postgres::start(), RedisServer::start().await);
     let pool = PgPool::connect(&database.url).await.unwrap();
     sqlx::raw_sql(SCHEMA).execute(&pool).await.unwrap();

@@ -38,7 +38,7 @@ fn check_token(token: &str, version: &str, label: &str) {
 }
 
 #[tokio::test]
-async fn key_is_the_prefix_and_the_escaped_parts_and_holds_a_random_token() {
+async fn lock_is_stored_as_a_random_token_under_the_prefixed_and_escaped_key() {
     let redis = RedisServer::start().await;
     let longest = "x".repeat(256);
     let cut = format!("{longest}#15eb95a462ee20bd91a415ae2d4aed341288186ddaa2b37908f7d592f0c3f85f");
@@ -62,7 +62,7 @@ async fn key_is_the_prefix_and_the_escaped_parts_and_holds_a_random_token() {
 }
 
 #[tokio::test]
-async fn request_stores_the_key_of_its_extractor_and_the_labels_of_instance_and_request() {
+async fn request_lock_is_stored_under_the_extracted_key_with_instance_and_request_labels() {
     let redis = RedisServer::start().await;
     let builder = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop:", tolerant());
     let locker = builder.owner(OwnerLabel::new("new-1").unwrap()).build().unwrap();
@@ -86,7 +86,7 @@ async fn request_stores_the_key_of_its_extractor_and_the_labels_of_instance_and_
 }
 
 #[tokio::test]
-async fn stored_tokens_exclude_and_are_read_with_their_label_and_state() {
+async fn existing_token_in_redis_blocks_acquisition_and_exposes_its_label_and_state() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "shop:");
     for (token, label, is_finished) in [(RUNNING, "old-1/request-7", false), (FINISHED, "old-1", true)] {
@@ -100,7 +100,7 @@ async fn stored_tokens_exclude_and_are_read_with_their_label_and_state() {
 }
 
 #[tokio::test]
-async fn finished_job_keeps_its_token_with_version_8_for_the_rest_of_the_time() {
+async fn finished_job_is_stored_as_a_uuid_v8_token_until_its_minimum_interval_ends() {
     let redis = RedisServer::start().await;
     let job = async |_| redis.get("shop:order:42").await.ok_or(());
     let run = tolerant_locker(&redis.url(), "shop:").run_once(&order(), secs(600), job).await;
@@ -111,7 +111,7 @@ async fn finished_job_keeps_its_token_with_version_8_for_the_rest_of_the_time() 
 }
 
 #[tokio::test]
-async fn places_and_fencing_counters_are_named_so_that_they_share_the_slot_of_their_key() {
+async fn semaphore_and_fencing_keys_share_the_cluster_slot_of_their_lock_key() {
     let redis = RedisServer::start().await;
     for (key, expected) in [
         ("a", ["fence:{shop:a}", "shop:a", "shop:place:2:{shop:a}"]),
@@ -131,7 +131,7 @@ async fn places_and_fencing_counters_are_named_so_that_they_share_the_slot_of_th
 }
 
 #[tokio::test]
-async fn fencing_token_is_the_time_in_microseconds_or_continues_a_greater_counter() {
+async fn fencing_token_is_the_greater_of_the_time_in_microseconds_and_the_counter_plus_one() {
     const COUNTER: &str = "fence:{shop:order:42}";
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "shop:");
@@ -179,7 +179,7 @@ async fn queue_has_a_header_and_a_line_for_each_waiting_process() {
 }
 
 #[tokio::test]
-async fn release_offers_the_lock_to_the_oldest_stored_entry_that_accepts_its_place() {
+async fn release_offers_the_lock_to_the_oldest_eligible_waiter_in_the_redis_queue() {
     let redis = RedisServer::start().await;
     let guard = tolerant_locker(&redis.url(), "shop:").acquire(&order()).await.unwrap();
     let queue =
@@ -198,7 +198,7 @@ fn one_tick() -> (Schedule, u64) {
 }
 
 #[tokio::test]
-async fn scheduled_job_holds_its_name_and_its_tick_and_keeps_the_tick_with_version_8() {
+async fn scheduled_job_locks_its_name_and_tick_keys_and_then_marks_the_tick_finished() {
     let redis = RedisServer::start().await;
     let (schedule, tick) = one_tick();
     let (running, mark) = ("shop:job::bills%3Aeu".to_owned(), format!("shop:job::bills%3Aeu:{tick}"));
@@ -225,7 +225,7 @@ async fn scheduled_job_holds_its_name_and_its_tick_and_keeps_the_tick_with_versi
 }
 
 #[tokio::test]
-async fn scheduled_job_waits_for_its_stored_name_and_skips_a_tick_that_is_stored_as_finished() {
+async fn scheduled_job_waits_for_the_job_lock_and_skips_a_tick_finished_elsewhere() {
     let redis = RedisServer::start().await;
     let (schedule, tick) = one_tick();
     let () = redis.command(&["SET", "shop:job::bills", RUNNING, "PX", "60000"]).await;
@@ -249,7 +249,7 @@ async fn scheduled_job_waits_for_its_stored_name_and_skips_a_tick_that_is_stored
 }
 
 #[tokio::test]
-async fn record_of_a_job_is_the_label_of_a_finished_token() {
+async fn job_state_is_stored_in_redis_as_the_label_of_a_finished_token() {
     for (key, head) in
         [(LockKey::of_job("bills:eu"), "shop:job::bills%3Aeu"), (order(), "shop:job:::order:42")]
     {
@@ -274,7 +274,7 @@ async fn record_of_a_job_is_the_label_of_a_finished_token() {
 }
 
 #[tokio::test]
-async fn stored_record_decides_whether_a_tick_runs_and_gives_the_number_of_its_try() {
+async fn job_resumes_the_stored_try_count_and_skips_a_tick_older_than_the_last_success() {
     let (schedule, tick) = one_tick();
     let (earlier, later) = (tick - 1000, tick + 1000);
     for (stored, expected) in [
@@ -300,7 +300,7 @@ async fn stored_record_decides_whether_a_tick_runs_and_gives_the_number_of_its_t
 }
 
 #[tokio::test]
-async fn call_that_waits_for_several_places_holds_place_0_as_the_gate() {
+async fn acquire_all_locks_place_0_only_while_it_waits_for_several_semaphore_places() {
     let redis = RedisServer::start().await;
     for (key, gate) in [
         ("a", "shop:place:0:{shop:a}"),

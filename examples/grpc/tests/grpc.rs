@@ -62,7 +62,7 @@ async fn calls_for_an_account_run_one_after_the_other() {
 }
 
 #[tokio::test]
-async fn transfer_locks_both_accounts_of_its_message() {
+async fn concurrent_grpc_transfers_lock_both_accounts_and_lose_no_update() {
     let service = Service::start();
     let client = service.client().await;
     let transfer =

@@ -47,7 +47,7 @@ impl Drop for Service {
 }
 
 #[test]
-fn each_prometheus_recipe_exports_the_buckets_of_a_named_layer_before_its_first_request() {
+fn each_prometheus_recipe_exports_histogram_buckets_before_the_first_request() {
     for recipe in ["first-metrics", "own-builder", "axum-prometheus", "prometheus-crate"] {
         let service = Service::start(recipe);
         let bucket = |edge| service.value(&[ACQUIRE_DURATION, "lock=\"orders\"", "\"acquired\"", edge]);

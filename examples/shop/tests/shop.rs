@@ -27,7 +27,7 @@ async fn order_is_shipped_once_with_postgresql() {
 }
 
 #[tokio::test]
-async fn retry_on_another_instance_gets_409_until_the_commit_of_a_disconnected_client_ends() {
+async fn retry_gets_409_while_the_disconnected_first_request_is_still_committing() {
     let (database, redis) = (Postgres::start(), RedisServer::start().await);
     let [first, second] = [(); 2].map(|()| Shop::start(&database.url, &redis.url()));
     first.create(1);

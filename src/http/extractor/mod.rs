@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_keys_keep_their_parts_apart() {
+    fn joined_key_escapes_colons_in_its_parts_and_fails_if_a_header_is_missing() {
         let both =
             JoinedKey::new(HeaderKey::new("a").expect("valid")).and(HeaderKey::new("b").expect("valid"));
         check(&both, &[("a", b"1:2"), ("b", b"3")], Ok(Some(b"1%3A2:3")));

@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn grpc_clients_get_the_status_of_the_same_meaning() {
+    fn each_rejection_maps_to_its_grpc_status_code() {
         let statuses = all().map(|rejection| rejection.to_grpc_response().headers()["grpc-status"].clone());
         assert_eq!(statuses, ["10", "10", "8", "14", "8", "1", "14", "3", "13", "13"]);
     }

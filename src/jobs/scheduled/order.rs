@@ -46,7 +46,7 @@ mod tests {
     use crate::clock::from_unix_millis;
 
     #[test]
-    fn only_thousands_of_jobs_wake_at_different_times_and_within_a_tenth_of_the_window() {
+    fn job_starts_are_staggered_only_above_1000_jobs_and_by_at_most_a_tenth_of_the_window() {
         let latest = |jobs, window| {
             let tick = Tick { due: from_unix_millis(0), window: Duration::from_secs(window), period: None };
             let keys = (0..1000).map(|tenant| LockKey::new(format!("t{tenant}")).expect("valid"));

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_runtime_has_one_task_whose_releases_do_not_wait_for_each_other() {
+    fn stuck_release_does_not_block_other_releases_on_the_same_background_task() {
         let tasks = ReleaseTasks::default();
         for _ in 0..3 {
             let runtime = Builder::new_current_thread().build().expect("a runtime");

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_returned_in_order_when_due() {
+    fn timer_queue_returns_due_entries_in_deadline_order() {
         let mut schedule = TimerQueue::new();
         schedule.insert(Moment(20), "b");
         schedule.insert(Moment(10), "a");
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_entry_due_before_the_end_of_sleep_wakes() {
+    fn timer_insert_wakes_the_sleeper_only_if_the_new_entry_is_due_earlier() {
         let mut schedule = TimerQueue::new();
         assert!(schedule.insert(Moment(20), ()).1, "nothing was scheduled");
         schedule.sleep_until_next(Moment::ORIGIN);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_come_and_go_wake_once() {
+    fn inserting_and_removing_100_timers_wakes_the_sleeper_only_once() {
         let mut schedule = TimerQueue::new();
         let mut wakes = 0;
         for now in (0..100).map(Moment) {

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lease_that_is_not_held_any_more_keeps_its_state() {
+    fn lost_or_released_lease_ignores_later_state_changes() {
         for &reason in LostReason::ALL {
             let lease = Lease::new(Moment(5));
             assert!(lease.lose(reason));

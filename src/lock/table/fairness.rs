@@ -227,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn client_pauses_twice_a_second_unless_it_leaves_the_lock_free_by_itself() {
+    fn client_that_relocks_nonstop_pauses_for_fairness_but_one_that_leaves_gaps_does_not() {
         assert_eq!((pauses(1, |_, _| {}), pauses(5, |_, _| {})), (5, 0));
     }
 
     #[test]
-    fn key_that_is_locked_once_does_not_displace_the_turns_of_another() {
+    fn key_locked_once_does_not_evict_the_fairness_state_of_a_busy_key() {
         let lock_once = |recent: &mut Recent, now| {
             let mut other = Fairness::default();
             other.acquired(now, now);
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn pause_is_twice_the_quickest_round_trip_and_5_ms_but_bounded() {
+    fn fairness_pause_is_twice_the_fastest_round_trip_plus_5_ms_and_at_most_505_ms() {
         for (attempt, release, pause) in [(4, 300, 13), (90, 4, 13), (5000, 5000, 505)] {
             let mut fairness = Fairness::default();
             fairness.acquired(at(0), at(attempt));

@@ -140,11 +140,11 @@ fn check(requests: usize) {
 }
 
 #[test]
-fn each_request_holds_the_lock_alone_and_nothing_is_left_with_random_schedules() {
+fn lock_stays_exclusive_and_leaks_no_state_under_random_thread_schedules() {
     shuttle::check_random(|| check(5), ITERATIONS);
 }
 
 #[test]
-fn each_request_holds_the_lock_alone_and_nothing_is_left_with_few_preemptions() {
+fn lock_stays_exclusive_and_leaks_no_state_under_schedules_with_few_preemptions() {
     shuttle::check_pct(|| check(4), ITERATIONS, 3);
 }

@@ -87,7 +87,7 @@ fn down() -> AcquireError {
 }
 
 #[test]
-fn waiters_ask_in_order_of_arrival_and_one_that_leaves_leaves_no_gap() {
+fn waiters_try_the_store_in_arrival_order_even_if_one_leaves_the_queue() {
     let rig = Rig::new();
     let mut ids: Vec<_> = (0..4).map(|_| rig.enter("a").0).collect();
     rig.leave(&ids.remove(1));
@@ -100,7 +100,7 @@ fn waiters_ask_in_order_of_arrival_and_one_that_leaves_leaves_no_gap() {
 }
 
 #[test]
-fn full_line_refuses_and_other_keys_are_not_affected() {
+fn full_wait_queue_refuses_new_waiters_only_for_its_own_key() {
     let rig = Rig::new();
     let _ids = ["a", "a", "a", "a", "b"].map(|name| rig.enter(name));
     assert!(matches!(rig.enter("a").1, Step::Refuse(AcquireError::QueueFull)));
@@ -108,7 +108,7 @@ fn full_line_refuses_and_other_keys_are_not_affected() {
 }
 
 #[test]
-fn many_waiters_for_some_keys_leave_room_for_others() {
+fn flood_of_waiters_on_300_keys_still_lets_a_request_queue_for_another_key() {
     let rig = Rig::new();
     for name in (0..100).flat_map(|_| 0..300) {
         if let (id, Step::Refuse(_)) = rig.enter_at(&name.to_string(), SECOND, 100, NOW) {
@@ -121,7 +121,7 @@ fn many_waiters_for_some_keys_leave_room_for_others() {
 }
 
 #[test]
-fn claims_that_take_no_step_are_passed_by_the_first_waiter_that_does() {
+fn first_active_waiter_overtakes_waiters_that_are_no_longer_polled() {
     let rig = Rig::new();
     let [stuck, _parked, first, second] = [(); 4].map(|()| rig.enter("a").0);
     let late = NOW + SECOND * 2;
@@ -134,7 +134,7 @@ fn claims_that_take_no_step_are_passed_by_the_first_waiter_that_does() {
 }
 
 #[test]
-fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_refused() {
+fn handover_to_a_dropped_waiter_needs_cleanup_unless_the_store_refused_it() {
     for (result, has_lock) in
         [(Handover::Done { sent: NOW }, true), (Handover::Unanswered, true), (Handover::Refused, false)]
     {
@@ -153,7 +153,7 @@ fn receiver_that_is_dropped_is_abandoned_after_the_result_unless_the_store_has_r
 }
 
 #[test]
-fn lock_that_is_not_taken_in_time_is_taken_back_and_cannot_be_taken_afterwards() {
+fn handed_over_lock_is_revoked_if_the_waiter_does_not_claim_it_in_time() {
     let rig = Rig::new();
     let (giver, receiver) = rig.hand_over();
     assert!(rig.0.handed_over(&receiver, Handover::Done { sent: NOW }, NOW).abandoned.is_none());
@@ -171,7 +171,7 @@ fn lock_that_is_not_taken_in_time_is_taken_back_and_cannot_be_taken_afterwards()
 }
 
 #[test]
-fn late_result_of_a_hand_over_does_not_count_for_the_next_token_of_its_receiver() {
+fn late_handover_result_is_ignored_after_the_waiter_restarts_with_a_new_token() {
     let rig = Rig::new();
     let (giver, first) = rig.hand_over();
     rig.leave(&giver);
@@ -189,14 +189,14 @@ fn late_result_of_a_hand_over_does_not_count_for_the_next_token_of_its_receiver(
 }
 
 #[test]
-fn claim_that_takes_no_step_is_passed_although_no_request_may_wait() {
+fn new_request_overtakes_an_unpolled_request_even_with_max_waiters_zero() {
     let rig = Rig::new();
     rig.enter("a");
     assert!(matches!(rig.enter_at("a", SECOND, 0, NOW + SECOND * 2).1, Step::Ask));
 }
 
 #[test]
-fn request_that_does_not_wait_asks_unless_the_lock_is_known_to_be_held() {
+fn non_waiting_request_queries_the_store_unless_the_lock_is_known_to_be_held() {
     let rig = Rig::new();
     let (first, _) = rig.enter("a");
     assert!(matches!(rig.try_once(), Step::Ask));
@@ -207,7 +207,7 @@ fn request_that_does_not_wait_asks_unless_the_lock_is_known_to_be_held() {
 }
 
 #[test]
-fn waiter_that_gives_up_reports_the_last_answer_to_its_line() {
+fn waiter_that_times_out_returns_the_last_store_error_seen_by_its_queue() {
     let rig = Rig::new();
     let [first, _second] = [(); 2].map(|()| rig.enter("a").0);
     let (third, _) = rig.enter_at("a", SECOND / 2, 3, NOW);
@@ -217,7 +217,7 @@ fn waiter_that_gives_up_reports_the_last_answer_to_its_line() {
 }
 
 #[test]
-fn snapshot_shows_position_and_refusals() {
+fn snapshot_shows_the_queue_position_and_refusal_count_of_each_waiter() {
     let rig = Rig::new();
     let seen = || rig.0.snapshot().0.iter().map(|seen| (seen.position, seen.refusals)).collect::<Vec<_>>();
     let (first, _) = rig.enter("a");

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_within_their_error_and_every_hot_key_is_found() {
+    fn hot_key_sketch_finds_every_hot_key_and_counts_within_its_error_bound() {
         for seed in 0..30 {
             let mut random = fastrand::Rng::with_seed(seed);
             // A few hot keys among many cold ones; sorted input is the worst case for the sketch.
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn ninety_keys_are_counted_exactly() {
+    fn hot_key_counts_are_exact_for_90_distinct_keys() {
         let hot_keys = HotKeys::default();
         for name in 0..90 {
             (0..=name).for_each(|_| hot_keys.contended("orders", &key(name), Moment::ORIGIN));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn locks_are_counted_separately() {
+    fn hot_keys_are_counted_separately_for_each_lock_name() {
         let hot_keys = HotKeys::default();
         hot_keys.contended("orders", &key(1), Moment::ORIGIN);
         hot_keys.contended("refunds", &key(1), Moment::ORIGIN);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_are_forgotten_after_five_to_ten_minutes() {
+    fn hot_key_counts_expire_after_five_to_ten_minutes() {
         let minutes = |number: u64| Moment::ORIGIN + Duration::from_secs(60) * number as u32;
         let hot_keys = HotKeys::default();
         hot_keys.contended("orders", &key(1), minutes(0));

@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn age_is_that_of_the_oldest_hold_also_if_two_began_together() {
+    async fn age_gauge_shows_the_oldest_held_lock_even_if_two_were_acquired_simultaneously() {
         let (clock, recorder) = (Clock::tokio(), DebuggingRecorder::new());
         let start = clock.now();
         let metrics = LockMetrics::new("orders", KeyDisplay::Hashed, clock);

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn events_above_the_burst_are_counted_in_the_next_line() {
+    async fn throttled_log_events_are_reported_as_a_count_in_the_next_log_line() {
         tokio::time::advance(Duration::from_secs(1)).await;
         let period = Duration::from_secs(10);
         let throttle = Throttle::new(3, period, &Clock::tokio());

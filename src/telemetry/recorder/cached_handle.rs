@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn handle_is_looked_up_again_after_its_lifetime_however_often_it_is_used() {
+    fn cached_metric_handle_expires_on_time_even_if_it_is_used_constantly() {
         let cached = CachedHandle::default();
         let look_ups = Cell::new(0);
         for used in 0..100 {

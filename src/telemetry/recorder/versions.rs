@@ -204,7 +204,7 @@ mod tests {
 
     #[cfg(feature = "prometheus")]
     #[test]
-    fn event_counts_once_if_the_later_version_passes_it_on() {
+    fn counter_increments_once_if_metrics_0_25_forwards_to_a_0_24_recorder() {
         use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
         use super::super::series_key::counter;
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn boxed_recorder_without_a_size_is_told_from_none() {
+    fn zero_sized_boxed_recorder_is_detected_as_installed() {
         let is_installed = || metrics::with_recorder(|recorder| address_if_installed(recorder).is_some());
         assert!(!is_installed());
         assert!(with_local_recorder(&*Box::new(NoopRecorder), is_installed));

@@ -34,7 +34,7 @@ fn limited(limit: u8) -> LockKey {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_does_not_proceed_if_the_store_stalls_after_it_has_granted_an_earlier_key() {
+async fn fail_open_request_gets_503_if_the_store_stalls_after_granting_its_first_key() {
     for (max_wait, freed_after) in [(secs(3), ms(2700)), (ms(0), ms(0))] {
         let store = ScriptedStore::with_watch();
         let [a, _b] = ["a", "b"].map(|name| store.rival_takes(&key(name)));
@@ -54,7 +54,7 @@ async fn request_does_not_proceed_if_the_store_stalls_after_it_has_granted_an_ea
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_request_is_not_refused_wherever_the_last_one_was_dropped() {
+async fn next_request_gets_200_after_the_previous_one_was_cancelled_at_any_point() {
     for keys in [vec![key("k")], vec![limited(1)], vec![key("a"), limited(1)]] {
         for dropped_after in (1..70).step_by(4) {
             let locker = locker(ScriptedStore::distant(ms(10)), quick());
@@ -66,7 +66,7 @@ async fn next_request_is_not_refused_wherever_the_last_one_was_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_that_is_used_up_elsewhere_refuses_at_once_beside_a_client_that_keeps_cancelling() {
+async fn full_semaphore_refuses_promptly_even_while_another_client_keeps_cancelling() {
     let (store, key) = (ScriptedStore::distant(ms(5)), limited(3));
     key.places().iter().for_each(|place| drop(store.rival_takes(place)));
     let locker = locker(store, quick());
@@ -88,7 +88,7 @@ async fn limit_that_is_used_up_elsewhere_refuses_at_once_beside_a_client_that_ke
 }
 
 #[test]
-fn release_that_the_background_task_takes_over_is_sent_once_and_reports_a_deleted_key() {
+fn background_release_of_a_deleted_lock_is_sent_once_and_counted_as_not_owned() {
     let (store, recorded) = (ScriptedStore::over(MemoryStore::new()), Recorded::start());
     let locker = Locker::builder(store.clone(), "").keeper(KeeperMode::Task).build().unwrap();
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

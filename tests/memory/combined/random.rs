@@ -63,7 +63,7 @@ impl Network for ScriptedStore {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_features_on_a_failing_store_exclude_each_other_and_leave_nothing() {
+async fn random_workload_on_a_failing_store_keeps_locks_exclusive_and_leaks_none() {
     for seed in 0..12 {
         let store = ScriptedStore::distant(ms(seed % 3));
         for locker in check(seed, secs(3), &store).await {

@@ -53,14 +53,14 @@ async fn serve(limit: Duration) -> Served {
 }
 
 #[tokio::test]
-async fn idle_server_ends_at_once_even_without_a_limit() {
+async fn idle_server_stops_on_the_signal_even_with_an_unlimited_drain_timeout() {
     let Served { signal, server, .. } = serve(Duration::MAX).await;
     drop(signal);
     assert_eq!(within("the end", secs(10), server.end()).await.unwrap().unfinished(), 0);
 }
 
 #[tokio::test]
-async fn requests_that_run_with_or_without_a_lock_or_wait_for_one_are_answered() {
+async fn graceful_shutdown_answers_locked_unlocked_and_waiting_requests_with_200() {
     let Served { client, locker, gate, signal, server, .. } = serve(secs(300)).await;
     let shut_down = async {
         gate.until_started(2).await;
@@ -76,7 +76,7 @@ async fn requests_that_run_with_or_without_a_lock_or_wait_for_one_are_answered()
 }
 
 #[tokio::test]
-async fn open_stream_ends_at_the_limit_and_leaves_no_lock() {
+async fn open_stream_is_cut_off_at_the_drain_timeout_and_leaves_no_lock() {
     let Served { client, store, signal, server, .. } = serve(secs(1)).await;
     let shut_down = async {
         eventually("the lock of the stream", secs(20), async || !store.is_empty()).await;
@@ -105,7 +105,7 @@ async fn server_that_fails_by_itself_is_drained_and_its_error_returned() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn server_that_never_ends_is_dropped_after_the_limit_and_a_tenth() {
+async fn server_that_never_stops_is_dropped_after_110_percent_of_the_drain_timeout() {
     let (locker, began) = (locker(ScriptedStore::new(), LockSettings::builder()), Instant::now());
     locker.serve_until(async {}, secs(20), |_stop| std::future::pending::<Result<(), ()>>()).await.unwrap();
     assert_eq!(began.elapsed().as_secs(), 22);

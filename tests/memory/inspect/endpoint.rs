@@ -38,7 +38,7 @@ fn ago(page: &mut Value, list: &str, index: usize) -> u64 {
 }
 
 #[tokio::test(start_paused = true)]
-async fn page_has_the_documented_fields() {
+async fn inspect_endpoint_returns_the_documented_json_fields() {
     let store = ScriptedStore::new();
     let locker = orders(&store);
     let service = InspectService::new(locker.clone());

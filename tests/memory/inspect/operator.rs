@@ -29,7 +29,7 @@ fn forced(recorded: &Recorded) -> [f64; 4] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holder_of_the_store_shows_whether_this_process_holds_the_lock() {
+async fn holder_query_reports_whether_this_process_holds_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     // Without a watch, which would also read the holder.
     let settings = quick().watch_after(secs(60));
@@ -57,7 +57,7 @@ async fn holder_of_the_store_shows_whether_this_process_holds_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_release_stops_the_work_at_once() {
+async fn forced_release_stops_the_work_immediately() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let work = Running::start({
@@ -93,7 +93,7 @@ impl<S: Subscriber> Layer<S> for AtStartOfHold {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_is_shown_only_when_it_is_counted_and_a_forced_release_then_frees_its_key() {
+async fn inspection_hides_a_lock_until_its_acquisition_is_complete() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let release = {
@@ -117,7 +117,7 @@ async fn lock_is_shown_only_when_it_is_counted_and_a_forced_release_then_frees_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_of_a_held_lock_finds_and_releases_the_lock() {
+async fn prefixed_key_from_a_guard_works_for_holder_and_force_release() {
     let locker = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick()).build().unwrap();
     let export = key("export").at_most(NonZeroU8::new(2).unwrap());
     let guards = [key("k"), export.clone(), export].map(async |key| locker.acquire(&key).await.unwrap());
@@ -131,7 +131,7 @@ async fn key_of_a_held_lock_finds_and_releases_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holder_of_a_full_limit_can_be_released_with_the_key() {
+async fn force_release_with_the_key_of_a_full_semaphore_frees_the_given_holder() {
     let locker = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick()).build().unwrap();
     let export = key("export").at_most(NonZeroU8::new(3).unwrap());
     let mut guards = Vec::new();

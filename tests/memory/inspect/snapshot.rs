@@ -145,7 +145,7 @@ async fn waiters_behind_a_holder_of_this_process_start_at_position_1() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempts_without_max_wait_are_shown_while_they_run() {
+async fn inspection_lists_in_flight_try_acquire_calls_as_waiting() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Slow(ms(500)));
     let locker = locker(store.clone(), quick());
@@ -163,7 +163,7 @@ async fn attempts_without_max_wait_are_shown_while_they_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_acquired_while_an_earlier_attempt_is_unanswered_is_shown_until_its_release() {
+async fn inspection_lists_a_lock_acquired_while_an_earlier_attempt_is_still_in_flight() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Slow(ms(500)), Act::Do]);
     store.next(Op::Release, [Act::Slow(ms(500))]);
@@ -208,7 +208,7 @@ async fn lock_is_shown_as_releasing_during_any_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn during_a_hand_over_the_lock_is_releasing_and_the_next_holder_waits() {
+async fn inspection_during_a_handover_shows_the_lock_releasing_and_the_next_holder_waiting() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::HandOver, [Act::Slow(ms(500))]);
     let locker = locker(store, quick().max_wait(secs(60)));

@@ -72,7 +72,7 @@ async fn shutdown_lets_the_work_finish_and_another_instance_takes_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lost_lock_stops_the_work_and_the_instance_stands_by() {
+async fn leader_that_loses_its_lock_stops_and_leads_again_when_the_lock_is_free() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let a = Instance::start(&store).await;
     let rival = store.take_over(&key("k"));
@@ -97,7 +97,7 @@ async fn successor_starts_when_the_lock_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_stands_by_through_an_outage() {
+async fn standby_waits_through_a_store_outage_and_then_becomes_leader() {
     for kind in [StoreErrorKind::Connect, StoreErrorKind::Auth] {
         let (store, recorded, logged) = (ScriptedStore::new(), Recorded::start(), Logged::start());
         store.always(Op::Acquire, Act::Fail(kind));
@@ -131,7 +131,7 @@ async fn error_panic_and_cancellation_release_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leading_and_standing_by_are_no_latency_refusal_or_leak() {
+async fn leader_election_does_not_affect_latency_contention_or_hold_age_metrics() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let [a, b] = [Instance::start(&store).await, Instance::start(&store).await];
     sleep(secs(700)).await;
@@ -149,7 +149,7 @@ async fn leading_and_standing_by_are_no_latency_refusal_or_leak() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recorder_that_is_installed_later_shows_the_leader() {
+async fn leader_gauge_is_exported_to_a_recorder_installed_after_the_election() {
     let _leader = Instance::start(&ScriptedStore::new()).await;
     let recorded = Recorded::start();
     sleep(secs(5)).await;
@@ -157,7 +157,7 @@ async fn recorder_that_is_installed_later_shows_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_with_a_limit_has_that_many_leaders() {
+async fn key_with_a_limit_of_two_elects_two_leaders() {
     let locker = locker(ScriptedStore::new(), quick());
     let start = || Instance::of(locker.clone(), key("k").at_most(NonZeroU8::new(2).unwrap()));
     let [a, b, c] = [start().await, start().await, start().await];
@@ -168,7 +168,7 @@ async fn key_with_a_limit_has_that_many_leaders() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_returns_because_of_a_loss_is_started_again() {
+async fn leader_work_that_returns_after_losing_its_lock_is_restarted() {
     let (store, k, mut terms) = (&ScriptedStore::new(), &key("k"), 0);
     let locker = locker(store.clone(), quick());
     let call = locker.run_as_leader(k, |leader| {

@@ -27,7 +27,7 @@ async fn runs(locker: &Locker, at_least: Duration) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_instances_skip_a_job_until_at_least_has_passed() {
+async fn run_once_skips_a_finished_job_until_its_minimum_interval_has_passed() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let [a, b] = ["a", "b"].map(|name| {
         let builder = locker_builder(store.clone(), quick().max_wait(secs(60)));
@@ -69,7 +69,7 @@ async fn monthly_job_that_is_tried_every_day_runs_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_takes_longer_than_at_least_frees_the_lock_at_its_end() {
+async fn job_that_outlasts_its_minimum_interval_releases_its_lock_and_logs_the_overrun() {
     let (store, logged) = (ScriptedStore::new(), Logged::start());
     let locker = locker(store.clone(), quick());
     for (run, at_least) in [ms(20), ms(0)].into_iter().enumerate() {
@@ -82,7 +82,7 @@ async fn job_that_takes_longer_than_at_least_frees_the_lock_at_its_end() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_fails_panics_or_is_dropped_runs_again_at_once() {
+async fn job_that_fails_panics_or_is_dropped_runs_again_immediately() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let check_free = async |what| eventually(what, ms(100), async || store.is_free(&key("k"))).await;
@@ -107,7 +107,7 @@ async fn job_that_fails_panics_or_is_dropped_runs_again_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_is_tried_again_while_its_dropped_run_is_released_runs() {
+async fn job_retry_runs_while_the_lock_of_its_cancelled_run_is_still_being_released() {
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::Slow(ms(5)));
     store.always(Op::HandOver, Act::Slow(ms(5)));
@@ -126,7 +126,7 @@ async fn job_that_is_tried_again_while_its_dropped_run_is_released_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unanswered_last_command_is_repeated_and_the_job_does_not_run_again() {
+async fn failed_write_of_the_finished_marker_is_retried_and_the_job_does_not_rerun() {
     const REFUSED: Act = Act::Fail(StoreErrorKind::Connect);
     const CASES: [&[Act]; 6] = [
         &[Act::LoseReply],
@@ -156,7 +156,7 @@ async fn unanswered_last_command_is_repeated_and_the_job_does_not_run_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_does_not_run_again_after_an_outage_that_outlasts_its_lock() {
+async fn finished_job_does_not_rerun_after_an_outage_longer_than_its_lock_ttl() {
     let store = ScriptedStore::new();
     let [a, b] = [(); 2].map(|()| locker(store.clone(), quick()));
     let answers = |act| {
@@ -180,7 +180,7 @@ async fn job_does_not_run_again_after_an_outage_that_outlasts_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_job_that_is_tried_again_at_once_runs_although_its_release_failed() {
+async fn immediate_retry_of_a_failed_job_runs_even_if_its_lock_release_failed() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect); 2]);
@@ -191,7 +191,7 @@ async fn failed_job_that_is_tried_again_at_once_runs_although_its_release_failed
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_is_tried_again_at_once_runs_although_its_first_attempt_was_cancelled() {
+async fn immediate_job_retry_runs_after_the_first_call_was_cancelled_while_acquiring() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     store.next(Op::Acquire, [Act::LateReply(ms(100))]);
@@ -200,7 +200,7 @@ async fn job_that_is_tried_again_at_once_runs_although_its_first_attempt_was_can
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_does_not_run_again_if_its_lock_expires_during_its_last_command() {
+async fn job_does_not_rerun_if_its_lock_expires_while_it_is_being_marked_finished() {
     let store = ScriptedStore::new();
     let [a, b] = [(); 2].map(|()| locker(store.clone(), quick()));
     store.always(Op::Renew, Act::Hang);
@@ -215,7 +215,7 @@ async fn job_does_not_run_again_if_its_lock_expires_during_its_last_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_does_not_run_again_if_its_lock_expires_after_its_call_was_cancelled_at_the_end() {
+async fn finished_job_does_not_rerun_if_its_caller_is_cancelled_and_its_lock_expires() {
     let store = ScriptedStore::new();
     let [a, b] = [(); 2].map(|()| locker(store.clone(), quick()));
     store.always(Op::Renew, Act::Hang);
@@ -230,7 +230,7 @@ async fn job_does_not_run_again_if_its_lock_expires_after_its_call_was_cancelled
 }
 
 #[tokio::test(start_paused = true)]
-async fn finished_job_is_skipped_although_its_last_command_has_failed() {
+async fn finished_job_is_skipped_even_if_writing_its_finished_marker_failed() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
     store.always(Op::Renew, Act::Hang);
@@ -283,7 +283,7 @@ async fn unusable_store_is_an_error_and_not_a_skipped_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_command_without_an_answer_does_not_skip_the_period() {
+async fn job_still_runs_if_the_reply_to_its_first_acquire_is_lost() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LoseReply]);
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
@@ -326,7 +326,7 @@ async fn waiter_of_the_same_process_waits_until_hold_at_least_has_passed() {
 
 /// Without a watch, the handler does not notice it.
 #[tokio::test(start_paused = true)]
-async fn lock_that_an_operator_has_released_is_not_kept_by_hold_at_least() {
+async fn hold_at_least_does_not_recreate_a_deleted_lock() {
     let store = ScriptedStore::new();
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     store.delete(&key("k"));
@@ -361,7 +361,7 @@ async fn skipped_periods(at_least: Duration) -> usize {
 }
 
 #[tokio::test(start_paused = true)]
-async fn at_least_of_half_the_period_skips_no_period_and_of_the_whole_period_some() {
+async fn run_once_skips_periods_if_its_minimum_interval_is_a_full_period_but_not_if_half() {
     assert_eq!(skipped_periods(ms(500)).await, 0);
     assert_ne!(skipped_periods(secs(1)).await, 0);
 }

@@ -67,7 +67,7 @@ fn instances<const N: usize>(store: &ScriptedStore) -> [Locker; N] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hit_and_failed_look_up_send_no_command() {
+async fn cache_hit_or_failed_cache_lookup_sends_no_store_command() {
     let (store, cache) = (ScriptedStore::new(), Cache::default());
     let [a] = instances(&store);
     cache.value.set(Some(7));
@@ -77,7 +77,7 @@ async fn hit_and_failed_look_up_send_no_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_of_all_instances_look_up_together_after_one_fill() {
+async fn thousand_callers_on_five_instances_share_one_cache_fill() {
     for (store, delay) in [(ScriptedStore::with_watch(), ms(5)), (ScriptedStore::new(), ms(45))] {
         let (started, recorded) = (Instant::now(), Recorded::start());
         Cache::default().check_one_fill(&instances::<5>(&store), 1000).await;
@@ -88,7 +88,7 @@ async fn callers_of_all_instances_look_up_together_after_one_fill() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn caller_that_missed_just_before_the_end_of_a_fill_does_not_fill_again() {
+async fn cache_miss_just_before_a_fill_ends_does_not_start_a_second_fill() {
     let ([a, b], cache) = (instances(&ScriptedStore::new()), Cache::default());
     let late = sleep(LOOK_UP * 2 + FILL - ms(1)).then(|()| cache.get(&b));
     let (first, late) = join!(cache.get(&a), late);
@@ -123,7 +123,7 @@ async fn one_caller_takes_over_if_the_filler_fails_panics_is_dropped_or_loses_it
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_is_bounded_in_time_and_number() {
+async fn single_flight_refuses_callers_beyond_10_000_and_times_out_the_rest_after_5_s() {
     let (store, cache) = (ScriptedStore::new(), Cache::default());
     let [a, b] = instances(&store);
     let (_filler, started) = (b.acquire(&key("k")).await.unwrap(), Instant::now());
@@ -141,7 +141,7 @@ async fn waiting_is_bounded_in_time_and_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn value_is_returned_although_its_filler_never_releases() {
+async fn waiter_gets_the_cached_value_even_if_the_lock_holder_never_releases() {
     let ([a, b], cache) = (instances(&ScriptedStore::new()), Cache::default());
     let _filler = b.acquire(&key("k")).await.unwrap();
     let (result, ()) = join!(cache.get(&a), sleep(FILL).map(|()| cache.value.set(Some(7))));
@@ -192,7 +192,7 @@ async fn fill_that_stores_nothing_is_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fills_that_leave_no_value_cause_few_look_ups_for_each_caller() {
+async fn cache_fills_that_store_nothing_average_at_most_four_lookups_per_caller() {
     for result in [Ok(1), Err("broken")] {
         let (lockers, cache) = (instances::<2>(&ScriptedStore::with_watch()), Cache::default());
         let recorded = Recorded::start();

@@ -342,7 +342,7 @@ macro_rules! check_detected {
 }
 
 #[tokio::test]
-async fn each_defect_of_a_store_fails_its_test() {
+async fn store_contract_tests_detect_each_injected_store_defect() {
     check_detected! {
         EveryAttemptSucceeds by other_tokens_are_refused_until_the_lock_is_released
             of_concurrent_attempts_exactly_one_wins;

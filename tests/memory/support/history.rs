@@ -9,7 +9,7 @@ fn violations(holdings: &[Holding]) -> Vec<Violation> {
 }
 
 #[test]
-fn turns_reported_in_any_order_are_accepted() {
+fn history_check_accepts_non_overlapping_holds_in_any_order() {
     let turns = [
         holding("k", 20, 30, 3),
         holding("k", 0, 10, 1),
@@ -20,14 +20,14 @@ fn turns_reported_in_any_order_are_accepted() {
 }
 
 #[test]
-fn two_handlers_at_the_same_time_are_an_overlap() {
+fn history_check_reports_two_simultaneous_holders_as_an_overlap() {
     let (first, second) = (holding("k", 0, 11, 1), holding("k", 10, 20, 2));
     let expected = [Violation::Overlap(first.clone(), second.clone())];
     assert_eq!(violations(&[second, first]), expected);
 }
 
 #[test]
-fn long_holding_overlaps_each_one_inside_it() {
+fn history_check_reports_an_overlap_for_each_hold_inside_a_longer_one() {
     let long = holding("k", 0, 100, 1);
     let (second, third) = (holding("k", 10, 20, 2), holding("k", 30, 40, 3));
     let expected =
@@ -36,7 +36,7 @@ fn long_holding_overlaps_each_one_inside_it() {
 }
 
 #[test]
-fn handler_without_an_end_holds_the_lock_until_its_last_report() {
+fn history_check_treats_an_unfinished_hold_as_lasting_until_its_last_report() {
     let reports = [holding("k", 0, 0, 1), holding("k", 0, 21, 1), holding("k", 0, 10, 1)];
     let next = |start| holding("k", start, 40, 2);
     let check = |next: Holding| violations(&[&reports[..], &[next]].concat());
@@ -45,20 +45,20 @@ fn handler_without_an_end_holds_the_lock_until_its_last_report() {
 }
 
 #[test]
-fn fencing_token_that_repeats_or_decreases_is_out_of_order() {
+fn history_check_reports_a_fencing_token_that_repeats_or_decreases() {
     let turns = [holding("k", 0, 1, 5), holding("k", 1, 2, 5), holding("k", 2, 3, 4), holding("k", 3, 4, 6)];
     let order = |later: usize| Violation::Order(turns[0].clone(), turns[later].clone());
     assert_eq!(violations(&turns), [order(1), order(2)]);
 }
 
 #[test]
-fn holding_that_ends_before_it_starts_is_refused() {
+fn history_check_rejects_a_hold_that_ends_before_it_starts() {
     let holding = holding("k", 10, 9, 1);
     assert_eq!(violations(std::slice::from_ref(&holding)), [Violation::Backwards(holding)]);
 }
 
 #[test]
-fn overlap_is_accepted_only_until_a_data_loss_is_noticed() {
+fn history_check_allows_an_overlap_only_until_a_data_loss_is_noticed() {
     let mut history = History::default();
     history.lost_data(50, 100);
     history.add([holding("in time", 0, 100, 1), holding("in time", 60, 200, 2)]);
@@ -82,6 +82,6 @@ fn overlap_lasts_from_the_second_start_to_the_first_end() {
 
 #[test]
 #[should_panic(expected = "1 violations among 2 holdings")]
-fn check_fails_on_a_violation() {
+fn check_exclusive_panics_on_overlapping_holds() {
     check_exclusive(&[holding("k", 0, 11, 1), holding("k", 10, 20, 2)]);
 }

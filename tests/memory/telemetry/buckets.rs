@@ -4,7 +4,7 @@ use tower_redis_lock::LockSettings;
 use tower_redis_lock::telemetry::names::{ACQUIRE_BUCKETS, STORE_BUCKETS};
 
 #[test]
-fn wait_that_ends_at_a_default_time_limit_is_shown_at_most_a_tenth_too_long() {
+fn histograms_have_a_bucket_edge_within_10_percent_above_each_default_timeout() {
     let defaults = LockSettings::builder().build().unwrap();
     for (edges, limit) in [
         (ACQUIRE_BUCKETS, defaults.max_wait()),

@@ -32,7 +32,7 @@ fn counter_of_another_thread() -> metrics_0_25::Counter {
 }
 
 #[tokio::test]
-async fn install_all_exports_a_handle_that_another_thread_makes_before_the_first_locker() {
+async fn install_all_exports_a_counter_created_on_another_thread_before_any_locker() {
     if !is_alone() {
         return;
     }
@@ -47,7 +47,7 @@ async fn install_all_exports_a_handle_that_another_thread_makes_before_the_first
 }
 
 #[tokio::test]
-async fn install_all_with_uses_the_builder_for_an_earlier_locker() {
+async fn custom_prometheus_builder_applies_to_a_locker_created_before_installation() {
     if !is_alone() {
         return;
     }
@@ -57,7 +57,7 @@ async fn install_all_with_uses_the_builder_for_an_earlier_locker() {
 }
 
 #[test]
-fn install_all_beside_a_recorder_of_0_25_fails_and_its_remedy_works() {
+fn install_all_fails_if_a_metrics_0_25_recorder_exists_but_install_succeeds() {
     if !is_alone() {
         return;
     }
@@ -68,7 +68,7 @@ fn install_all_beside_a_recorder_of_0_25_fails_and_its_remedy_works() {
 }
 
 #[test]
-fn install_all_beside_a_recorder_of_0_24_fails_and_leaves_0_25_free() {
+fn install_all_fails_if_a_metrics_0_24_recorder_exists_and_sets_no_0_25_recorder() {
     if !is_alone() {
         return;
     }
@@ -80,7 +80,7 @@ fn install_all_beside_a_recorder_of_0_24_fails_and_leaves_0_25_free() {
 }
 
 #[test]
-fn install_leaves_0_25_free_until_it_is_used() {
+fn install_alone_sets_no_global_recorder_for_metrics_0_25() {
     if !is_alone() {
         return;
     }
@@ -89,7 +89,7 @@ fn install_leaves_0_25_free_until_it_is_used() {
 }
 
 #[tokio::test]
-async fn install_collects_0_25_from_the_first_event_of_its_thread() {
+async fn install_exports_metrics_0_25_events_once_the_installing_thread_emits_one() {
     if !is_alone() {
         return;
     }
@@ -101,7 +101,7 @@ async fn install_collects_0_25_from_the_first_event_of_its_thread() {
 }
 
 #[tokio::test]
-async fn install_collects_0_25_at_once_if_there_is_a_locker() {
+async fn install_exports_metrics_0_25_events_immediately_if_a_locker_exists() {
     if !is_alone() {
         return;
     }

@@ -251,7 +251,7 @@ async fn named_locker_has_its_series_before_its_first_acquisition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn series_are_registered_once_although_each_request_asks_for_it() {
+async fn second_register_metrics_call_does_not_reset_a_gauge() {
     let recorded = Recorded::start();
     let locker = orders(&ScriptedStore::new());
     locker.register_metrics();
@@ -376,7 +376,7 @@ async fn lock_names_with_special_characters_are_escaped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recommended_naming_of_the_exporter_changes_no_name() {
+async fn prometheus_recommended_naming_option_changes_no_metric_name() {
     let mut scrapes = Vec::new();
     for recommended in [false, true] {
         let builder = PrometheusBuilder::new().with_recommended_naming(recommended);

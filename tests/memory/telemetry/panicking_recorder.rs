@@ -34,7 +34,7 @@ async fn lock_is_renewed_as_usual_while_every_call_of_the_recorder_panics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn losses_are_noticed_at_once_whichever_call_of_the_recorder_has_panicked() {
+async fn lock_loss_is_still_noticed_promptly_after_any_metrics_recorder_call_panics() {
     for number in 1.. {
         let store = ScriptedStore::with_watch();
         let locker = locker(store.clone(), quick().ttl(secs(600)));

@@ -240,17 +240,17 @@ impl Model for Protocol {
 }
 
 #[test]
-fn properties_hold_in_all_states() {
+fn lock_model_satisfies_its_properties_in_all_states() {
     check_all("lock", Protocol { without: None, closes_connections: false });
 }
 
 #[test]
-fn properties_hold_if_an_attempt_arrives_after_its_connection_was_closed() {
+fn lock_model_satisfies_its_properties_if_an_acquire_arrives_after_a_disconnect() {
     check_all("lock with closed connections", Protocol { without: None, closes_connections: true });
 }
 
 #[test]
-fn late_attempt_leaves_a_key_if_the_clean_up_gives_up_early() {
+fn lock_model_leaks_a_key_if_cleanup_is_not_retried() {
     for without in [Safeguard::RepeatedCleanUp, Safeguard::RepeatAfterOtherToken] {
         let model = Protocol { without: Some(without), closes_connections: true };
         assert!(is_broken(LEAVES_NO_KEY, model), "without {without:?}, still: {LEAVES_NO_KEY}");
@@ -258,7 +258,7 @@ fn late_attempt_leaves_a_key_if_the_clean_up_gives_up_early() {
 }
 
 #[test]
-fn without_one_safeguard_a_property_is_violated() {
+fn lock_model_violates_a_property_if_any_safeguard_is_removed() {
     for (without, property) in [
         (Safeguard::FreeAtAcquisition, ONE_HOLDER),
         (Safeguard::OwnerAtHandOver, ONE_HOLDER),

@@ -18,7 +18,7 @@ fn program_of_the_readme_equals_the_example() {
 }
 
 #[tokio::test]
-async fn handler_keeps_its_lock_after_a_disconnect_and_the_metrics_of_the_readme_are_served() {
+async fn basic_example_keeps_its_lock_after_a_disconnect_and_serves_the_readme_metrics() {
     let redis = RedisServer::start().await;
     let mut basic = command("basic");
     let server = Process::start(basic.env("REDIS_URL", redis.url()), "build it with: cargo build --examples");

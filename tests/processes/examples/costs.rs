@@ -3,7 +3,7 @@
 use test_support::orders_process::Orders;
 
 #[tokio::test]
-async fn readme_has_the_number_of_series_for_a_lock_name() {
+async fn readme_states_the_actual_number_of_metric_series_per_lock_name() {
     let orders = Orders::in_memory().start().await;
     orders.ship("42", 0).await.shipped();
     let metrics = orders.http.get("/metrics").await;

@@ -90,7 +90,7 @@ async fn release_with_another_token_fails() {
 }
 
 #[tokio::test]
-async fn doctor_reports_weaknesses_and_fails_only_if_locks_cannot_work() {
+async fn doctor_command_reports_config_problems_and_fails_only_if_locking_cannot_work() {
     let redis = RedisServer::start_with(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"]).await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-time"]).await;
     redis.rival_takes("shop:order:1").await;
@@ -120,7 +120,7 @@ async fn doctor_reports_weaknesses_and_fails_only_if_locks_cannot_work() {
 }
 
 #[tokio::test]
-async fn list_shows_all_locks_for_each_url_that_a_service_takes() {
+async fn list_command_shows_all_locks_for_standalone_sentinel_and_cluster_urls() {
     let (redis, cluster) = tokio::join!(RedisServer::start(), Cluster::shared());
     let sentinel = Sentinel::start(redis.addr(), &[]).await;
     for url in [
@@ -142,7 +142,7 @@ async fn list_shows_all_locks_for_each_url_that_a_service_takes() {
 }
 
 #[tokio::test]
-async fn key_with_the_prefix_is_shown_and_released_unless_it_is_a_key_itself() {
+async fn cli_strips_the_prefix_from_a_key_argument_unless_the_unstripped_key_exists() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["MSET", "shop:1", "one", "shop:2", "two", "shop:shop:2", "twice"]).await;
     for (key, token) in [("shop:1", "one"), ("shop:2", "twice")] {
@@ -185,7 +185,7 @@ async fn doctor_blames_the_disk_after_a_failed_snapshot() {
 }
 
 #[tokio::test]
-async fn release_with_the_beginning_of_the_token_asks_for_that_of_show() {
+async fn release_command_refuses_a_truncated_token_and_suggests_the_show_command() {
     let redis = RedisServer::start().await;
     let digits = "0123456789ab4def8123456789abcdef";
     let () = redis.command(&["SET", "shop:order:42", &format!("{digits}:shop-1")]).await;
@@ -199,7 +199,7 @@ async fn release_with_the_beginning_of_the_token_asks_for_that_of_show() {
 }
 
 #[tokio::test]
-async fn doctor_names_a_stray_character_in_its_own_prefix_and_in_that_of_an_instance() {
+async fn doctor_command_reports_stray_whitespace_or_quotes_in_a_key_prefix() {
     let redis = RedisServer::start().await;
     let doctor = async |prefix| output(locks(&redis, &["doctor"]).env("LOCK_PREFIX", prefix)).await.concat();
     let report = doctor("shop:\n").await;

@@ -18,7 +18,7 @@ async fn serve(app: Router) -> (u16, Running<()>) {
 }
 
 #[tokio::test]
-async fn address_without_a_scheme_or_a_path_finds_the_page() {
+async fn cli_finds_the_inspect_endpoint_from_an_address_without_scheme_or_path() {
     let redis = RedisServer::start().await;
     let (locker, order) = (patient_locker(&redis.url()), key("order:42"));
     let _held = locker.acquire(&order).await.unwrap();
@@ -44,7 +44,7 @@ async fn address_without_a_scheme_or_a_path_finds_the_page() {
 }
 
 #[tokio::test]
-async fn address_without_the_page_is_named_without_its_password() {
+async fn cli_error_for_a_wrong_inspect_url_shows_the_address_but_not_the_password() {
     let redis = RedisServer::start().await;
     let (port, _server) = serve(Router::new().route("/health", get(async || "ok"))).await;
     for (url, cause) in [

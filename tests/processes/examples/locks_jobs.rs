@@ -136,7 +136,7 @@ async fn each_job_of_a_service_has_one_row_with_its_state() {
 }
 
 #[tokio::test]
-async fn record_that_says_running_is_corrected_by_its_mark() {
+async fn jobs_command_shows_a_stale_running_record_as_succeeded_or_crashed() {
     let redis = RedisServer::start().await;
     for name in ["alive", "done", "killed"] {
         store_record(&redis, name, &format!("3,running,{NEW},2,0,{OLD},{NEW},8,later-field")).await;
@@ -157,7 +157,7 @@ async fn record_that_says_running_is_corrected_by_its_mark() {
 }
 
 #[tokio::test]
-async fn try_that_fails_between_the_reads_of_record_and_mark_is_not_shown_as_crashed() {
+async fn jobs_command_shows_a_run_that_fails_while_being_read_as_failed_not_crashed() {
     let redis = RedisServer::start().await;
     store_record(&redis, "bills", &format!("3,running,{NEW},1,0,-,{NEW},8")).await;
     let (client, has_failed) = (redis::Client::open(redis.url()).unwrap(), AtomicBool::new(false));
@@ -174,7 +174,7 @@ async fn try_that_fails_between_the_reads_of_record_and_mark_is_not_shown_as_cra
 }
 
 #[tokio::test]
-async fn runs_of_version_0_1_3_are_shown_from_their_marks() {
+async fn jobs_command_shows_runs_stored_by_version_0_1_3() {
     let redis = RedisServer::start().await;
     for name in ["idle", "mixed", "pausing", "working"] {
         store(&redis, &format!("job::{name}:{OLD}"), FINISHED).await;
@@ -199,7 +199,7 @@ async fn runs_of_version_0_1_3_are_shown_from_their_marks() {
 }
 
 #[tokio::test]
-async fn unreadable_record_or_mark_of_a_wrong_clock_hides_no_job() {
+async fn jobs_command_still_lists_jobs_with_corrupt_records_or_future_timestamps() {
     let redis = RedisServer::start().await;
     store_record(&redis, "clock", &format!("3,failed,{NEW},1,0,{OLD},{NEW},8")).await;
     let next_year = UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(365 * 86_400);
@@ -219,7 +219,7 @@ async fn unreadable_record_or_mark_of_a_wrong_clock_hides_no_job() {
 }
 
 #[tokio::test]
-async fn names_and_keys_with_any_bytes_get_separate_rows_and_can_be_shown() {
+async fn cli_lists_and_shows_jobs_whose_names_contain_arbitrary_bytes() {
     let redis = RedisServer::start().await;
     let ((daily, _), locker) = (due_now(), instance(&redis, "shop-1"));
     let named = ["7", "eu:bills", "record"].map(LockKey::of_job);
@@ -262,7 +262,7 @@ async fn names_and_keys_with_any_bytes_get_separate_rows_and_can_be_shown() {
 }
 
 #[tokio::test]
-async fn name_of_a_job_shows_and_releases_its_run_without_the_permission_to_scan() {
+async fn cli_shows_and_releases_a_running_job_by_name_without_scan_permission() {
     let redis = RedisServer::start().await;
     let ((daily, tick), locker) = (due_now(), instance(&redis, "shop-1"));
     let _job = start(&locker, &LockKey::of_job("bills"), &daily.max_tries(1), None);
@@ -288,7 +288,7 @@ async fn name_of_a_job_shows_and_releases_its_run_without_the_permission_to_scan
 }
 
 #[tokio::test]
-async fn list_has_the_keys_of_runs_but_no_marks_and_no_records() {
+async fn list_command_shows_locks_of_running_jobs_but_not_job_state_keys() {
     let redis = RedisServer::start().await;
     let ((daily, _), locker) = (due_now(), instance(&redis, "shop-1"));
     let _jobs = [
@@ -310,7 +310,7 @@ async fn list_has_the_keys_of_runs_but_no_marks_and_no_records() {
 }
 
 #[tokio::test]
-async fn three_thousand_jobs_need_two_reads_each_however_many_marks_they_have() {
+async fn jobs_command_lists_3000_jobs_with_at_most_about_two_reads_each() {
     let redis = RedisServer::start().await;
     let fill = format!(
         "for tenant = 1, 3000 do

@@ -17,7 +17,7 @@ fn listed_keys(list: &[String]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn queues_counters_and_cached_values_are_not_listed() {
+async fn list_command_omits_wait_queues_fencing_counters_and_cached_values() {
     let redis = RedisServer::start().await;
     let instance = || {
         let settings = LockSettings::builder().max_wait(secs(60)).build().unwrap();
@@ -43,7 +43,7 @@ async fn queues_counters_and_cached_values_are_not_listed() {
 }
 
 #[tokio::test]
-async fn command_that_finds_no_lock_names_its_prefix() {
+async fn cli_prints_the_key_prefix_if_it_finds_no_lock() {
     let redis = RedisServer::start().await;
     redis.rival_takes("shop:order:1").await;
     for arguments in [&["list"][..], &["show", "order:1"], &["release", "order:1", "token", "--yes"]] {
@@ -54,7 +54,7 @@ async fn command_that_finds_no_lock_names_its_prefix() {
 }
 
 #[tokio::test]
-async fn answer_says_that_the_prefix_was_assumed_unless_it_was_given() {
+async fn cli_says_that_it_assumed_the_default_prefix_if_none_was_given() {
     const NOTE: &str = r#"assumed prefix: "orders:". If the service has another one, set --prefix"#;
     let redis = RedisServer::start().await;
     redis.rival_takes("shop:order:1").await;
@@ -75,7 +75,7 @@ async fn answer_says_that_the_prefix_was_assumed_unless_it_was_given() {
 }
 
 #[tokio::test]
-async fn list_without_scan_says_what_to_do() {
+async fn list_command_fails_with_advice_if_redis_scan_is_unavailable() {
     let (proxy, redis) = tokio::join!(Twemproxy::start(true), RedisServer::start());
     let () = redis.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-scan"]).await;
     let refusing = front(&redis, |words, _| match words[0] {
@@ -93,7 +93,7 @@ async fn list_without_scan_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn lock_on_a_master_with_one_slot_is_found_each_time() {
+async fn scan_always_finds_a_lock_on_a_cluster_master_that_owns_only_one_slot() {
     let start = || RedisServer::start_with(&["--cluster-enabled", "yes"]);
     let (large, small) = tokio::join!(start(), start());
     let slot: u16 = large.command(&["CLUSTER", "KEYSLOT", "shop:order:1"]).await;

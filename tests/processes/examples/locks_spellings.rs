@@ -9,7 +9,7 @@ use super::locks::locks;
 use super::{failure, output};
 
 #[tokio::test]
-async fn key_is_shown_and_released_as_a_request_spells_it() {
+async fn cli_shows_and_releases_a_key_typed_with_or_without_escaping() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "shop");
     for parts in [
@@ -35,7 +35,7 @@ async fn key_is_shown_and_released_as_a_request_spells_it() {
 }
 
 #[tokio::test]
-async fn text_that_can_mean_two_held_locks_is_refused_unless_it_is_a_key_itself() {
+async fn cli_refuses_an_ambiguous_key_unless_one_lock_matches_exactly() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["MSET", "shop:a%3Ab:c", "one", "shop:a:b%3Ac", "two"]).await;
     let error = failure(&mut locks(&redis, &["release", "a:b:c", "one", "--yes"])).await;
@@ -46,7 +46,7 @@ async fn text_that_can_mean_two_held_locks_is_refused_unless_it_is_a_key_itself(
 }
 
 #[tokio::test]
-async fn invisible_character_in_a_free_key_is_named_and_releases_no_other_lock() {
+async fn cli_points_out_an_invisible_character_in_a_key_and_releases_nothing() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["MSET", "shop:order:42", "token", "shop:new york", "token"]).await;
     let hints =

@@ -30,7 +30,7 @@ fn image_of_the_demo_stack_copies_all_files_that_cargo_needs() {
 
 /// Services share the block that builds `orders`, so a tag in it would be built twice concurrently.
 #[test]
-fn services_of_the_demo_stack_build_no_common_tag() {
+fn demo_compose_services_share_a_build_section_but_no_image_tag() {
     let compose = include_str!("../../../examples/observability/compose.yml");
     let (shared, _services) = compose.split_once("\nservices:").unwrap();
     assert!(shared.contains("\n  build:") && !shared.contains("\n  image:"), "{shared}");

@@ -10,7 +10,7 @@ use test_support::tls::Certificates;
 use super::{command, failure, output};
 
 #[tokio::test]
-async fn capital_m_is_reported_as_months() {
+async fn duration_option_with_a_capital_m_prints_that_it_means_months() {
     let worker =
         Process::start(command("worker").args(["--every", "1M"]), "build it with: cargo build --examples");
     worker.stderr.until("1M is read as 1month, because M means months").await;
@@ -21,7 +21,7 @@ async fn capital_m_is_reported_as_months() {
 }
 
 #[tokio::test]
-async fn switch_is_read_in_each_usual_spelling() {
+async fn boolean_env_variable_accepts_1_yes_true_0_and_empty() {
     for (value, is_on) in [("1", true), ("YES", true), ("\"true\"\r\n", true), ("0", false), ("", false)] {
         let orders = Orders::in_memory().not_inspected().env("LOCK_INSPECT", value).start().await;
         let status = orders.http.get("/debug/locks").await.status;
@@ -31,7 +31,7 @@ async fn switch_is_read_in_each_usual_spelling() {
 }
 
 #[tokio::test]
-async fn capitals_line_ends_and_empty_variables_are_accepted() {
+async fn env_options_accept_upper_case_trailing_newlines_and_empty_values() {
     let redis = RedisServer::start().await;
     let variables = [
         ("LOCK_ON_LOST", "NOTIFY"),
@@ -80,7 +80,7 @@ async fn unusable_tls_option_is_named_with_its_file_and_the_cause() {
 }
 
 #[tokio::test]
-async fn locks_and_cache_of_orders_accept_the_same_pem_file() {
+async fn orders_example_uses_one_pem_bundle_for_both_lock_and_cache_connections() {
     let (redis, files) = (RedisServer::start_over(true, &[]).await, Certificates::new());
     let [other, own] =
         [&files, Certificates::shared()].map(|files| String::from_utf8(files.read("ca.pem")).unwrap());
@@ -112,7 +112,7 @@ async fn address_to_listen_on_can_have_a_host_name() {
 }
 
 #[tokio::test]
-async fn duration_that_is_too_short_is_refused_in_words() {
+async fn out_of_range_duration_option_fails_with_a_readable_message() {
     for (example, option, value, words) in [
         ("worker", "--every", "0s", "'--every <EVERY>': the period must be between 1 ms and"),
         ("worker", "--every", "2y", "'--every <EVERY>': the period must be between 1 ms and"),

@@ -24,7 +24,7 @@ fn check_lacks(pem: &str, text: &str) {
 }
 
 #[tokio::test]
-async fn key_instead_of_a_path_is_in_no_error_and_no_help() {
+async fn private_key_passed_instead_of_a_path_is_not_shown_in_errors_or_help() {
     let files = Certificates::new();
     let pem = String::from_utf8(files.read("client.key")).unwrap();
     let options = [("REDIS_KEY", "--redis-key"), ("REDIS_CERT", "--redis-cert"), ("REDIS_CA", "--redis-ca")];

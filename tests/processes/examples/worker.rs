@@ -56,7 +56,7 @@ async fn worker_without_redis_says_why_it_does_not_run_the_job() {
 }
 
 #[tokio::test]
-async fn job_with_a_period_of_five_seconds_goes_on_within_ten_after_a_kill() {
+async fn job_due_every_5_s_runs_on_another_instance_within_10_s_of_a_kill() {
     let redis = RedisServer::start().await;
     let mut workers = [(); 2].map(|()| start(&redis, "5s", "1h"));
     let has_started = |worker: &Process| worker.stdout.find("started").is_some();
@@ -162,7 +162,7 @@ async fn rolling_deployment_of_a_longer_period_repeats_no_tick() {
 
 /// The window is a year, so the pause after the second crash outlasts the test.
 #[tokio::test]
-async fn run_that_kills_its_process_takes_two_instances_and_the_others_log_it() {
+async fn crashing_job_kills_only_two_of_four_instances_and_both_crashes_are_logged() {
     let redis = RedisServer::start().await;
     let crashing = || {
         let mut job = command("faulty_job");

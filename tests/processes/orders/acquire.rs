@@ -216,7 +216,7 @@ async fn all_connected_waiters_are_served() {
 }
 
 #[tokio::test]
-async fn max_wait_decides_between_200_and_409() {
+async fn request_for_a_held_lock_gets_409_with_a_short_max_wait_and_200_with_a_long_one() {
     let redis = RedisServer::start().await;
     let start = |wait: &'static str| Orders::on(&redis).max_wait(wait).start();
     let (none, short, long) = tokio::join!(start("0s"), start("200ms"), start("30s"));

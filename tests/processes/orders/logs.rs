@@ -46,7 +46,7 @@ async fn conflicts_within_one_process_log_one_line_that_names_the_holder() {
 }
 
 #[tokio::test]
-async fn each_outage_logs_the_silent_server_and_its_end() {
+async fn each_redis_outage_logs_the_server_address_and_the_recovery() {
     let mut redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("0s").default_timeout().start().await;
     orders.ship("42", 0).await.shipped();

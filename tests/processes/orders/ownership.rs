@@ -16,7 +16,7 @@ use test_support::settled::{check_lost, check_no_orphans, check_settled};
 use test_support::wall_clock::WallClock;
 
 #[tokio::test]
-async fn handler_with_notify_finishes_and_leaves_the_new_owners_lock() {
+async fn handler_in_notify_mode_finishes_after_a_takeover_and_keeps_the_new_lock_intact() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("6s").notify_on_lost().start().await;
     let key = key_of("42");

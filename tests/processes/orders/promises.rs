@@ -234,7 +234,7 @@ async fn disconnect_during_a_streamed_response_releases_the_lock() {
 }
 
 #[tokio::test]
-async fn requests_run_unguarded_during_an_outage_only_with_proceed() {
+async fn fail_open_request_runs_unlocked_only_while_redis_is_down() {
     let mut redis = RedisServer::start().await;
     let orders = Orders::on(&redis).option("--on-store-error", "proceed").max_wait("0s");
     let orders = orders.start().await;

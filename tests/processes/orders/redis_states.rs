@@ -98,7 +98,7 @@ async fn lock_is_lost_at_its_deadline_while_redis_refuses_writes() {
 }
 
 #[tokio::test]
-async fn full_redis_refuses_new_locks_and_keeps_held_ones() {
+async fn redis_out_of_memory_refuses_new_locks_and_keeps_held_ones() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("3s").start().await;
     let held: Vec<_> = (0..5).map(|n| orders.start_to_ship(&format!("o{n}"), 5000)).collect();
@@ -198,7 +198,7 @@ async fn lock_and_counter_share_a_slot_for_ids_with_braces() {
 }
 
 #[tokio::test]
-async fn cluster_can_be_used_with_its_url_or_with_that_of_one_node() {
+async fn locks_work_with_a_cluster_url_or_the_plain_url_of_one_node() {
     let cluster = Cluster::shared().await;
     for url in [cluster.url(), cluster.nodes[0].url()] {
         let orders = Orders::at(&url).start().await;
@@ -211,7 +211,7 @@ async fn cluster_can_be_used_with_its_url_or_with_that_of_one_node() {
 }
 
 #[tokio::test]
-async fn key_with_other_data_is_never_deleted() {
+async fn redis_key_that_contains_foreign_data_is_never_deleted() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("200ms").start().await;
     let () = redis.command(&["SET", &key_of("text"), "data"]).await;
@@ -263,7 +263,7 @@ async fn handlers_never_overlap_during_client_kills_and_script_flushes() {
 }
 
 #[tokio::test]
-async fn held_lock_is_refused_with_proceed_while_scripts_are_forbidden() {
+async fn fail_open_request_for_a_held_lock_gets_503_if_redis_forbids_scripts() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).option("--on-store-error", "proceed").start().await;
     redis.rival_takes(&key_of("42")).await;
@@ -276,7 +276,7 @@ async fn held_lock_is_refused_with_proceed_while_scripts_are_forbidden() {
 
 #[tokio::test]
 #[cfg(target_os = "linux")]
-async fn request_is_refused_with_proceed_if_the_process_has_no_file_left_for_a_connection() {
+async fn fail_open_request_gets_503_if_the_process_is_out_of_file_descriptors() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).option("--on-store-error", "proceed").start().await;
     orders.ship("42", 0).await.shipped();

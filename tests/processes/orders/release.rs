@@ -90,7 +90,7 @@ async fn sigterm_finishes_requests_and_releases_all_locks() {
 }
 
 #[tokio::test]
-async fn sigterm_ends_an_idle_process_at_once() {
+async fn sigterm_ends_an_idle_process_immediately() {
     let redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).start().await;
     orders.ship("42", 0).await.shipped();
@@ -136,7 +136,7 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
 }
 
 #[tokio::test]
-async fn lock_whose_release_failed_is_free_after_its_ttl_for_the_same_process() {
+async fn same_process_can_lock_again_after_a_failed_release() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let orders = Orders::at(&proxy.url()).ttl("6s").max_wait("20s").start().await;

@@ -125,7 +125,7 @@ fn orders_warning(orders: &RunningOrders, word: &str) -> Option<String> {
 }
 
 #[tokio::test]
-async fn process_paused_for_longer_than_its_ttl_leaves_the_new_owners_lock() {
+async fn process_paused_beyond_its_ttl_does_not_modify_the_new_owners_lock() {
     let redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).ttl("3s").start().await;
     let key = key_of("42");

@@ -47,7 +47,7 @@ async fn transfers_and_shipments_of_the_same_orders_never_overlap() {
 }
 
 #[tokio::test]
-async fn transfer_of_an_order_that_is_shipped_gets_409_and_leaves_the_other_order_free() {
+async fn transfer_gets_409_if_one_order_is_locked_and_leaves_the_other_order_unlocked() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("200ms").start().await;
     let shipping = orders.start_to_ship("2", 5000);

@@ -12,7 +12,7 @@ use test_support::sentinels::Sentinels;
 use tokio::time::sleep;
 
 #[tokio::test]
-async fn orders_are_shipped_over_tls_in_each_topology() {
+async fn locked_requests_succeed_over_tls_with_standalone_sentinel_and_cluster() {
     let (redis, group, cluster) = tokio::join!(
         RedisServer::start_over(true, &[]),
         Sentinels::start_over(true, 1, &[]),
@@ -31,7 +31,7 @@ async fn orders_are_shipped_over_tls_in_each_topology() {
 }
 
 #[tokio::test]
-async fn blocked_log_stops_no_renewal() {
+async fn locks_are_still_renewed_while_log_output_is_blocked() {
     let (redis, (_reader, mut writer)) = (RedisServer::start().await, std::io::pipe().unwrap());
     let orders = Orders::on(&redis).ttl("3s").logging_to(writer.try_clone().unwrap()).start().await;
     // Ends when the reader is dropped.
@@ -45,7 +45,7 @@ async fn blocked_log_stops_no_renewal() {
 }
 
 #[tokio::test]
-async fn outage_from_before_a_pause_lets_no_handler_run_beside_a_holder() {
+async fn fail_open_process_answers_409_for_a_held_lock_if_redis_recovered_while_it_was_paused() {
     let mut redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).max_wait("0s").option("--on-store-error", "proceed").start().await;
     redis.kill();

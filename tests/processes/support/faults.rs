@@ -19,7 +19,7 @@ async fn test_that_times_out_prints_the_logs_of_its_processes() {
 }
 
 #[tokio::test]
-async fn handler_of_a_killed_process_is_known_from_its_log() {
+async fn log_of_a_killed_process_shows_which_lock_its_handler_held() {
     let mut orders = Orders::in_memory().start().await;
     let http = orders.http.clone();
     let path = ship_path("42", 60_000) + "&log=true";

@@ -70,7 +70,7 @@ impl Network for ProxiedRedis {
 }
 
 #[tokio::test]
-async fn all_features_on_broken_connections_exclude_each_other_and_leave_nothing() {
+async fn random_workload_on_broken_connections_keeps_locks_exclusive_and_leaks_none() {
     let redis = RedisServer::start().await;
     let network = ProxiedRedis { proxy: Proxy::to(redis.addr()).await, redis };
     let _lockers = check(1, secs(3), &network).await;

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use tower_redis_lock::{ConfigError, HeldLock, Locker, OnLost, RedisStore, lock_key};
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn token_refresh_recipe_matches_the_code_in_the_guide() {
     check_is_pasted(include_str!("../../../guide/jobs.md"), "fn for_token", include_str!("jobs.rs"));
 }
 
@@ -49,7 +49,7 @@ async fn refresh_token_while_redis_restarts(configure: fn(Locker) -> Locker) -> 
 }
 
 #[tokio::test]
-async fn token_survives_a_restart_of_redis_only_with_the_recipe() {
+async fn token_refresh_survives_a_redis_restart_with_the_guides_settings_but_not_the_defaults() {
     let (with_recipe, by_default) = tokio::join!(
         refresh_token_while_redis_restarts(|locker| for_token(&locker, secs(60)).unwrap()),
         refresh_token_while_redis_restarts(|locker| locker),

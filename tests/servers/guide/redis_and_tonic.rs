@@ -28,7 +28,7 @@ async fn user_with_the_documented_permissions_can_use_all_features_of_a_cluster(
 }
 
 #[tokio::test]
-async fn check_names_the_step_that_the_user_may_not_do() {
+async fn startup_check_error_names_the_step_that_the_redis_acl_forbids() {
     let redis = RedisServer::start().await;
     let () = redis
         .command(&["ACL", "SETUSER", "locks", "on", ">PASSWORD", "~*", "+@all", "-eval", "-evalsha"])
@@ -39,7 +39,7 @@ async fn check_names_the_step_that_the_user_may_not_do() {
 
 /// GitHub shows the lines that rustdoc hides, and they do not compile.
 #[test]
-fn code_has_no_hidden_lines() {
+fn guide_code_blocks_have_no_hidden_doctest_lines() {
     for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/guide")).unwrap() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         let code = text.split("```rust").skip(1).map(|rest| rest.split("```").next().unwrap());

@@ -21,7 +21,7 @@ use tower_redis_lock::{Clock, KeeperMode, LockSettings, Locker, MemoryStore, Run
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[test]
-fn recipes_are_those_of_the_guide() {
+fn schedule_recipes_match_the_code_in_the_guide() {
     let source = include_str!("schedule.rs");
     let jobs = include_str!("../../../guide/jobs.md");
     check_is_pasted(jobs, "fn three_in_berlin", source);
@@ -97,7 +97,7 @@ async fn send_bills() -> std::io::Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hour_that_the_old_loop_has_billed_is_not_billed_again_and_the_next_one_is() {
+async fn migration_from_run_once_to_a_schedule_bills_each_hour_once() {
     let locker = locker(ScriptedStore::new(), LockSettings::builder());
     // The test begins in the middle of an hour, whatever the time is.
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();

@@ -69,12 +69,12 @@ async fn check_refusals_behind_nginx(directives: &str, bytes: usize) {
 }
 
 #[tokio::test]
-async fn nginx_with_default_settings_passes_on_refusals_of_500_kb() {
+async fn refusal_of_a_500_kb_upload_reaches_the_client_through_default_nginx() {
     check_refusals_behind_nginx("", 500_000).await;
 }
 
 #[tokio::test]
-async fn nginx_passes_on_refusals_of_4_mb_over_http_1_1() {
+async fn refusal_of_a_4_mb_upload_reaches_the_client_through_nginx_with_http_1_1() {
     check_refusals_behind_nginx("client_max_body_size 0; proxy_http_version 1.1;", 4_000_000).await;
 }
 

@@ -37,7 +37,7 @@ async fn holder_says_whether_the_lock_is_held_in_this_process() {
 }
 
 #[tokio::test]
-async fn values_of_other_programs_are_reported_and_released_like_locks() {
+async fn foreign_value_in_a_lock_key_can_be_inspected_and_force_released() {
     let redis = RedisServer::start().await;
     let operator = operator(&redis);
     let look = async || operator.holder(&key("order:42")).await.map(|holder| holder.expect("held"));
@@ -62,7 +62,7 @@ async fn values_of_other_programs_are_reported_and_released_like_locks() {
 
 /// A release without an answer is sent again. The second answer does not tell whether the first one has released the lock.
 #[tokio::test]
-async fn forced_release_that_is_sent_twice_reports_what_it_released() {
+async fn forced_release_retried_after_a_lost_reply_returns_the_correct_result() {
     let redis = RedisServer::start().await;
     let export = key("export").at_most(NonZeroU8::new(3).unwrap());
     let service = operator(&redis);

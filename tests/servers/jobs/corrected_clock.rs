@@ -60,7 +60,7 @@ async fn check_job_continues_today(schedule: Schedule, work: fn() -> Result<(), 
 
 /// The job calls the schedule's function between its readings of the clock, and during each try.
 #[tokio::test]
-async fn job_continues_today_whichever_call_of_its_schedule_meets_the_correction() {
+async fn job_keeps_running_if_the_clock_is_set_back_during_any_schedule_call() {
     if !can_set_clock() {
         return;
     }
@@ -78,7 +78,7 @@ async fn job_continues_today_whichever_call_of_its_schedule_meets_the_correction
 }
 
 #[tokio::test]
-async fn run_that_fails_during_the_correction_is_not_retried() {
+async fn job_run_that_fails_while_the_clock_is_set_back_is_not_retried() {
     if can_set_clock() {
         let work = || {
             set_clock(CORRECT);
@@ -89,7 +89,7 @@ async fn run_that_fails_during_the_correction_is_not_retried() {
 }
 
 #[tokio::test]
-async fn run_that_succeeds_during_the_correction_does_not_hide_later_successes() {
+async fn job_success_dated_in_the_future_does_not_hide_successes_after_the_clock_is_set_back() {
     if can_set_clock() {
         let work = || {
             set_clock(CORRECT);
@@ -100,7 +100,7 @@ async fn run_that_succeeds_during_the_correction_does_not_hide_later_successes()
 }
 
 #[tokio::test]
-async fn tick_that_passes_before_the_job_notices_the_correction_still_runs() {
+async fn tick_that_passes_before_the_job_notices_a_clock_correction_still_runs() {
     if !can_set_clock() {
         return;
     }

@@ -48,7 +48,7 @@ async fn fill_runs_once_although_its_caller_is_dropped_and_shutdown_waits_for_it
 }
 
 #[tokio::test]
-async fn fill_ends_at_its_limit_with_either_policy_and_frees_the_lock() {
+async fn hanging_cache_fill_times_out_and_releases_its_lock_in_abort_and_notify_mode() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let locker = waiting_locker(&redis.url(), secs(60));
@@ -73,7 +73,7 @@ async fn panic_of_a_fill_reaches_its_caller_and_frees_the_lock() {
 }
 
 #[tokio::test]
-async fn fills_that_fail_hang_or_are_dropped_cause_few_warnings() {
+async fn warnings_for_failed_hanging_or_cancelled_cache_fills_are_rate_limited() {
     let (redis, logged, k) = (RedisServer::start().await, Logged::start(), key("k"));
     let warnings = |text| logged.lines_with(text).iter().filter(|line| line.contains("WARN")).count();
     let failing = waiting_locker(&redis.url(), secs(1));
@@ -96,7 +96,7 @@ async fn fills_that_fail_hang_or_are_dropped_cause_few_warnings() {
 }
 
 #[tokio::test]
-async fn callers_behind_one_that_retries_notice_an_outage() {
+async fn queued_single_flight_callers_get_a_store_error_during_an_outage() {
     let mut redis = RedisServer::start().await;
     let locker = waiting_locker(&redis.url(), secs(600));
     locker.check().await.unwrap();
@@ -114,7 +114,7 @@ async fn callers_behind_one_that_retries_notice_an_outage() {
 }
 
 #[tokio::test]
-async fn caller_that_is_no_longer_polled_does_not_hold_up_the_others() {
+async fn unpolled_single_flight_caller_does_not_block_other_callers() {
     let redis = RedisServer::start().await;
     let (locker, k) = (waiting_locker(&redis.url(), secs(600)), key("k"));
     redis.rival_takes("p:k").await;
@@ -131,7 +131,7 @@ async fn caller_that_is_no_longer_polled_does_not_hold_up_the_others() {
 }
 
 #[tokio::test]
-async fn waiter_looks_the_value_up_before_it_reports_a_shutdown() {
+async fn single_flight_waiter_returns_the_cached_value_instead_of_a_shutdown_error() {
     let redis = RedisServer::start().await;
     let (locker, cache, k) = (waiting_locker(&redis.url(), secs(600)), OnceLock::new(), key("k"));
     redis.rival_takes("p:k").await;
@@ -145,7 +145,7 @@ async fn waiter_looks_the_value_up_before_it_reports_a_shutdown() {
 }
 
 #[tokio::test]
-async fn fill_does_not_start_if_the_lock_is_lost_during_the_last_look_up() {
+async fn cache_fill_does_not_start_if_the_lock_is_lost_during_the_preceding_lookup() {
     let redis = RedisServer::start().await;
     let settings = LockSettings::builder().max_hold(ms(100)).on_lost(OnLost::Notify).build().unwrap();
     let locker = waiting_locker(&redis.url(), secs(1)).with_settings(settings);

@@ -43,7 +43,7 @@ async fn check_is_announced(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_key_of_a_blocked_leader_is_announced() {
+async fn observers_see_leadership_end_if_the_key_of_a_blocked_leader_is_deleted() {
     check_is_announced(LockSettings::builder(), async |redis, _| {
         assert_eq!(redis.command::<i64>(&["DEL", "p:leader"]).await, 1);
     })
@@ -51,12 +51,12 @@ async fn deleted_key_of_a_blocked_leader_is_announced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unconfirmed_lock_of_a_blocked_leader_is_announced() {
+async fn observers_see_leadership_end_if_redis_dies_while_the_leader_is_blocked() {
     check_is_announced(LockSettings::builder().ttl(secs(2)), async |redis, _| redis.kill()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocked_leader_that_a_drain_stops_is_announced() {
+async fn observers_see_leadership_end_if_a_drain_times_out_on_a_blocked_leader() {
     check_is_announced(LockSettings::builder(), async |_, locker| {
         assert_eq!(locker.drain(ms(10)).await.unfinished(), 1);
     })

@@ -23,7 +23,7 @@ async fn runs(locker: &Locker, at_least: Duration) -> bool {
 }
 
 #[tokio::test]
-async fn job_runs_once_although_redis_is_cut_off_at_its_end() {
+async fn job_does_not_rerun_if_redis_is_unreachable_when_it_finishes() {
     let redis = RedisServer::start().await;
     let instance =
         |url: &str| redis_locker(url, "", LockSettings::builder().ttl(secs(10)).command_timeout(secs(1)));

@@ -12,7 +12,7 @@ use test_support::running::Running;
 use tower_redis_lock::{AcquireError, LockError};
 
 #[tokio::test]
-async fn work_is_skipped_if_the_lock_is_busy_and_fails_only_if_something_is_wrong() {
+async fn try_with_lock_skips_the_work_if_the_lock_is_held_and_fails_if_redis_is_down() {
     let (mut redis, recorded) = (RedisServer::start().await, Recorded::start());
     let (locker, other) = (tolerant_locker(&redis.url(), "p:"), tolerant_locker(&redis.url(), "p:"));
     for k in [key("k"), key("k").at_most(NonZeroU8::MIN)] {
@@ -35,7 +35,7 @@ async fn work_is_skipped_if_the_lock_is_busy_and_fails_only_if_something_is_wron
 }
 
 #[tokio::test]
-async fn other_tasks_see_each_term_of_a_leader() {
+async fn leadership_changed_reports_each_gain_and_loss_of_leadership() {
     let redis = RedisServer::start().await;
     let (locker, k) = (tolerant_locker(&redis.url(), "p:"), key("k"));
     let changed = async |was| within("a change", secs(30), locker.leadership_changed(&k, was)).await;

@@ -68,7 +68,7 @@ async fn elected(replicas: &[RedisServer]) -> Instant {
 }
 
 #[tokio::test]
-async fn frozen_master_delays_only_its_own_keys_and_they_work_within_a_second_of_the_election() {
+async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     let mut cluster = Cluster::with_replicas(&["--cluster-require-full-coverage", "no"]).await;
     let (busy, quiet) = (
         redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)).command_timeout(ms(500))),
@@ -128,7 +128,7 @@ async fn frozen_master_delays_only_its_own_keys_and_they_work_within_a_second_of
 }
 
 #[tokio::test]
-async fn killed_master_stops_a_cluster_that_needs_full_coverage_until_the_election_and_no_lock_is_lost() {
+async fn full_coverage_cluster_recovers_from_a_killed_master_without_losing_locks() {
     let mut cluster = Cluster::with_replicas(&[]).await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(secs(6), secs(10)));
     let guards = join_all(["{a}held", "{b}held", "{c}held"].map(|name| acquire(&locker, name))).await;
@@ -215,7 +215,7 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
 }
 
 #[tokio::test]
-async fn moved_slot_keeps_its_locks_and_their_watch() {
+async fn locks_and_their_notifications_survive_a_cluster_slot_migration() {
     let cluster = Cluster::without_replicas().await;
     let holder = redis_locker(&cluster.url(), "", ttl_and_wait(NOT_RENEWED, secs(20)));
     let held = holder.acquire(&key("{b}held")).await.unwrap();
@@ -263,7 +263,7 @@ async fn locks_are_acquired_while_the_keys_of_their_slot_are_moved() {
 }
 
 #[tokio::test]
-async fn limit_applies_while_the_keys_of_its_slot_are_moved() {
+async fn semaphore_limit_is_enforced_while_its_cluster_slot_migrates() {
     let cluster = Cluster::without_replicas().await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, ms(0)));
     let limited = key("b").at_most(3.try_into().unwrap());
@@ -340,7 +340,7 @@ async fn with_many_locks_on_the_first_node() -> (Cluster, Locker, Vec<LockGuard>
 }
 
 #[tokio::test]
-async fn dead_node_with_many_locks_does_not_delay_the_watch_of_others() {
+async fn dead_cluster_node_does_not_delay_lock_loss_detection_on_other_nodes() {
     let (mut cluster, locker, _held) = with_many_locks_on_the_first_node().await;
     let names = ["c", "{c}2", "{c}3", "{c}4"];
     let others = join_all(names.map(|name| acquire(&locker, name))).await;
@@ -358,7 +358,7 @@ async fn dead_node_with_many_locks_does_not_delay_the_watch_of_others() {
 
 /// After a lost connection, the keys are read again, first those on the dead node.
 #[tokio::test]
-async fn loss_is_noticed_although_many_locks_of_a_hanging_node_are_checked() {
+async fn lock_loss_is_detected_while_another_cluster_node_with_many_locks_hangs() {
     let (mut cluster, locker, _held) = with_many_locks_on_the_first_node().await;
     let other = locker.acquire(&key("{c}")).await.unwrap();
     tokio::time::sleep(ms(500)).await;
@@ -386,7 +386,7 @@ async fn redis_url_of_one_node_finds_the_other_nodes() {
 }
 
 #[tokio::test]
-async fn locks_work_when_every_node_in_the_url_was_replaced_one_after_the_other() {
+async fn locks_work_after_all_cluster_seed_nodes_are_replaced_one_by_one() {
     let mut cluster = Cluster::with_replicas(&[]).await;
     let (old, new) = cluster.nodes.split_at_mut(3);
     let hosts: Vec<_> = old.iter().map(|node| node.addr().to_string()).collect();
@@ -412,7 +412,7 @@ async fn locks_work_when_every_node_in_the_url_was_replaced_one_after_the_other(
 }
 
 #[tokio::test]
-async fn url_is_used_again_when_all_nodes_were_replaced() {
+async fn cluster_is_rediscovered_from_the_seed_url_after_all_nodes_are_replaced() {
     let (old, new) = tokio::join!(Cluster::without_replicas(), Cluster::without_replicas());
     let entry = Proxy::to(old.nodes[0].addr()).await;
     let store = RedisStore::new(&format!("redis-cluster://127.0.0.1:1,{}", entry.addr())).unwrap();
@@ -438,7 +438,7 @@ async fn until_all_nodes_are_known(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn url_is_used_again_when_all_nodes_are_silent() {
+async fn cluster_is_rediscovered_from_the_seed_url_if_all_known_nodes_hang() {
     let (mut old, new) = tokio::join!(Cluster::with_replicas(&[]), Cluster::without_replicas());
     let entry = Proxy::to(old.nodes[0].addr()).await;
     let store = RedisStore::new(&format!("redis-cluster://{}", entry.addr())).unwrap();
@@ -455,7 +455,7 @@ async fn url_is_used_again_when_all_nodes_are_silent() {
 }
 
 #[tokio::test]
-async fn lock_is_lost_when_its_master_restarts_without_data_and_others_are_kept() {
+async fn cluster_master_restart_without_data_loses_only_the_locks_on_that_master() {
     let mut cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes {
         node.config_set("cluster-require-full-coverage", "no").await;
@@ -472,7 +472,7 @@ async fn lock_is_lost_when_its_master_restarts_without_data_and_others_are_kept(
 }
 
 #[tokio::test]
-async fn error_of_a_node_is_reported_although_the_others_do_not_answer() {
+async fn auth_error_of_one_cluster_node_is_returned_even_if_the_other_nodes_hang() {
     let mut cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes[1..] {
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
@@ -534,7 +534,7 @@ async fn node_that_does_not_know_the_user_fails_only_requests_for_its_own_keys()
 
 /// It is used only while a slot is moved.
 #[tokio::test]
-async fn check_reports_a_missing_permission_for_asking() {
+async fn startup_check_fails_if_the_acl_forbids_the_asking_command() {
     let cluster = Cluster::without_replicas().await;
     let store = RedisStore::new(&cluster.url().replace("://", "://app:secret@")).unwrap();
     for node in &cluster.nodes {
@@ -549,7 +549,7 @@ async fn check_reports_a_missing_permission_for_asking() {
 
 /// As in managed clusters that move slots without help from their clients.
 #[tokio::test]
-async fn check_succeeds_in_a_cluster_that_does_not_know_asking() {
+async fn startup_check_passes_on_a_cluster_without_the_asking_command() {
     let cluster = Cluster::start(3, &["--rename-command", "ASKING", "HIDDEN"]).await;
     RedisStore::new(&cluster.url()).unwrap().probe("").await.unwrap();
 }
@@ -612,7 +612,7 @@ async fn check_refusing_masters(
 }
 
 #[tokio::test]
-async fn refusal_of_one_master_concerns_only_its_own_keys_and_that_of_all_masters_is_an_outage() {
+async fn one_refusing_cluster_master_fails_only_its_keys_but_all_refusing_is_an_outage() {
     let cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes {
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
@@ -627,7 +627,7 @@ async fn refusal_of_one_master_concerns_only_its_own_keys_and_that_of_all_master
 }
 
 #[tokio::test]
-async fn server_that_is_no_node_of_a_cluster_any_more_has_all_keys() {
+async fn all_keys_can_be_locked_after_a_cluster_node_restarts_as_standalone() {
     let mut cluster = Cluster::without_replicas().await;
     let locker = tolerant_locker(&cluster.nodes[0].url(), "");
     for name in KEYS {
@@ -642,7 +642,7 @@ async fn server_that_is_no_node_of_a_cluster_any_more_has_all_keys() {
 
 /// The replicas leave it, and form others at their addresses.
 #[tokio::test]
-async fn nodes_that_belong_to_another_cluster_now_are_not_followed() {
+async fn nodes_that_moved_to_another_cluster_receive_no_lock_commands() {
     let mut cluster = Cluster::with_replicas(&["--cluster-require-full-coverage", "no"]).await;
     until_all_nodes_are_known(&cluster).await;
     let (masters, replicas) = cluster.nodes.split_at_mut(3);
@@ -677,7 +677,7 @@ async fn nodes_that_belong_to_another_cluster_now_are_not_followed() {
 }
 
 #[tokio::test]
-async fn full_node_does_not_close_the_watch_of_other_nodes() {
+async fn cluster_node_at_maxclients_causes_no_reconnect_storm_on_other_nodes() {
     let cluster = Cluster::without_replicas().await;
     // The redirect from this node opens the lasting connection to the other one, before that is full.
     let locker = redis_locker(

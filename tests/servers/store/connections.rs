@@ -21,7 +21,7 @@ use tower_redis_lock::{LockError, LockGuard, LockSettings, Locker};
 use super::{UNDER_WAY, store_at};
 
 #[tokio::test]
-async fn clean_up_fails_if_the_connection_of_an_attempt_was_closed_before_its_answer() {
+async fn cleanup_fails_if_the_connection_of_an_unanswered_acquire_was_closed() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let store = store_at(&proxy.url());
@@ -61,7 +61,7 @@ fn store_works_after_a_runtime_ended_while_it_connected() {
 }
 
 #[test]
-fn store_works_while_the_connecting_runtime_is_blocked() {
+fn store_works_on_a_second_runtime_while_the_first_is_stalled_in_connect() {
     let helper = runtime();
     let mut redis = helper.block_on(RedisServer::start());
     let store = store_at(&redis.url());
@@ -74,7 +74,7 @@ fn store_works_while_the_connecting_runtime_is_blocked() {
 }
 
 #[test]
-fn alternating_runtimes_keep_their_connections() {
+fn two_runtimes_used_alternately_each_reuse_one_connection() {
     let helper = runtime();
     let redis = helper.block_on(RedisServer::start());
     let store = store_at(&redis.url());
@@ -88,7 +88,7 @@ fn alternating_runtimes_keep_their_connections() {
 }
 
 #[tokio::test]
-async fn unanswered_handshake_delays_the_next_command_by_less_than_its_limit() {
+async fn command_after_a_hung_handshake_succeeds_within_its_timeout() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     proxy.swallow(1);
@@ -100,7 +100,7 @@ async fn unanswered_handshake_delays_the_next_command_by_less_than_its_limit() {
 }
 
 #[tokio::test]
-async fn silently_cut_connection_costs_no_error() {
+async fn command_on_a_silently_dropped_connection_reconnects_and_succeeds() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let store = store_at(&proxy.url());
@@ -131,7 +131,7 @@ async fn silently_cut_connection_is_replaced_although_all_requests_are_cancelled
 }
 
 #[tokio::test]
-async fn blocked_runtime_does_not_cost_a_healthy_connection() {
+async fn blocked_runtime_causes_no_reconnect() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     let key = key("k");
@@ -148,7 +148,7 @@ async fn blocked_runtime_does_not_cost_a_healthy_connection() {
 
 /// The task of the connection runs on the thread that is blocked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn command_is_answered_while_other_code_blocks_the_connection() {
+async fn command_succeeds_while_another_task_on_the_same_connection_blocks_its_thread() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     lock_once(&store, &key("warm")).await.unwrap();
@@ -173,7 +173,7 @@ async fn command_is_answered_while_other_code_blocks_the_connection() {
 }
 
 #[tokio::test]
-async fn pause_during_which_many_replies_arrive_does_not_cost_a_healthy_connection() {
+async fn process_pause_with_many_pending_replies_causes_no_reconnect() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     let keys: Vec<_> = (0..UNDER_WAY).map(|number| key(&format!("k{number}"))).collect();
@@ -191,7 +191,7 @@ async fn pause_during_which_many_replies_arrive_does_not_cost_a_healthy_connecti
 }
 
 #[tokio::test]
-async fn connections_that_are_cut_while_idle_leave_nothing_behind() {
+async fn killed_idle_connections_are_replaced_without_a_connection_leak() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     for round in 0..20 {
@@ -246,7 +246,7 @@ async fn connections_of_unanswered_attempts_are_closed_after_the_lock_was_lost()
 
 /// During `CLIENT PAUSE … WRITE`, Redis accepts new connections.
 #[tokio::test]
-async fn many_attempts_without_an_answer_open_few_connections_and_are_all_cleaned_up() {
+async fn forty_timed_out_acquires_open_at_most_12_connections_and_leave_no_lock() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
@@ -267,7 +267,7 @@ async fn many_attempts_without_an_answer_open_few_connections_and_are_all_cleane
 }
 
 #[tokio::test]
-async fn silent_connection_is_replaced_after_many_attempts_without_a_new_one() {
+async fn hung_connection_is_replaced_once_the_server_accepts_connections_again() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let store = store_at(&proxy.url());
@@ -285,7 +285,7 @@ async fn silent_connection_is_replaced_after_many_attempts_without_a_new_one() {
 }
 
 #[tokio::test]
-async fn attempt_that_arrives_after_the_loss_leaves_no_lock() {
+async fn delayed_acquire_command_that_arrives_after_a_lock_loss_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let settings = ttl_and_wait(secs(30), secs(20)).command_timeout(ms(500));

@@ -47,7 +47,7 @@ async fn until_locks_work(locker: &Locker) {
 }
 
 #[tokio::test]
-async fn distant_server_is_used_again_after_a_hang() {
+async fn locking_recovers_after_a_high_latency_redis_server_hangs_and_resumes() {
     let run = async |tls| {
         let mut redis = RedisServer::start_over(tls, &[]).await;
         let locker = checked(tls, "redis://*", &[redis.announced()], &[]).await;
@@ -63,7 +63,7 @@ async fn distant_server_is_used_again_after_a_hang() {
 }
 
 #[tokio::test]
-async fn distant_server_reports_holders_and_losses_over_few_connections() {
+async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects() {
     let redis = RedisServer::start_over(true, &[]).await;
     let locker = checked(true, "redis://*", &[redis.announced()], &[]).await;
     redis.rival_takes("p:k").await;
@@ -80,7 +80,7 @@ async fn distant_server_reports_holders_and_losses_over_few_connections() {
 }
 
 #[tokio::test]
-async fn distant_sentinels_name_the_successor_of_a_master_that_hangs() {
+async fn locking_recovers_through_high_latency_sentinels_after_the_master_hangs() {
     let run = async |tls| {
         let mut group = Sentinels::start_over(tls, 1, &[]).await;
         let sentinels: Vec<_> = group.sentinels.iter().map(|sentinel| sentinel.announced).collect();
@@ -95,7 +95,7 @@ async fn distant_sentinels_name_the_successor_of_a_master_that_hangs() {
 }
 
 #[tokio::test]
-async fn distant_cluster_is_used_again_after_a_master_has_hung() {
+async fn locking_recovers_on_a_high_latency_cluster_after_a_master_hangs() {
     let run = async |tls| {
         let mut cluster = Cluster::start_over(tls, 6, &[]).await;
         let nodes: Vec<_> = cluster.nodes.iter().map(RedisServer::announced).collect();
@@ -109,7 +109,7 @@ async fn distant_cluster_is_used_again_after_a_master_has_hung() {
 }
 
 #[tokio::test]
-async fn check_of_a_cluster_waits_for_slow_credentials() {
+async fn cluster_startup_check_passes_with_a_slow_credentials_provider() {
     let cluster = Cluster::shared().await;
     let store = RedisStore::builder(&cluster.url()).credentials(async || {
         sleep(ms(300)).await;
@@ -119,7 +119,7 @@ async fn check_of_a_cluster_waits_for_slow_credentials() {
 }
 
 #[tokio::test]
-async fn all_places_of_a_high_limit_are_acquired_although_that_takes_longer_than_max_wait() {
+async fn semaphore_of_60_admits_exactly_60_of_65_requests_over_a_slow_link() {
     let redis = RedisServer::start().await;
     let store = RedisStore::new(&format!("redis://127.0.0.1:{}", distant(redis.addr(), ms(20)))).unwrap();
     let settings = LockSettings::builder().command_timeout(secs(5)).build().unwrap();
@@ -130,7 +130,7 @@ async fn all_places_of_a_high_limit_are_acquired_although_that_takes_longer_than
 }
 
 #[tokio::test]
-async fn waiting_for_credentials_is_no_outage() {
+async fn hanging_credentials_provider_fails_the_acquire_without_counting_as_an_outage() {
     let redis = RedisServer::start().await;
     let store = RedisStore::builder(&redis.url()).credentials(std::future::pending).build().unwrap();
     let error = Locker::new(store, "p:").unwrap().acquire(&key("k")).await.unwrap_err();
@@ -141,7 +141,7 @@ async fn waiting_for_credentials_is_no_outage() {
 }
 
 #[tokio::test]
-async fn request_waits_for_the_handshake_after_an_idle_connection_was_closed() {
+async fn request_waits_for_a_slow_tls_reconnect_after_its_idle_connection_was_closed() {
     let redis = RedisServer::start_over(true, &[]).await;
     let locker = checked(true, "redis://*", &[redis.announced()], &[]).await;
     redis.rival_takes("p:k").await;

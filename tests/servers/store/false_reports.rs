@@ -35,7 +35,7 @@ fn reporting(redis: &RedisServer, condition: &'static str) -> String {
 }
 
 #[tokio::test]
-async fn waiter_sends_few_scripts_whatever_the_server_reports() {
+async fn waiter_sends_under_30_scripts_a_second_despite_spurious_notifications() {
     for condition in [FAILED_SET_NX, EACH_READ] {
         let redis = RedisServer::start().await;
         redis.rival_takes("p:k").await;
@@ -54,7 +54,7 @@ async fn waiter_sends_few_scripts_whatever_the_server_reports() {
 
 /// A new holder lets the watch trust the reports again, but not for long.
 #[tokio::test]
-async fn waiter_sends_few_scripts_for_each_short_turn_whatever_the_server_reports() {
+async fn waiter_sends_few_scripts_per_holder_change_despite_spurious_notifications() {
     const TURNS: u32 = 25;
     for condition in [FAILED_SET_NX, EACH_READ] {
         let redis = RedisServer::start().await;
@@ -77,7 +77,7 @@ async fn waiter_sends_few_scripts_for_each_short_turn_whatever_the_server_report
 }
 
 #[tokio::test]
-async fn holder_notices_a_loss_without_a_renewal_whatever_the_server_reports() {
+async fn holder_detects_a_deleted_lock_within_1_s_despite_spurious_notifications() {
     for condition in [FAILED_SET_NX, EACH_READ] {
         let redis = RedisServer::start().await;
         // Its first renewal is due after 40 s at the earliest.

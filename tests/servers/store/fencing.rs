@@ -26,7 +26,7 @@ async fn next_number(store: &RedisStore, key: &LockKey) -> u64 {
 }
 
 #[tokio::test]
-async fn counter_is_removed_shortly_after_its_last_use() {
+async fn fencing_counter_expires_within_10_s_of_its_last_use() {
     let redis = RedisServer::start().await;
     let store = RedisStore::new(&redis.url()).unwrap();
     for id in 0..100 {
@@ -39,7 +39,7 @@ async fn counter_is_removed_shortly_after_its_last_use() {
 
 /// After the clock of the server was set back, the last number is ahead of the time.
 #[tokio::test]
-async fn numbers_grow_until_a_clock_that_was_set_back_has_caught_up() {
+async fn fencing_tokens_keep_increasing_after_the_redis_clock_is_set_back() {
     let redis = RedisServer::start().await;
     let store = RedisStore::new(&redis.url()).unwrap();
     let key = key("order:42");
@@ -58,7 +58,7 @@ async fn numbers_grow_until_a_clock_that_was_set_back_has_caught_up() {
 }
 
 #[tokio::test]
-async fn numbers_grow_over_a_restart_that_forgets_the_counter() {
+async fn fencing_tokens_keep_increasing_after_redis_restarts_without_data() {
     let mut redis = RedisServer::start().await;
     let store = RedisStore::new(&redis.url()).unwrap();
     let key = key("order:42");
@@ -68,7 +68,7 @@ async fn numbers_grow_over_a_restart_that_forgets_the_counter() {
 }
 
 #[tokio::test]
-async fn fencing_token_outlasts_a_stall_that_is_longer_than_the_command_timeout() {
+async fn fencing_token_call_succeeds_after_a_redis_stall_longer_than_the_command_timeout() {
     let mut redis = RedisServer::start().await;
     let locker = instance(&redis.url());
     let guard = locker.acquire(&key("k")).await.unwrap();

@@ -42,7 +42,7 @@ async fn error_of_a_refused_connection_names_the_cause() {
 
 /// The `redis` crate sends the password. Behind a proxy, the refusal arrives as the reply.
 #[tokio::test]
-async fn refusal_of_a_server_with_too_many_clients_is_no_error_of_the_password() {
+async fn maxclients_refusal_is_a_connect_error_not_an_auth_error() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let info = format!("redis://:secret@{}/", proxy.addr()).into_connection_info().unwrap();
@@ -84,7 +84,7 @@ async fn unix_socket_is_used_with_the_credentials_and_database_of_its_url() {
 
 /// After a failover, it can be the old master, whose replicas follow its successor.
 #[tokio::test]
-async fn server_without_its_replicas_is_not_believed() {
+async fn lock_commands_fail_with_no_replicas_if_redis_has_too_few_replicas() {
     let server = RedisServer::start().await;
     let store = RedisStore::new(&server.url()).unwrap();
     let watch = store.open_watch(ChangeSink::new(drop)).await.unwrap().unwrap();
@@ -105,7 +105,7 @@ async fn server_without_its_replicas_is_not_believed() {
 }
 
 #[tokio::test]
-async fn locks_are_sent_in_the_protocol_of_the_url() {
+async fn connection_uses_resp2_by_default_and_resp3_if_the_url_asks_for_it() {
     for tls in [false, true] {
         for (option, expected) in [("", "resp=2"), ("?protocol=resp3", "resp=3")] {
             let redis = RedisServer::start_over(tls, &[]).await;

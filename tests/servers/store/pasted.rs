@@ -60,7 +60,7 @@ async fn password_is_never_shown_wherever_it_is_in_the_url() {
 }
 
 #[tokio::test]
-async fn error_for_the_password_of_sentinels_names_the_option_and_its_encoding() {
+async fn sentinel_auth_error_mentions_sentinel_password_and_percent_encoding() {
     let redis = RedisServer::start().await;
     let sentinel = Sentinel::start(redis.addr(), &["requirepass a+b="]).await;
     let check = async |option| {
@@ -74,7 +74,7 @@ async fn error_for_the_password_of_sentinels_names_the_option_and_its_encoding()
 }
 
 #[test]
-fn prefix_with_a_stray_character_is_logged_with_it() {
+fn key_prefix_with_whitespace_or_quotes_logs_an_error_that_shows_the_character() {
     for (prefix, shown) in [
         ("shop:\n", Some(r"'\n'")),
         (" shop:", Some("' '")),

@@ -15,7 +15,7 @@ use tower_redis_lock::{AcquireError, KeeperMode, LockSettings, Locker, RedisStor
 const TIMEOUT: Duration = secs(4);
 
 #[tokio::test]
-async fn pause_while_asking_for_a_held_key_is_contention_and_not_blamed_on_redis() {
+async fn process_pause_while_acquiring_a_held_lock_returns_contended_not_a_redis_timeout() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let proxy = Proxy::to(redis.addr()).await;
     let settings = LockSettings::builder().command_timeout(TIMEOUT).build().unwrap();

@@ -26,7 +26,7 @@ async fn connect(builder: RedisStoreBuilder) -> Result<(), StoreError> {
 }
 
 #[tokio::test]
-async fn pem_works_in_each_form_also_as_the_second_of_a_bundle() {
+async fn pem_with_a_bom_utf16_or_unusual_whitespace_is_accepted() {
     let (files, other) = (Certificates::new(), Certificates::new());
     let (_redis, url) = server(&files, "localhost").await;
     type Form = fn(&str) -> Vec<u8>;
@@ -55,7 +55,7 @@ async fn pem_works_in_each_form_also_as_the_second_of_a_bundle() {
 }
 
 #[test]
-fn error_for_unusable_pem_names_the_setting_and_the_cause_but_no_key() {
+fn invalid_pem_error_names_the_setting_and_cause_without_leaking_the_private_key() {
     let files = Certificates::new();
     let [certificate, key] = ["client.pem", "client.key"].map(|name| text(&files, name));
     let secret = key.lines().nth(2).unwrap();
@@ -98,7 +98,7 @@ fn error_for_unusable_pem_names_the_setting_and_the_cause_but_no_key() {
 }
 
 #[test]
-fn authority_that_cannot_be_read_beside_others_is_logged() {
+fn unreadable_certificate_in_a_ca_bundle_is_logged_as_ignored() {
     let authority = text(Certificates::shared(), "ca.pem");
     for (second, warnings) in [
         (authority.clone(), 0),
@@ -115,7 +115,7 @@ fn authority_that_cannot_be_read_beside_others_is_logged() {
 }
 
 #[tokio::test]
-async fn chain_that_begins_with_the_intermediate_is_named() {
+async fn client_chain_with_the_intermediate_first_fails_with_a_wrong_order_error() {
     let authority = |name: &str| {
         let mut authority = CertificateParams::default();
         authority.distinguished_name.push(DnType::CommonName, name);
@@ -141,7 +141,7 @@ async fn chain_that_begins_with_the_intermediate_is_named() {
 }
 
 #[tokio::test]
-async fn server_name_works_with_stray_characters_and_is_named_if_it_is_no_host() {
+async fn tls_server_name_is_trimmed_and_an_invalid_host_name_is_refused() {
     let files = Certificates::new();
     let (_redis, url) = server(&files, "127.0.0.1").await;
     let named = |name| {

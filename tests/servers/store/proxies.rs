@@ -32,7 +32,7 @@ async fn check_works(url: &str) {
 
 /// Stricter than ElastiCache Serverless and Envoy.
 #[tokio::test]
-async fn locks_work_if_every_other_command_is_refused_or_closes_the_connection() {
+async fn locks_work_through_a_proxy_that_allows_only_set_eval_and_evalsha() {
     for others in [Verdict::Refuse("ERR not available".to_owned()), Verdict::Close] {
         let redis = RedisServer::start().await;
         let url = front(&redis, move |words, _| match words {
@@ -75,7 +75,7 @@ async fn check_warns_once_if_twemproxy_ignores_hash_tags() {
 
 /// As Dragonfly.
 #[tokio::test]
-async fn loss_is_reported_if_hello_without_a_version_selects_resp2() {
+async fn lock_takeover_is_detected_through_a_proxy_that_answers_get_with_nil() {
     let redis = RedisServer::start().await;
     let url = front(&redis, |words, _| match words {
         ["GET", ..] => Verdict::Replace(&["GET", "absent"]),
@@ -92,7 +92,7 @@ async fn loss_is_reported_if_hello_without_a_version_selects_resp2() {
 
 /// As Envoy with a `read_policy`.
 #[tokio::test]
-async fn locks_use_one_connection_if_get_goes_to_a_replica_that_is_behind() {
+async fn stale_get_replies_from_a_replica_cause_no_reconnect_storm() {
     let redis = RedisServer::start().await;
     let url =
         front(
@@ -109,7 +109,7 @@ async fn locks_use_one_connection_if_get_goes_to_a_replica_that_is_behind() {
 }
 
 #[tokio::test]
-async fn command_is_sent_on_a_new_connection_if_the_token_of_the_old_one_has_expired() {
+async fn command_is_retried_on_a_new_connection_after_a_noauth_error() {
     let (redis, has_expired) = (RedisServer::start().await, Arc::new(AtomicBool::new(false)));
     let expires = Arc::clone(&has_expired);
     let url = front(&redis, move |_, connection| match connection {
@@ -127,7 +127,7 @@ async fn command_is_sent_on_a_new_connection_if_the_token_of_the_old_one_has_exp
 }
 
 #[tokio::test]
-async fn user_without_tracking_opens_few_connections_to_a_cluster() {
+async fn user_without_client_tracking_permission_opens_few_cluster_connections() {
     let cluster = Cluster::without_replicas().await;
     join_all(cluster.nodes.iter().map(RedisServer::url_without_tracking)).await;
     let locker = waiting_locker(&cluster.url().replace("://", "://blind:secret@"), secs(20));
@@ -157,7 +157,7 @@ async fn locks_are_renewed_in_a_cluster_that_accepts_no_more_connections() {
 }
 
 #[tokio::test]
-async fn error_for_a_forbidden_time_says_how_to_start_without_fencing_tokens() {
+async fn startup_check_suggests_check_without_fencing_if_the_time_command_is_forbidden() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-time"]).await;
     let locker = waiting_locker(&redis.url(), ms(0));
@@ -170,7 +170,7 @@ async fn error_for_a_forbidden_time_says_how_to_start_without_fencing_tokens() {
 }
 
 #[tokio::test]
-async fn check_with_the_documented_permissions_is_refused_nothing() {
+async fn check_with_the_documented_redis_permissions_causes_no_acl_denial() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let user = "ACL SETUSER locks on >pw resetkeys ~p:* ~fence:* -@all +set +get +del +pexpire +pttl +time +eval +evalsha +client|tracking";
     let () = redis.command(&user.split(' ').collect::<Vec<_>>()).await;
@@ -180,7 +180,7 @@ async fn check_with_the_documented_permissions_is_refused_nothing() {
 }
 
 #[tokio::test]
-async fn job_is_marked_as_finished_on_a_full_server() {
+async fn job_is_marked_as_finished_even_if_redis_is_out_of_memory() {
     let redis = RedisServer::start().await;
     let locker = waiting_locker(&redis.url(), ms(0));
     let job = |_| async { redis.try_command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await };
@@ -190,7 +190,7 @@ async fn job_is_marked_as_finished_on_a_full_server() {
 
 /// As the lock of Redisson.
 #[tokio::test]
-async fn hash_with_an_expiry_counts_as_held() {
+async fn hash_value_with_a_ttl_at_the_lock_key_counts_as_a_held_lock() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["HSET", "p:k", "thread", "1"]).await;
     let () = redis.command(&["PEXPIRE", "p:k", "60000"]).await;
@@ -212,7 +212,7 @@ async fn locks_work_without_the_permission_for_evalsha() {
 }
 
 #[tokio::test]
-async fn last_connection_to_a_full_server_is_not_closed_as_idle_while_a_lock_is_held() {
+async fn lock_can_be_released_after_the_idle_timeout_while_redis_is_at_maxclients() {
     let redis = RedisServer::start_with(&["--timeout", "3"]).await;
     let is_full = Arc::new(AtomicBool::new(false));
     let fills = Arc::clone(&is_full);
@@ -230,7 +230,7 @@ async fn last_connection_to_a_full_server_is_not_closed_as_idle_while_a_lock_is_
 }
 
 #[tokio::test]
-async fn locks_work_if_the_refusal_of_evalsha_does_not_name_it() {
+async fn locks_work_if_evalsha_fails_with_a_generic_unknown_command_error() {
     let redis = RedisServer::start().await;
     check_works(&front(&redis, |words, _| match words {
         ["EVALSHA", ..] => Verdict::Refuse("ERR unknown command".to_owned()),

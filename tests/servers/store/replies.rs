@@ -152,7 +152,7 @@ async fn restarting() -> String {
 }
 
 #[tokio::test]
-async fn refusal_after_a_try_without_an_answer_leaves_the_outcome_unknown() {
+async fn busy_error_on_the_retry_of_an_unanswered_command_is_marked_unresolved() {
     let (key, token) = (key("k"), OwnerToken::random());
     let (unanswered, owned) = (Unanswered::new(), Owned::new(&key, &token, LIMIT));
     let attempt = Attempt::new(&key, &token, secs(1), LIMIT, &unanswered);
@@ -192,7 +192,7 @@ async fn refusing_all_but_set() -> String {
 }
 
 #[tokio::test]
-async fn refusal_after_the_lock_was_set_leaves_the_outcome_unknown() {
+async fn loading_error_after_a_successful_set_is_marked_unresolved() {
     let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
     let store = RedisStore::new(&refusing_all_but_set().await).unwrap();
     let error = store.acquire(Attempt::new(&key, &token, secs(1), LIMIT, &unanswered)).await.unwrap_err();
@@ -226,7 +226,7 @@ async fn moving() -> String {
 }
 
 #[tokio::test]
-async fn redirects_after_a_try_without_an_answer_leave_the_outcome_unknown() {
+async fn redirects_after_an_unanswered_acquire_give_an_error_marked_unresolved() {
     // The last try has little more than 100 ms, so on a busy machine it can end with a timeout.
     check_in_one_of_four_rounds(async || {
         let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
@@ -243,7 +243,7 @@ async fn redirects_after_a_try_without_an_answer_leave_the_outcome_unknown() {
 }
 
 #[tokio::test]
-async fn refused_script_after_a_set_without_an_answer_leaves_the_outcome_unknown() {
+async fn permission_error_after_an_unanswered_set_is_marked_unresolved() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-evalsha", "-eval"]).await;

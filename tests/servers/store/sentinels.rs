@@ -46,7 +46,7 @@ async fn locks_work_although_the_first_sentinel_is_silent() {
 }
 
 #[tokio::test]
-async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_ones() {
+async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() {
     check_in_one_of_four_rounds(async || {
         let group = Sentinels::start().await;
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -107,7 +107,7 @@ async fn planned_failover_moves_new_locks_within_three_seconds_and_keeps_held_on
 
 /// It refuses writes as long as it has no replica.
 #[tokio::test]
-async fn lock_released_on_the_old_master_is_released_when_the_new_one_accepts_commands() {
+async fn release_sent_to_the_old_master_is_repeated_once_the_new_master_accepts_writes() {
     let group = Sentinels::start().await;
     let locker =
         redis_locker(&format!("redis+sentinel://{}/m", group.hosts()), "", ttl_and_wait(secs(60), secs(10)));
@@ -184,7 +184,7 @@ async fn release_whose_answer_was_lost_is_repeated_on_the_next_master() {
 
 /// The old master still accepts commands, as for some seconds after a planned failover.
 #[tokio::test]
-async fn all_connections_of_a_store_change_to_a_new_master_at_once() {
+async fn all_connections_of_a_store_switch_to_the_new_master_together() {
     let masters = Masters::start().await;
     let background = masters.store.isolated();
     let (key, token) = (key("k"), &masters.token);
@@ -229,7 +229,7 @@ async fn reconnects_are_counted_over_all_masters() {
 
 /// The old master answers after the sentinel has named the new one.
 #[tokio::test]
-async fn answer_of_a_replaced_master_does_not_count_if_the_new_one_refuses() {
+async fn late_reply_from_the_old_master_is_ignored_if_the_new_master_returns_an_error() {
     let masters = Masters::start().await;
     masters.second.config_set("min-replicas-to-write", "9").await;
     masters.replace().await;
@@ -339,7 +339,7 @@ async fn unreachable_address_of_a_master_is_named_in_the_error_and_can_be_transl
 }
 
 #[tokio::test]
-async fn answer_of_most_sentinels_wins_and_the_other_sentinel_is_logged_once() {
+async fn master_named_by_most_sentinels_is_used_and_the_dissenting_sentinel_is_logged_once() {
     let logged = Logged::start();
     let (right, wrong) = tokio::join!(RedisServer::start(), RedisServer::start());
     let (outdated, second, third) = tokio::join!(
@@ -388,7 +388,7 @@ async fn locks_of(redis: &RedisServer) -> u64 {
 
 /// As if one sentinel knows the host name and the other one the IP address.
 #[tokio::test]
-async fn master_with_two_addresses_keeps_its_connections_while_a_sentinel_is_down() {
+async fn store_does_not_flap_between_two_addresses_of_one_master_if_sentinels_disagree() {
     let logged = Logged::start();
     let redis = RedisServer::start().await;
     let other_address = Proxy::to(redis.addr()).await;
@@ -404,7 +404,7 @@ async fn master_with_two_addresses_keeps_its_connections_while_a_sentinel_is_dow
 }
 
 #[tokio::test]
-async fn one_of_two_masters_is_used_until_it_is_down_while_a_sentinel_is_down() {
+async fn store_stays_on_one_master_until_it_dies_if_the_sentinel_vote_is_tied() {
     let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
     let store = RedisStore::new(&sentinels.url).unwrap();
@@ -422,7 +422,7 @@ async fn one_of_two_masters_is_used_until_it_is_down_while_a_sentinel_is_down() 
 }
 
 #[tokio::test]
-async fn master_that_hangs_or_was_demoted_is_left_while_a_sentinel_is_down() {
+async fn store_leaves_a_hung_or_demoted_master_if_the_sentinel_vote_is_tied() {
     for hangs in [false, true] {
         let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
         let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
@@ -443,7 +443,7 @@ async fn master_that_hangs_or_was_demoted_is_left_while_a_sentinel_is_down() {
 }
 
 #[tokio::test]
-async fn new_processes_use_the_same_of_two_masters_while_a_sentinel_is_down() {
+async fn new_processes_mostly_pick_the_same_master_if_the_sentinel_vote_is_tied() {
     let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
     for round in 0..10 {
@@ -457,7 +457,7 @@ async fn new_processes_use_the_same_of_two_masters_while_a_sentinel_is_down() {
 
 /// Opening a connection takes two round trips, with TLS four.
 #[tokio::test]
-async fn distant_sentinel_is_waited_for_at_the_start() {
+async fn startup_check_passes_with_a_sentinel_that_replies_after_200_ms() {
     let redis = RedisServer::start().await;
     let sentinel = Sentinel::start(redis.addr(), &[]).await;
     let distant = Proxy::to(sentinel.addr()).await;

@@ -40,7 +40,7 @@ pub(crate) async fn haproxy(lines: &str) -> (String, Process) {
 }
 
 #[tokio::test]
-async fn check_warns_if_one_address_stands_for_all_sentinels() {
+async fn startup_check_warns_if_the_url_has_only_one_distinct_sentinel_address() {
     let (master, outdated) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = join_all([&master, &master, &outdated].map(|of| Sentinel::start(of.addr(), &[]))).await;
     let (one, _haproxy) = balancer(&sentinels.iter().map(Sentinel::addr).collect::<Vec<_>>()).await;
@@ -59,7 +59,7 @@ async fn check_warns_if_one_address_stands_for_all_sentinels() {
 }
 
 #[tokio::test]
-async fn check_fails_if_one_address_leads_to_two_masters() {
+async fn startup_check_fails_if_one_address_balances_across_two_masters() {
     let servers = [RedisServer::start().await, RedisServer::start().await];
     let (address, _haproxy) = balancer(&servers.each_ref().map(RedisServer::addr)).await;
     // The user has the documented permissions, without the optional watch.
@@ -82,7 +82,7 @@ async fn check_fails_if_one_address_leads_to_two_masters() {
 }
 
 #[tokio::test]
-async fn check_fails_if_a_proxy_chooses_a_server_for_each_command() {
+async fn startup_check_fails_if_a_proxy_sends_commands_to_random_servers() {
     let proxy = Twemproxy::start_with("  distribution: random\n").await;
     let locker = waiting_locker(&proxy.url, ms(0));
     // One check in some thousands sends all its attempts to the same server.
@@ -103,7 +103,7 @@ async fn check_passes_without_a_warning_if_two_proxies_lead_to_one_master() {
 }
 
 #[tokio::test]
-async fn check_passes_if_the_server_accepts_few_connections() {
+async fn startup_check_passes_if_redis_allows_only_four_clients() {
     let redis = RedisServer::start_with(&["--maxclients", "4"]).await;
     let locker = waiting_locker(&redis.url(), ms(0));
     locker.check().await.unwrap();
@@ -112,7 +112,7 @@ async fn check_passes_if_the_server_accepts_few_connections() {
 
 /// As a load balancer that gives the watch another server, and all later connections the first one.
 #[tokio::test]
-async fn warning_about_a_silent_watch_names_several_servers() {
+async fn startup_check_warns_of_multiple_servers_if_no_notification_arrives() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let url = front(&redis, |words, _| match words {
         ["CLIENT", "TRACKING", ..] => Verdict::Replace(&["CLIENT", "TRACKING", "OFF"]),
@@ -124,7 +124,7 @@ async fn warning_about_a_silent_watch_names_several_servers() {
 
 /// As Envoy, which returns the cursor and the keys of each shard in one array.
 #[tokio::test]
-async fn scan_names_the_proxy_if_the_replies_of_shards_are_joined() {
+async fn scan_fails_with_proxy_advice_if_shard_replies_are_concatenated() {
     const JOIN: &str = "local shard = redis.call('SCAN', 0) return {shard[1], shard[2], '0', {}}";
     let redis = RedisServer::start().await;
     redis.rival_takes("p:k").await;

@@ -37,12 +37,12 @@ async fn check_no_loss_is_reported(release: impl AsyncFnOnce(&Locker, LockGuard)
 }
 
 #[tokio::test]
-async fn release_that_succeeds_after_a_time_out_of_twemproxy_is_no_loss() {
+async fn release_that_succeeds_after_a_twemproxy_timeout_reports_no_lock_loss() {
     check_no_loss_is_reported(async |_, guard| guard.release().await).await;
 }
 
 #[tokio::test]
-async fn hand_over_that_succeeds_after_a_time_out_of_twemproxy_is_no_loss() {
+async fn handover_that_succeeds_after_a_twemproxy_timeout_reports_no_lock_loss() {
     check_no_loss_is_reported(async |locker, guard| {
         let key = key("k");
         // The waiter is polled first, so it is in the queue when the holder releases.
@@ -60,7 +60,7 @@ async fn connections(redis: &RedisServer) -> usize {
 /// Each stall outlasts the time limit of a command, as one of 0.7 s does with the default settings.
 /// Both are a fifth of that here, to keep the test short.
 #[tokio::test]
-async fn waiting_keys_open_at_most_12_connections_while_redis_stalls_again_and_again() {
+async fn waiters_keep_at_most_12_connections_open_during_repeated_redis_stalls() {
     const KEYS: usize = 16;
     let mut redis = RedisServer::start().await;
     let settings = LockSettings::builder().max_wait(secs(30)).command_timeout(ms(100)).build().unwrap();

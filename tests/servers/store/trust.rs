@@ -10,7 +10,7 @@ use tower_redis_lock::store::StoreErrorKind;
 
 /// The nodes are announced by IP address, and their certificate has only the host of the URL.
 #[tokio::test]
-async fn check_tries_every_master_behind_the_url_of_one_node() {
+async fn startup_check_through_one_cluster_node_fails_if_another_master_is_out_of_memory() {
     let cluster = Cluster::start_over(true, 3, &[]).await;
     let url = format!("rediss://localhost:{}", cluster.nodes[0].announced().port());
     let check = async || trusting(&url).build().unwrap().probe("p:").await;
@@ -86,7 +86,7 @@ prbpZLQ4sd0nFFOSD4t3pkv7RqWjkhLJXPhrZ2B7v1EO
 -----END CERTIFICATE-----";
 
 #[tokio::test]
-async fn error_names_the_certificate_that_has_to_change() {
+async fn tls_error_says_whether_the_server_or_the_client_certificate_is_invalid() {
     let (files, port) = (Certificates::new(), free_port());
     // The certificate of the client has a Common Name, and no other name.
     let options = files.server_options(port, false);

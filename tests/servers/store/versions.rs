@@ -5,7 +5,7 @@ use test_support::redis_server::RedisServer;
 use tower_redis_lock::LockKey;
 
 #[tokio::test]
-async fn free_lock_needs_one_script_and_no_command_is_refused() {
+async fn uncontended_lock_and_release_run_one_script_and_cause_no_redis_error() {
     let server = RedisServer::start().await;
     let locker = tolerant_locker(&server.url(), "shop:");
     let lock = async || locker.acquire(&LockKey::new("42").unwrap()).await.unwrap().release().await.unwrap();

@@ -22,7 +22,7 @@ async fn demote(server: &RedisServer) {
 }
 
 #[tokio::test]
-async fn replica_that_the_sentinel_names_is_not_used_until_it_is_a_master_again() {
+async fn writable_replica_named_by_sentinel_is_refused_until_it_is_promoted() {
     let server = writable().await;
     // Alone, it cannot reach its quorum, and keeps naming the server.
     let sentinel = Sentinel::start(server.addr(), &[]).await;
@@ -45,7 +45,7 @@ async fn replica_that_the_sentinel_names_is_not_used_until_it_is_a_master_again(
 }
 
 #[tokio::test]
-async fn replica_at_the_only_address_is_used_with_one_warning() {
+async fn direct_url_of_a_writable_replica_works_and_logs_one_warning() {
     let (server, logged) = (writable().await, Logged::start());
     let store = || RedisStore::new(&server.url()).unwrap();
     store().probe("p:").await.unwrap();
@@ -60,7 +60,7 @@ async fn replica_at_the_only_address_is_used_with_one_warning() {
 }
 
 #[tokio::test]
-async fn locker_that_holds_a_lock_leaves_a_demoted_server_if_its_address_leads_to_the_master() {
+async fn lock_holder_reconnects_to_the_new_master_after_its_server_is_demoted() {
     let (old, new) = tokio::join!(writable(), writable());
     let address = Proxy::to(old.addr()).await;
     let locker = tolerant_locker(&address.url(), "p:");

@@ -71,7 +71,7 @@ async fn proxy_delays_commands_and_replies_separately() {
 }
 
 #[tokio::test]
-async fn swallowed_reply_is_missing_although_its_command_ran() {
+async fn test_proxy_drops_a_reply_although_redis_ran_the_command() {
     let (redis, proxy, mut connection) = behind_a_proxy().await;
     proxy.swallow_replies_to("set", 1);
     let () = redis::cmd("PING").query_async(&mut connection).await.unwrap();
@@ -150,7 +150,7 @@ async fn monitor_records_and_counts_commands() {
 }
 
 #[tokio::test]
-async fn pttl_of_a_key_is_sampled() {
+async fn pttl_sampler_sees_a_key_exist_and_then_expire() {
     let redis = RedisServer::start().await;
     let samples = PttlSamples::of(&redis, "k", ms(5)).await;
     let () = redis.command(&["SET", "k", "v", "PX", "2000"]).await;

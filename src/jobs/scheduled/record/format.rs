@@ -135,7 +135,7 @@ mod tests {
     use crate::clock::{from_1970, unix_millis};
 
     #[test]
-    fn longest_record_fits_into_a_label_and_is_read_back() {
+    fn longest_job_record_fits_in_95_bytes_and_round_trips() {
         let last = unix_millis(from_1970(std::time::Duration::from_secs(1 << 50)).expect("a time"));
         for &state in TryState::ALL {
             let record = Record {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn other_text_is_no_record() {
+    fn malformed_label_does_not_parse_as_a_job_record() {
         for label in [
             "",
             "orders-1",
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn oldest_tick_without_a_success_stays_owed_until_one_succeeds() {
+    fn job_record_tracks_the_oldest_unsuccessful_tick_until_a_run_succeeds() {
         let first = Record::of_try(None, 10, 1, TryState::Failed);
         let second = Record::of_try(Some(first.crashed()), 20, 1, TryState::Running);
         assert_eq!((second.owed, second.crashes), (Some(10), 0));

@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn forbidden_key_is_no_fault_of_the_store_and_a_forbidden_command_is() {
+    fn is_forbidden_is_true_for_a_denied_command_and_false_for_a_denied_key() {
         for (reply, is_forbidden) in [
             ("NOPERM User shop has no permissions to run the 'evalsha' command", true),
             ("NOPERM this user has no permissions to run the 'set' command or its subcommand", true),
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_of_the_server_has_its_kind() {
+    fn each_redis_error_reply_maps_to_its_store_error_kind() {
         check("WRONGPASS invalid username-password pair", StoreErrorKind::Auth);
         check("NOAUTH Authentication required.", StoreErrorKind::Auth);
         check("READONLY You can't write against a read only replica.", StoreErrorKind::ReadOnly);

@@ -191,7 +191,7 @@ mod tests {
     ];
 
     #[test]
-    fn replies_are_those_that_the_redis_crate_reads() {
+    fn parser_returns_the_same_values_as_the_redis_crate() {
         for text in REPLIES {
             let (reply, length) = parse(text).expect(text).expect(text);
             assert_eq!(reply, parse_redis_value(text.as_bytes()).expect(text));
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_is_an_error() {
+    fn malformed_resp_input_is_a_parse_error() {
         let deep = "*1\r\n".repeat(100) + ":1\r\n";
         for text in [
             "HTTP/1.1 400 Bad Request\r\n",
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn error_that_repeats_a_part_of_a_binary_key_is_an_error_of_the_server() {
+    fn error_reply_with_invalid_utf8_parses_as_a_server_error() {
         let mut input =
             BytesMut::from(&b"-ERR unknown command 'EVALSHA', with args beginning with: '\xff'\r\n"[..]);
         let reply = Parser::default().next(&mut input).expect("well-formed");

@@ -60,7 +60,7 @@ fn meaning(url: &str) -> String {
 }
 
 #[test]
-fn pasted_url_means_the_same_as_the_clean_one() {
+fn url_with_quotes_whitespace_or_a_bom_parses_like_the_clean_url() {
     for (url, expected) in [
         ("redis://localhost", "one at localhost:6379 as :/0"),
         ("redis://u:p@[::1]:7000/3?protocol=resp3", "one at ::1:7000 as u:p/3"),
@@ -91,7 +91,7 @@ fn pasted_url_means_the_same_as_the_clean_one() {
 }
 
 #[test]
-fn form_of_another_client_is_refused_with_the_right_form() {
+fn url_in_the_syntax_of_another_client_is_refused_with_the_correct_syntax_as_a_hint() {
     for (url, advice) in [
         ("redis://localhost,password=secret=,ssl=False", "redis://:password@host"),
         ("localhost:6380,password=secret=,ssl=True", "rediss://:password@host"),
@@ -111,7 +111,7 @@ fn form_of_another_client_is_refused_with_the_right_form() {
 
 #[cfg(feature = "tls-rustls")]
 #[test]
-fn only_the_fragment_turns_verification_off() {
+fn only_the_insecure_url_fragment_disables_tls_verification() {
     for (url, expected) in [
         ("rediss://h/#insecure", true),
         ("rediss-cluster://h,i#insecure", true),

@@ -64,7 +64,7 @@ async fn complete_body_of_unknown_size_does_not_report_a_size() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn data_and_trailers_without_delay_are_a_complete_body() {
+async fn body_with_data_and_trailers_ready_releases_the_lock_before_the_response() {
     for knows_its_end in [false, true] {
         let store = ScriptedStore::new();
         let (sender, mut body) = sent_body();

@@ -21,7 +21,7 @@ use tower_redis_lock::{HeldLock, LockError, LockKey, LockLayer, LockedBody, Lost
 use super::{Stream, is_locked, next, respond, sent_body, stream};
 
 #[tokio::test(start_paused = true)]
-async fn loss_ends_the_stream_with_an_error() {
+async fn lock_loss_ends_the_response_stream_with_an_error() {
     let Stream { store, recorded, sender, mut body } = stream(quick()).await;
     sender.data("chunk");
     assert_eq!(next(&mut body).await, "chunk");
@@ -40,7 +40,7 @@ async fn loss_ends_the_stream_with_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn frames_after_a_loss_are_not_sent() {
+async fn body_frames_are_not_sent_after_a_lock_loss() {
     let store = ScriptedStore::new();
     let (sender, body) = sent_body();
     sender.data("read ahead");
@@ -56,7 +56,7 @@ async fn frames_after_a_loss_are_not_sent() {
 
 /// The handler ignores the error of a fencing token, so it returns although its lock is lost.
 #[tokio::test(start_paused = true)]
-async fn body_returned_after_a_loss_is_sent_only_if_it_reports_an_error() {
+async fn body_after_a_lock_loss_is_sent_only_with_notify_or_as_an_error_of_known_size() {
     for (on_lost, status, size, is_sent) in [
         (OnLost::Abort, 200, None, false),
         (OnLost::Abort, 200, Some(4), false),
@@ -97,7 +97,7 @@ async fn body_returned_after_a_loss_is_sent_only_if_it_reports_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_has_ended_after_the_error_of_a_loss() {
+async fn response_body_ends_after_it_returns_the_lock_lost_error() {
     let Stream { store, sender: _sender, mut body, .. } = stream(quick()).await;
     store.delete(&key("/k"));
     assert!(body.frame().await.unwrap().is_err());
@@ -106,7 +106,7 @@ async fn body_has_ended_after_the_error_of_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_with_notify_continues_after_a_loss() {
+async fn response_stream_continues_after_a_lock_loss_in_notify_mode() {
     let Stream { store, recorded, sender, mut body } = stream(quick().on_lost(OnLost::Notify)).await;
     store.delete(&key("/k"));
     sleep(secs(5)).await;
@@ -120,7 +120,7 @@ async fn stream_with_notify_continues_after_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unread_stream_holds_the_lock_for_max_hold_and_a_ttl() {
+async fn lock_of_an_unread_response_stream_is_free_after_max_hold_plus_one_ttl() {
     let Stream { store, recorded, sender: _sender, mut body } = stream(quick().max_hold(secs(5))).await;
     sleep(secs(9)).await;
     assert!(!is_locked(&store), "after max_hold and a ttl, although the body is not polled");
@@ -130,7 +130,7 @@ async fn unread_stream_holds_the_lock_for_max_hold_and_a_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn client_that_stops_reading_or_sending_holds_the_lock_for_five_minutes_and_a_ttl() {
+async fn lock_of_a_stalled_client_is_held_for_five_minutes_and_then_expires() {
     let store = ScriptedStore::new();
     let (_sender, body) = sent_body();
     let _unread = respond(&store, quick(), body).await;

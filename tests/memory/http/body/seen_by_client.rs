@@ -43,7 +43,7 @@ async fn body_that_fails_is_never_a_complete_response() {
 /// A proxy forwards this header from its upstream server. With a content-length alongside it, hyper
 /// sends no response.
 #[tokio::test]
-async fn chunked_response_that_is_complete_at_once_reaches_the_client() {
+async fn chunked_response_that_is_complete_immediately_reaches_the_client() {
     for chunks in 0..4 {
         let body = move || async move {
             let chunks = (0..chunks).map(|_| Ok::<_, Infallible>(Bytes::from_static(b"abcd")));
@@ -137,7 +137,7 @@ impl Drop for Work {
 /// HTTP/2 servers read a body to its end, even after the last byte of its content-length. HTTP/1
 /// servers drop it there.
 #[tokio::test]
-async fn work_after_the_last_byte_of_a_body_runs_with_the_lock_or_not_at_all() {
+async fn code_after_the_last_body_byte_never_runs_after_the_lock_is_released() {
     for end in [ms(0), ms(50)] {
         for version in [Version::H1, Version::H2] {
             let store = ScriptedStore::new();

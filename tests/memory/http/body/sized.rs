@@ -46,7 +46,7 @@ impl Body for WorkingBody {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_of_known_size_takes_a_further_lock_during_a_drain() {
+async fn response_body_of_known_size_can_acquire_another_lock_during_a_drain() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     let own = locker.clone();
@@ -96,7 +96,7 @@ async fn body_of_known_size_is_not_polled_after_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_of_known_size_is_sent_after_a_loss_with_notify() {
+async fn body_of_known_size_is_still_sent_after_a_lock_loss_in_notify_mode() {
     let (has_run, body) = respond_after_a_loss(OnLost::Notify).await;
     assert!(has_run);
     assert_eq!(body.unwrap(), TEXT);

@@ -213,7 +213,7 @@ async fn hold_until_the_response_head_releases_the_lock_before_the_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn last_frame_is_sent_after_the_release_although_an_outer_layer_has_acquired_the_lock() {
+async fn nested_layers_with_one_key_release_the_lock_just_before_the_last_body_frame() {
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::Slow(ms(200)));
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path);

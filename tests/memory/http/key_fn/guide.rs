@@ -120,7 +120,7 @@ fn guide_names_the_type_of_a_layer_with_a_key_function() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn path_names_the_order_and_the_held_key_has_the_prefix() -> Result<(), BoxError> {
+async fn order_id_in_the_path_becomes_a_lock_key_with_the_locker_prefix() -> Result<(), BoxError> {
     let (store, locker) = shop();
     let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
     let locks = LockLayer::new(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
@@ -133,7 +133,7 @@ async fn path_names_the_order_and_the_held_key_has_the_prefix() -> Result<(), Bo
 }
 
 #[tokio::test(start_paused = true)]
-async fn credit_is_spent_once_and_an_anonymous_request_costs_no_command() {
+async fn racing_requests_spend_the_last_credit_once_and_anonymous_ones_get_401() {
     let ((store, locker), db) = (shop(), Db::default());
     db.credits.store(2, SeqCst);
     let waiting = locker.settings().to_builder().max_wait(Duration::from_secs(1)).build().unwrap();
@@ -161,7 +161,7 @@ async fn credit_is_spent_once_and_an_anonymous_request_costs_no_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_names_the_order_and_a_malformed_one_is_answered_as_without_the_layer() {
+async fn key_comes_from_the_json_body_and_malformed_json_gets_the_usual_axum_error() {
     let (store, locker) = shop();
     let per_order = async |_: User, Json(refund): Json<Refund>| lock_key!("order", refund.order);
     let locks = LockLayer::from_fn(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
@@ -183,7 +183,7 @@ async fn body_names_the_order_and_a_malformed_one_is_answered_as_without_the_lay
 }
 
 #[tokio::test(start_paused = true)]
-async fn look_up_names_the_order_or_answers_404() {
+async fn key_function_locks_the_order_found_in_the_database_or_returns_404() {
     let ((store, locker), db) = (shop(), Db::default());
     async fn order_of(State(db): State<Db>, Path(parcel): Path<Uuid>) -> Result<Keys, StatusCode> {
         let order = db.order_of_parcel(parcel).await.ok_or(StatusCode::NOT_FOUND)?;
@@ -200,7 +200,7 @@ async fn look_up_names_the_order_or_answers_404() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn note_is_read_once_under_all_its_spellings_and_ordinary_notes_need_no_lock() {
+async fn read_once_note_is_served_to_one_of_three_racing_requests_and_other_notes_skip_locking() {
     async fn read_note(State(db): State<Db>, Extension(NoteId(id)): Extension<NoteId>) -> StatusCode {
         let Some(note) = db.note(id).await else { return StatusCode::NOT_FOUND };
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -237,7 +237,7 @@ async fn note_is_read_once_under_all_its_spellings_and_ordinary_notes_need_no_lo
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfer_needs_both_accounts_and_has_a_fencing_token_for_each() {
+async fn transfer_locks_both_accounts_and_gets_a_fencing_token_for_each() {
     let (store, locker) = shop();
     let both = async |_: User, Json(transfer): Json<Transfer>| {
         [lock_key!("account", transfer.from), lock_key!("account", transfer.to)]
@@ -257,7 +257,7 @@ async fn transfer_needs_both_accounts_and_has_a_fencing_token_for_each() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_sources_of_the_same_parts_give_the_same_lock() -> Result<(), BoxError> {
+async fn same_order_id_from_a_header_query_or_form_gives_the_same_lock_key() -> Result<(), BoxError> {
     let (store, locker) = shop();
     let header = JoinedKey::new(lock_key!("order")?).and(HeaderKey::new("order")?.typed::<u64>());
     let captured = String::from("order");
@@ -281,7 +281,7 @@ async fn other_sources_of_the_same_parts_give_the_same_lock() -> Result<(), BoxE
 }
 
 #[tokio::test(start_paused = true)]
-async fn upload_of_5_mib_needs_its_album() {
+async fn photo_upload_of_5_mib_runs_under_the_lock_of_its_album() {
     let (store, locker) = shop();
     let add_photo = async |_lock: HeldLock, photo: bytes::Bytes| photo.len().to_string();
     let per_album = async |user: User, Path(id): Path<u64>| lock_key!(user.tenant, "album", id);

@@ -55,8 +55,8 @@ async fn stall(app: &Router, bytes: usize) -> Running<u16> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_uploads_refuse_no_other_request() {
-    if !is_capped("stalled_uploads_refuse_no_other_request", 96) {
+async fn other_requests_get_200_while_stalled_uploads_fill_the_body_buffer() {
+    if !is_capped("other_requests_get_200_while_stalled_uploads_fill_the_body_buffer", 96) {
         return;
     }
     let without_body = || LockLayer::from_fn(new_locker(), async || key("k"));
@@ -87,8 +87,8 @@ async fn stalled_uploads_refuse_no_other_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bodies_fit_together_if_their_sum_does() {
-    if !is_capped("bodies_fit_together_if_their_sum_does", 32) {
+async fn two_uploads_get_200_if_their_total_size_fits_max_buffered() {
+    if !is_capped("two_uploads_get_200_if_their_total_size_fits_max_buffered", 32) {
         return;
     }
     let store = ScriptedStore::new();
@@ -104,7 +104,7 @@ async fn bodies_fit_together_if_their_sum_does() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn upload_with_the_least_progress_ends_although_it_sends_single_bytes() {
+async fn trickling_upload_is_evicted_with_503_when_the_body_buffer_is_full() {
     let (logged, app) = (Logged::start(), app(with_body(new_locker()).max_buffered(MIB)));
     let tiny = stall(&app, 5).await;
     let drops = stream::repeat(()).then(|()| async {
@@ -123,7 +123,7 @@ async fn upload_with_the_least_progress_ends_although_it_sends_single_bytes() {
 
 /// Each upload takes 320 ms, and four fit at a time if they have begun one after the other.
 #[tokio::test(start_paused = true)]
-async fn healthy_uploads_beyond_max_buffered_do_not_end_each_other() {
+async fn some_steady_uploads_still_succeed_when_their_total_exceeds_max_buffered() {
     for (every, least) in [(80, 150), (60, 75), (40, 40), (10, 10)] {
         let (app, mut uploads) = (app(with_body(new_locker()).max_buffered(2 * MIB + MIB / 2)), Vec::new());
         for _ in 0..150 {
@@ -137,7 +137,7 @@ async fn healthy_uploads_beyond_max_buffered_do_not_end_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn upload_that_continues_after_a_stall_does_not_end_a_later_and_faster_one() {
+async fn resumed_stalled_upload_gets_503_instead_of_evicting_a_faster_upload() {
     let app = app(with_body(new_locker()).max_buffered(MIB));
     let byte_after = |millis| stream::once(sleep(ms(millis))).map(|()| Ok(Bytes::from("x")));
     let stalled = Running::start(status(&app, Body::from_stream(frames(512 * KIB).chain(byte_after(1000)))));
@@ -161,8 +161,8 @@ fn shop(locks: LockLayer<FromFn<Body>>) -> Router {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_part_in_10_001_keys_gets_400_at_once_and_100_keys_need_little_memory() {
-    if !is_capped("long_part_in_10_001_keys_gets_400_at_once_and_100_keys_need_little_memory", 10) {
+async fn request_with_10_001_long_keys_gets_400_and_one_with_100_fits_in_10_mib() {
+    if !is_capped("request_with_10_001_long_keys_gets_400_and_one_with_100_fits_in_10_mib", 10) {
         return;
     }
     let app = shop(LockLayer::from_fn(new_locker(), async |Json(body): Json<Order>| {
@@ -201,8 +201,8 @@ async fn collected_or_repeated_long_keys_get_400_after_16_mib() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_function_with_3_mb_of_long_keys_joins_earlier_keys_and_those_of_closures() {
-    if !is_capped("key_function_with_3_mb_of_long_keys_joins_earlier_keys_and_those_of_closures", 10) {
+async fn joining_after_3_mb_of_long_keys_works_only_for_earlier_or_closure_built_keys() {
+    if !is_capped("joining_after_3_mb_of_long_keys_works_only_for_earlier_or_closure_built_keys", 10) {
         return;
     }
     let part = "w".repeat(100_000);
@@ -226,7 +226,7 @@ async fn key_function_with_3_mb_of_long_keys_joins_earlier_keys_and_those_of_clo
 }
 
 #[test]
-fn long_key_that_a_middleware_has_built_is_joined_beside_3_mb_of_others() {
+fn long_key_from_a_middleware_can_be_joined_while_3_mb_of_long_keys_exist() {
     let from_extensions = |head: &Parts| Ok::<_, KeyError>(head.extensions.get::<LockKey>().unwrap().clone());
     let part = "w".repeat(100_000);
     let keys: Vec<_> = (0..30).map(|item| lock_key!(part, item).unwrap()).collect();
@@ -238,8 +238,8 @@ fn long_key_that_a_middleware_has_built_is_joined_beside_3_mb_of_others() {
 }
 
 #[test]
-fn new_warns_if_it_shortens_a_key() {
-    if !is_capped("new_warns_if_it_shortens_a_key", 32) {
+fn lock_key_new_logs_a_warning_if_it_shortens_a_key_over_256_bytes() {
+    if !is_capped("lock_key_new_logs_a_warning_if_it_shortens_a_key_over_256_bytes", 32) {
         return;
     }
     let logged = Logged::start();

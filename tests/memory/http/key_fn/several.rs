@@ -57,7 +57,7 @@ async fn send_both(app: &Router, event: impl FnOnce()) -> Answer {
 }
 
 #[tokio::test(start_paused = true)]
-async fn repeated_keys_are_locked_once_with_the_label_and_seen_in_the_given_order() {
+async fn duplicate_keys_are_locked_once_and_the_handler_sees_them_in_the_given_order() {
     let (store, recorded, locks) = setup();
     let app = app(locks.max_keys(2).request_label(|_| Some(owner("req-1"))));
     assert_eq!(send(&app, json("/", r#"["b","a","b","b"]"#)).await.text, "babb");
@@ -67,7 +67,7 @@ async fn repeated_keys_are_locked_once_with_the_label_and_seen_in_the_given_orde
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_key_an_empty_one_or_101_keys_get_400_without_a_command() {
+async fn empty_key_list_empty_key_or_101_keys_get_400_without_a_store_command() {
     let (store, recorded, locks) = setup();
     let app = app(locks.name("batch"));
     let names = |count: u32| format!("{:?}", (0..count).map(|name| name.to_string()).collect::<Vec<_>>());
@@ -80,7 +80,7 @@ async fn no_key_an_empty_one_or_101_keys_get_400_without_a_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_share_the_max_wait_of_the_layer_and_are_free_after_the_409() {
+async fn multi_key_request_gets_409_after_one_shared_max_wait_and_releases_its_keys() {
     let (store, recorded, locks) = setup();
     let locks = locks.max_wait(secs(2)).settings(quick().build().unwrap());
     store.rival_takes(&key("b"));
@@ -95,7 +95,7 @@ async fn keys_share_the_max_wait_of_the_layer_and_are_free_after_the_409() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_of_either_lock_stops_the_handler_unless_it_is_only_notified() {
+async fn losing_either_of_two_locks_stops_the_handler_except_in_notify_mode() {
     for (lost, on_lost, status, aborted) in
         [("a", OnLost::Abort, 500, 1.0), ("b", OnLost::Abort, 500, 1.0), ("a", OnLost::Notify, 200, 0.0)]
     {
@@ -108,7 +108,7 @@ async fn loss_of_either_lock_stops_the_handler_unless_it_is_only_notified() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_without_its_client_keeps_all_locks_until_it_ends_or_loses_one() {
+async fn handler_keeps_all_locks_after_a_disconnect_until_it_ends_or_loses_one() {
     for lost in [None, Some("a"), Some("b")] {
         let (store, recorded, locks) = setup();
         let app = app(locks.on_disconnect(OnDisconnect::RunToEnd));
@@ -151,7 +151,7 @@ async fn request_that_is_dropped_at_any_poll_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nested_layers_share_their_common_key_and_the_handler_sees_the_inner_ones() {
+async fn nested_layers_lock_a_shared_key_once_and_the_handler_sees_the_inner_layers_locks() {
     let recorded = Recorded::start();
     let locker = locker(ScriptedStore::new(), quick());
     let (one, several) = (LockLayer::new(locker.clone(), key("a")), by_names(locker));
@@ -163,7 +163,7 @@ async fn nested_layers_share_their_common_key_and_the_handler_sees_the_inner_one
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_applies_to_each_key() {
+async fn multi_key_request_counts_against_the_concurrency_limit_of_each_key() {
     let (_store, _recorded, locks) = setup();
     let app = app(locks.at_most(2.try_into().unwrap()));
     let status = async |body| send(&app, json("/", body)).await.status.as_u16();
@@ -171,7 +171,7 @@ async fn limit_applies_to_each_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_runs_without_locks_if_the_application_allows_it() {
+async fn handler_runs_unlocked_for_an_excluded_method_fail_open_or_keys_unlocked() {
     let (store, recorded, locks) = setup();
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
     assert_eq!(send(&app(locks.clone()), json("/", BOTH)).await.status, 503);
@@ -187,14 +187,14 @@ async fn request_runs_without_locks_if_the_application_allows_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_list_of_one_key_is_refused_before_all_entries_are_built() {
+async fn endless_key_iterator_is_refused_as_too_many_keys() {
     let entry = |index| if index <= 10_000 { key("a") } else { panic!("entry {index} was built") };
     let locks = LockLayer::from_fn(locker(ScriptedStore::new(), quick()), async move || (0..).map(entry));
     assert_eq!(send(&app(locks), json("/", "")).await.rejection.unwrap().slug(), "too-many-keys");
 }
 
 #[tokio::test]
-async fn handler_is_called_directly_with_collected_locks() {
+async fn held_locks_collected_from_guards_can_be_passed_to_a_handler_directly() {
     async fn transfer(locks: HeldLocks) -> Vec<String> {
         locks.iter().filter(|held| held.is_held()).map(|held| held.key().to_string()).collect()
     }

@@ -72,7 +72,7 @@ async fn slow_upload_holds_no_lock_and_gets_408_after_30_s() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_above_the_limit_gets_413_and_is_not_read_further() {
+async fn body_above_the_limit_gets_413_and_the_rest_is_not_read() {
     let (recorded, (store, locks)) = (Recorded::start(), setup());
     let start = Instant::now();
     let logged = Logged::start();
@@ -83,7 +83,7 @@ async fn body_above_the_limit_gets_413_and_is_not_read_further() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn layer_and_extractors_have_the_same_limit() {
+async fn body_at_the_configured_limit_gets_200_and_one_byte_more_gets_413() {
     let (store, locks) = setup_with_body();
     for (app, limit) in [
         (app(locks.clone()), 2 * MIB),
@@ -118,7 +118,7 @@ async fn body_of_an_anonymous_request_is_not_read() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_that_is_excluded_or_not_locked_reaches_the_handler_unread() {
+async fn body_is_not_buffered_if_read_body_if_is_false_or_the_method_is_not_locked() {
     let (_store, locks) = setup();
     for locks in [locks.clone().read_body_if(|_| false), locks.methods([])] {
         assert_eq!(status(&app(locks), slow(40)).await, 200);
@@ -189,7 +189,7 @@ async fn warning_of_a_413_names_the_limit_that_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_cause_of_a_refusal_is_logged_once_a_minute_and_hides_no_other() {
+async fn repeated_refusals_log_one_line_for_each_distinct_cause() {
     let locks =
         LockLayer::from_fn(locker(ScriptedStore::new(), quick()), async |body: String| match &*body {
             "anonymous" => Err(http::StatusCode::UNAUTHORIZED),

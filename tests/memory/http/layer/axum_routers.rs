@@ -56,7 +56,7 @@ async fn route_layer_locks_only_the_routes_added_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn spellings_that_reach_the_same_handler_share_the_key() {
+async fn paths_that_differ_in_percent_encoding_or_query_share_one_lock() {
     let store = ScriptedStore::new();
     let app = Router::new().route("/orders/{id}", post(ship)).route_layer(layer(&store));
     store.rival_takes(&key("order:42"));
@@ -76,7 +76,7 @@ async fn spellings_that_reach_the_same_handler_share_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn responses_404_and_405_need_no_command() {
+async fn requests_that_get_404_or_405_send_no_store_command() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locks = layer(&store);
     let only_post = locks.clone().methods([Method::POST]);
@@ -117,7 +117,7 @@ async fn key_in_a_nested_router_contains_the_path_parameter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn authentication_outside_the_lock_rejects_without_a_command() {
+async fn request_rejected_by_an_outer_auth_layer_sends_no_store_command() {
     async fn authenticate(request: Request<Body>, next: Next) -> Response {
         if request.headers().contains_key("authorization") {
             next.run(request).await
@@ -142,7 +142,7 @@ async fn authentication_outside_the_lock_rejects_without_a_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn layer_outside_the_lock_sees_its_responses_and_preflights_do_not_lock() {
+async fn outer_cors_layer_adds_its_header_to_a_409_and_preflights_are_not_locked() {
     async fn allow_origin(request: Request<Body>, next: Next) -> Response {
         let mut response = next.run(request).await;
         response.headers_mut().insert("access-control-allow-origin", "*".parse().unwrap());

@@ -92,7 +92,7 @@ async fn handler_inside_two_layers_with_the_same_key_uses_one_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_of_a_key_may_differ_from_tenant_to_tenant() {
+async fn each_tenant_gets_its_own_concurrency_limit_and_excess_requests_get_429() {
     let (store, gate) = (ScriptedStore::new(), Gate::new());
     let by_plan = |head: &http::request::Parts| -> Result<LockKey, KeyError> {
         let places = if head.uri.path() == "/large" { 3 } else { 1 };

@@ -26,7 +26,7 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_without_the_header_of_the_key_is_logged_with_its_name() {
+async fn missing_key_header_gets_400_and_the_log_names_the_header() {
     let traced = Traced::start(LevelFilter::INFO);
     let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), HeaderKey::new("x-tenant").unwrap());
     let app = Router::new().route("/", get(|| async {}).route_layer(locks));
@@ -40,13 +40,13 @@ async fn request_without_the_header_of_the_key_is_logged_with_its_name() {
 }
 
 #[test]
-fn invalid_header_name_is_refused_by_name() {
+fn invalid_header_name_is_refused_with_an_error_that_quotes_it() {
     let error = HeaderKey::new("x tenant").unwrap_err();
     assert_eq!(error.to_string(), "header name \"x tenant\" is empty or contains a forbidden character");
 }
 
 #[tokio::test]
-async fn route_or_method_without_a_lock_is_logged_if_its_handler_needs_one() {
+async fn unlocked_route_whose_handler_extracts_held_lock_gets_500_and_is_logged() {
     let traced = Traced::start(LevelFilter::INFO);
     let needs_lock = || get(|_lock: HeldLock| async {});
     let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), |_: &Parts| key("42"));
@@ -84,7 +84,7 @@ async fn handler_that_acquires_the_lock_of_its_layer_again_is_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_acquires_a_lock_of_the_work_around_it_is_logged() {
+async fn reacquiring_a_lock_inside_its_own_work_logs_an_error() {
     let locker = locker(ScriptedStore::new(), quick());
     let notified = quick().on_lost(OnLost::Notify).build().unwrap();
     let notified = locker.with_settings(notified);
@@ -108,7 +108,7 @@ async fn work_that_acquires_a_lock_of_the_work_around_it_is_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hold_at_least_after_the_release_is_logged() {
+async fn calling_hold_at_least_after_the_release_logs_the_misuse() {
     let traced = Traced::start(LevelFilter::INFO);
     let locker = locker(ScriptedStore::new(), quick());
     let guard = locker.acquire(&key("42")).await.unwrap();
@@ -119,7 +119,7 @@ async fn hold_at_least_after_the_release_is_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_outlives_its_request_without_keep_is_logged() {
+async fn spawned_work_that_outlives_its_request_lock_logs_a_hint_to_call_keep() {
     let traced = Traced::start(LevelFilter::INFO);
     let handler = async |lock: HeldLock| drop(tokio::spawn(async move { lock.run(sleep(secs(1))).await }));
     let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), |_: &Parts| key("42"));
@@ -161,7 +161,7 @@ async fn work_that_releases_its_own_lock_is_not_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_uses_all_free_places_of_its_limit_is_not_logged() {
+async fn acquiring_more_places_of_a_held_semaphore_logs_no_warning() {
     let traced = Traced::start(LevelFilter::WARN);
     let locker = locker(ScriptedStore::new(), quick());
     let three = key("export").at_most(NonZeroU8::new(3).unwrap());
@@ -177,7 +177,7 @@ async fn work_that_uses_all_free_places_of_its_limit_is_not_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn log_does_not_blame_another_process_for_finished_jobs_and_limits_of_this_one() {
+async fn refusal_by_a_local_job_or_semaphore_is_not_logged_as_held_by_another_process() {
     let traced = Traced::start(LevelFilter::INFO);
     let locker = locker(ScriptedStore::new(), quick());
     for _ in 0..2 {
@@ -190,7 +190,7 @@ async fn log_does_not_blame_another_process_for_finished_jobs_and_limits_of_this
 }
 
 #[tokio::test(start_paused = true)]
-async fn fencing_token_after_the_release_fails_with_the_reason() {
+async fn fencing_token_call_after_the_release_fails_with_a_released_error() {
     let guard = locker(ScriptedStore::new(), quick()).acquire(&key("k")).await.unwrap();
     let held = guard.held().clone();
     guard.release().await.unwrap();
@@ -199,7 +199,7 @@ async fn fencing_token_after_the_release_fails_with_the_reason() {
 }
 
 #[tokio::test]
-async fn error_of_a_wrong_address_names_it() {
+async fn connect_error_shows_the_redis_address_but_not_the_password() {
     let locker = Locker::new(RedisStore::new("redis://user:secret@127.0.0.1:1/").unwrap(), "").unwrap();
     let error = locker.check().await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Connect);

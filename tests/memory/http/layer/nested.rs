@@ -42,7 +42,7 @@ async fn same_key_in_nested_layers_is_acquired_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nested_layers_acquire_the_same_key_once_around_another_key() {
+async fn key_used_by_the_outer_and_inner_of_three_layers_is_acquired_once() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
     let tenant = LockLayer::new(locker.clone(), by_tenant);
@@ -133,7 +133,7 @@ async fn check_stopped_by_loss(lost: &str, outer: impl Fn(Locker) -> LockLayer) 
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_of_any_lock_stops_a_handler_that_runs_to_its_end() {
+async fn losing_any_nested_lock_stops_the_handler_even_in_run_to_end_mode() {
     let to_end =
         |locker, by: fn(&Parts) -> LockKey| LockLayer::new(locker, by).on_disconnect(OnDisconnect::RunToEnd);
     check_stopped_by_loss("/k", |locker| to_end(locker, |head| key(head.uri.path()))).await;

@@ -39,7 +39,7 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cors_trace_and_time_limit_work_outside_and_inside_the_lock() {
+async fn cors_trace_and_timeout_layers_work_outside_and_inside_the_lock_layer() {
     let store = ScriptedStore::new();
     let layers = ServiceBuilder::new()
         .layer(TraceLayer::new_for_http())

@@ -20,7 +20,7 @@ fn app(locks: LockLayer) -> Router {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_request_whose_handler_did_not_run_is_asked_to_retry() {
+async fn store_error_response_has_retry_after_only_if_the_handler_did_not_run() {
     for (op, may_retry, grpc_status) in [(Op::Acquire, true, "14"), (Op::Fence, false, "13")] {
         let answer = send(&app(failing_at(op)), post("/")).await;
         assert_eq!((answer.status.as_u16(), answer.headers.contains_key("retry-after")), (503, may_retry));
@@ -29,7 +29,7 @@ async fn only_a_request_whose_handler_did_not_run_is_asked_to_retry() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reject_with_sees_the_head_and_covers_layer_handler_and_extractor() {
+async fn reject_with_customises_rejections_from_the_layer_the_handler_and_the_extractor() {
     for (locks, slug, may_retry) in [
         (failing_at(Op::Acquire), "store-unavailable", true),
         (failing_at(Op::Fence), "store-unavailable", false),
@@ -49,7 +49,7 @@ async fn reject_with_sees_the_head_and_covers_layer_handler_and_extractor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn response_that_the_application_has_made_is_not_replaced() {
+async fn outer_layer_does_not_replace_the_custom_rejection_of_an_inner_layer() {
     let inner =
         failing_at(Op::Acquire).reject_with(|rejection, _| (rejection.status(), [("retry-after", "9")]));
     let outer = failing_at(Op::Fence).reject_with(|_, _| StatusCode::LOCKED);
@@ -59,7 +59,7 @@ async fn response_that_the_application_has_made_is_not_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refusal_with_200_is_logged_once_except_for_grpc() {
+async fn custom_rejection_with_status_200_warns_once_unless_the_request_is_grpc() {
     for locks in [
         failing_at(Op::Acquire).on_rejection(|_| Response::new("busy".into())),
         failing_at(Op::Acquire).reject_with(|_, _| "busy"),

@@ -62,7 +62,7 @@ async fn refusals_are_uncacheable_problem_documents_without_secrets() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_after_of_long_holds_is_the_remaining_time_but_at_least_1_s_and_at_most_the_ttl() {
+async fn retry_after_is_the_remaining_lock_time_clamped_between_1_s_and_the_ttl() {
     // The lock is held for 60 s.
     for (ttl_secs, passed, expected) in [
         (120, ms(0), "60"),
@@ -153,7 +153,7 @@ async fn grpc_status_of_the_application_gets_the_content_type_of_the_request() {
 }
 
 #[test]
-fn problem_type_has_one_title_and_a_member_says_that_work_may_be_done() {
+fn problem_json_sets_work_may_be_done_only_after_an_interruption_or_lock_loss() {
     let kind = StoreErrorKind::Connect;
     let lost = Rejection::LockLost(tower_redis_lock::LostReason::Expired);
     let [before, after, lost] = [Rejection::StoreUnavailable { kind }, Rejection::Interrupted { kind }, lost]
@@ -266,7 +266,7 @@ async fn no_response_reveals_the_holder() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn owner_label_consists_of_those_of_the_instance_and_the_request() {
+async fn owner_label_joins_the_instance_label_and_the_request_id() {
     for (instance, header, expected) in [
         (None, None, None),
         (None, Some("req-81"), Some("req-81")),

@@ -36,7 +36,7 @@ async fn response_takes_one_round_trip_and_shutdown_waits_for_the_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_request_is_not_refused_because_of_the_lock_of_the_last_one() {
+async fn next_request_gets_200_while_the_previous_background_release_is_in_flight() {
     for settings in [
         quick(),
         quick().max_wait(ms(1)),
@@ -82,7 +82,7 @@ fn lock_is_released_if_the_runtime_of_the_request_stops_running() {
 const MODES: [ReleaseMode; 2] = [ReleaseMode::BeforeResponse, ReleaseMode::Background];
 
 #[tokio::test(start_paused = true)]
-async fn next_request_is_not_refused_if_the_repeated_release_ends_during_its_attempt() {
+async fn next_request_gets_200_if_a_retried_release_finishes_while_it_acquires() {
     let store = ScriptedStore::new();
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(5))]);
     store.always(Op::Acquire, Act::LateReply(ms(10)));
@@ -105,7 +105,7 @@ async fn next_request_is_not_refused_if_the_release_is_not_answered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_request_is_not_refused_while_the_release_of_its_place_is_repeated() {
+async fn next_request_gets_200_while_a_failed_semaphore_release_is_retried() {
     let (store, key) = (ScriptedStore::new(), key("k").at_most(2.try_into().unwrap()));
     let _other = locker(store.clone(), quick()).acquire(&key).await.unwrap();
     tokio::time::sleep(ms(10)).await;
@@ -137,17 +137,17 @@ async fn check_clients_fit(key: LockKey, clients: usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn queue_is_not_full_because_of_a_lock_that_is_being_released() {
+async fn lock_being_released_does_not_count_toward_the_wait_queue_limit() {
     check_clients_fit(key("k"), 2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn queue_is_not_full_because_of_places_that_are_being_released() {
+async fn semaphore_places_being_released_do_not_count_toward_the_wait_queue_limit() {
     check_clients_fit(key("k").at_most(4.try_into().unwrap()), 4).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_request_for_a_free_place_waits_at_most_for_the_last_release() {
+async fn back_to_back_requests_on_a_free_semaphore_take_at_most_two_round_trips() {
     let (store, key) = (ScriptedStore::distant(ms(10)), key("k").at_most(100.try_into().unwrap()));
     let locker = locker(store, quick());
     for round_trips in [1, 2, 2] {
@@ -158,7 +158,7 @@ async fn next_request_for_a_free_place_waits_at_most_for_the_last_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_of_the_second_try_survives_the_clean_up_of_a_late_hand_over() {
+async fn cleanup_of_a_late_handover_does_not_delete_the_newly_acquired_lock() {
     let store = ScriptedStore::distant(ms(10));
     let locker = locker(store.clone(), quick().max_wait(ms(1))).with_owner(OwnerLabel::new("pod-1").unwrap());
     assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
@@ -170,7 +170,7 @@ async fn lock_of_the_second_try_survives_the_clean_up_of_a_late_hand_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_holder_refuses_within_three_command_timeouts_while_a_release_is_repeated() {
+async fn request_for_a_lock_held_elsewhere_gets_409_in_bounded_time_during_release_retries() {
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::LoseReply);
     let (ours, theirs) = (locker(store.clone(), quick().command_timeout(ms(100))), locker(store, quick()));
@@ -181,7 +181,7 @@ async fn other_holder_refuses_within_three_command_timeouts_while_a_release_is_r
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_that_keeps_failing_delays_the_refusal_by_at_most_three_command_timeouts() {
+async fn next_request_gets_409_within_three_command_timeouts_if_the_release_keeps_failing() {
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::Fail(StoreErrorKind::Connect));
     let locker = locker(store, quick().ttl(secs(30)).command_timeout(ms(100)));
@@ -192,7 +192,7 @@ async fn release_that_keeps_failing_delays_the_refusal_by_at_most_three_command_
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_request_is_not_refused_after_a_hand_over_to_a_request_that_has_left() {
+async fn next_request_gets_200_after_a_handover_to_a_cancelled_request() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     store.always(Op::Release, Act::Slow(ms(10)));
     store.always(Op::HandOver, Act::Slow(ms(10)));
@@ -203,7 +203,7 @@ async fn next_request_is_not_refused_after_a_hand_over_to_a_request_that_has_lef
 }
 
 #[tokio::test(start_paused = true)]
-async fn clients_whose_attempts_overtake_their_releases_get_their_places() {
+async fn semaphore_clients_get_200_even_if_their_previous_releases_are_still_in_flight() {
     let (store, key) = (ScriptedStore::new(), key("k").at_most(2.try_into().unwrap()));
     store.always(Op::Release, Act::Slow(ms(10)));
     let locker = locker(store, quick().max_wait(secs(1)).max_waiters(0));
@@ -213,7 +213,7 @@ async fn clients_whose_attempts_overtake_their_releases_get_their_places() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_ends_the_wait_for_the_last_release() {
+async fn request_waiting_for_the_previous_release_gets_503_when_shutdown_begins() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     store.always(Op::Release, Act::Slow(ms(500)));
     let (locker, start) = (locker(store.clone(), quick()), Instant::now());
@@ -228,7 +228,7 @@ async fn shutdown_ends_the_wait_for_the_last_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_during_the_last_release_is_not_reported_as_a_conflict() {
+async fn next_request_gets_503_not_409_if_the_store_fails_during_the_previous_release() {
     for outage in [Act::Hang, Act::Fail(StoreErrorKind::Connect)] {
         let store = ScriptedStore::new();
         store.next(Op::Acquire, [Act::Do]);
@@ -255,7 +255,7 @@ async fn store_that_panics_in_one_release_leaves_no_lock_behind() {
 
 /// With `Background`, the next request arrives before the release is sent.
 #[tokio::test(start_paused = true)]
-async fn single_client_of_one_key_pauses_only_twice_a_second() {
+async fn client_that_relocks_one_key_nonstop_pauses_for_fairness_at_most_twice_a_second() {
     for (mode, one_way) in MODES.into_iter().flat_map(|mode| [0, 1, 3].map(|millis| (mode, ms(millis)))) {
         let locker = locker(ScriptedStore::distant(one_way), quick().max_wait(secs(1)));
         let layer = LockLayer::new(locker, key("k")).release(mode);
@@ -272,7 +272,7 @@ async fn single_client_of_one_key_pauses_only_twice_a_second() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_clients_of_one_key_leave_it_to_other_processes_twice_a_second() {
+async fn two_local_clients_of_one_key_pause_for_other_processes_about_twice_a_second() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick().max_wait(secs(1))), key("k"));
     let handler = get(|| tokio::time::sleep(ms(1)));

@@ -200,7 +200,7 @@ async fn response_after_a_caught_panic_releases_the_lock_first() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn time_limit_outside_the_lock_includes_waiting_and_ends_the_request() {
+async fn outer_timeout_cancels_a_waiting_or_running_request_and_leaves_no_lock() {
     for waiting in [true, false] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());
         let rival = waiting.then(|| store.rival_takes(&key("/k")));

@@ -36,7 +36,7 @@ async fn reported(app: Router, method: Method) -> (f64, usize) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_handler_is_counted_and_warns_only_if_it_may_write_and_nothing_was_chosen() {
+async fn cancelled_handler_warns_only_for_write_methods_without_explicit_on_disconnect() {
     for (locks, method, expected) in [
         (locks(), Method::POST, (1.0, 1)),
         (locks(), Method::DELETE, (1.0, 1)),
@@ -51,7 +51,7 @@ async fn dropped_handler_is_counted_and_warns_only_if_it_may_write_and_nothing_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_lock_name_warns_once_even_if_several_layers_have_it() {
+async fn cancelled_handler_warning_is_logged_once_per_lock_name() {
     let locks = locks();
     for (name, warnings) in [("a", 1), ("a", 0), ("b", 1), ("a", 0)] {
         assert_eq!(reported(slow().layer(locks.clone().name(name)), Method::POST).await, (1.0, warnings));
@@ -59,7 +59,7 @@ async fn each_lock_name_warns_once_even_if_several_layers_have_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_that_returns_panics_loses_its_lock_or_never_starts_is_not_counted() {
+async fn handler_that_returns_panics_loses_its_lock_or_never_starts_is_not_counted_as_cancelled() {
     async fn panics() {
         sleep(secs(1)).await;
         panic!("in the handler");
@@ -80,7 +80,7 @@ async fn handler_that_returns_panics_loses_its_lock_or_never_starts_is_not_count
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_under_several_locks_is_counted_once_and_only_if_it_stops() {
+async fn cancelled_handler_with_several_locks_is_counted_once() {
     let (same, to_end) = (locks(), || locks().on_disconnect(RunToEnd));
     let two_keys = LockLayer::from_fn(locker(ScriptedStore::new(), quick()), async || [key("a"), key("b")]);
     // This handler is dropped, although the separate request that it has made continues.

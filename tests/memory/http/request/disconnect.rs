@@ -121,7 +121,7 @@ async fn run_to_end_changes_nothing_while_the_client_is_connected() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_that_runs_without_its_lock_during_an_outage_continues_too() {
+async fn fail_open_handler_in_run_to_end_mode_continues_after_a_disconnect() {
     let (store, gate, ends) = (ScriptedStore::new(), Gate::new(), Arc::default());
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
     let locker = locker(store, quick());
@@ -149,7 +149,7 @@ async fn shutdown_waits_for_a_detached_handler_that_has_lost_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn detached_handler_and_its_lock_are_one_unfinished_lock() {
+async fn shutdown_counts_a_detached_handler_with_its_lock_as_one_unfinished_lock() {
     let (gate, ends) = (Gate::new(), Arc::default());
     let locker = locker(ScriptedStore::new(), quick());
     let request = Running::start(service(to_the_end(locker.clone()), &gate, &ends).oneshot(post("/k")));
@@ -196,7 +196,7 @@ async fn client_that_disconnects_while_waiting_does_not_start_the_handler() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn detached_handler_stops_on_loss_unless_it_chose_notify() {
+async fn detached_handler_stops_on_lock_loss_except_in_notify_mode() {
     for (on_lost, expected_ends) in [(OnLost::Abort, 0), (OnLost::Notify, 1)] {
         let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
         let ends = Arc::default();

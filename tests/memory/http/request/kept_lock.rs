@@ -14,7 +14,7 @@ use tower_redis_lock::telemetry::names::HANDOVERS;
 use tower_redis_lock::{HeldLock, LockLayer};
 
 #[tokio::test(start_paused = true)]
-async fn second_click_within_hold_at_least_gets_409_with_the_real_remaining_time() {
+async fn request_during_a_cooldown_gets_409_with_the_remaining_time_in_retry_after() {
     // `hold_at_least` is longer than the first TTL, and shorter than the second.
     for ttl in [secs(2), secs(30)] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());

@@ -169,7 +169,7 @@ async fn inner_service_is_polled_for_readiness_only_while_the_lock_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_before_the_inner_service_is_ready_gets_500() {
+async fn lock_loss_before_the_inner_service_is_ready_gets_500() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let (inner, service) = manually_ready(&store);
     let late = Running::start(async move { send(&service, post("/k")).await });
@@ -255,7 +255,7 @@ async fn skipped_requests_pass_and_requests_without_a_key_are_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unusable_store_gets_503_or_with_proceed_runs_the_handler_with_unguarded() {
+async fn store_outage_gives_503_by_default_and_runs_the_handler_unlocked_if_fail_open() {
     let handler = || {
         service_fn(|request: Request<TestBody>| {
             let extensions = request.extensions();
@@ -290,7 +290,7 @@ async fn unusable_store_gets_503_or_with_proceed_runs_the_handler_with_unguarded
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_is_refused_with_proceed_if_its_lock_times_out_while_the_store_answers_others() {
+async fn fail_open_request_gets_503_if_its_acquire_times_out_while_the_store_answers_others() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let layer = LockLayer::new(locker.clone(), by_path).on_store_error(OnStoreError::Proceed);
@@ -307,7 +307,7 @@ async fn request_is_refused_with_proceed_if_its_lock_times_out_while_the_store_a
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_drops_the_handler_and_the_client_gets_500() {
+async fn lock_loss_cancels_the_handler_and_the_client_gets_500() {
     struct SetOnDrop(Arc<AtomicBool>);
     impl Drop for SetOnDrop {
         fn drop(&mut self) {
@@ -343,7 +343,7 @@ async fn loss_drops_the_handler_and_the_client_gets_500() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn notified_handler_sends_its_own_response_marked_with_the_loss() {
+async fn lock_loss_in_notify_mode_keeps_the_response_and_adds_a_lost_reason_extension() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let settings = quick().on_lost(OnLost::Notify);
     let layer = LockLayer::new(locker(store.clone(), settings), by_path);
@@ -433,7 +433,7 @@ async fn different_keys_in_one_request_are_both_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn layers_in_opposite_orders_end_after_max_wait() {
+async fn layers_that_lock_two_keys_in_opposite_orders_do_not_deadlock_beyond_max_wait() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     let on = |name: &'static str| LockLayer::new(locker.clone(), move |_: &Parts| LockKey::new(name));
@@ -595,7 +595,7 @@ async fn client_with_a_short_timeout_runs_without_a_lock_only_if_the_store_stays
 }
 
 #[tokio::test(start_paused = true)]
-async fn single_failed_command_on_a_working_store_is_503_also_with_proceed() {
+async fn wrong_type_or_moved_error_gets_503_even_in_fail_open_mode() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path).on_store_error(OnStoreError::Proceed);
     let service = layer.layer(service_fn(|_: Request<TestBody>| async { done() }));

@@ -16,7 +16,7 @@ use crate::scenarios::release_with_limit::{app, clients, limited, longest_wait, 
 const MODES: [ReleaseMode; 2] = [ReleaseMode::BeforeResponse, ReleaseMode::Background];
 
 #[tokio::test(start_paused = true)]
-async fn other_process_gets_a_place_beside_clients_that_use_up_the_limit() {
+async fn other_process_acquires_a_semaphore_within_1_s_while_local_clients_saturate_it() {
     for (mode, max_wait) in MODES.into_iter().flat_map(|mode| [(mode, ms(0)), (mode, secs(1))]) {
         for (limit, number) in [(1, 1), (2, 2), (2, 6), (4, 5)] {
             for one_way in [1, 5].map(ms) {
@@ -32,7 +32,7 @@ async fn other_process_gets_a_place_beside_clients_that_use_up_the_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_process_gets_a_place_while_the_busy_one_also_locks_many_other_keys() {
+async fn other_process_is_not_starved_of_a_semaphore_by_a_process_that_locks_many_keys() {
     let (store, place) = (ScriptedStore::distant(ms(1)), limited(1));
     let [busy, other] = [(); 2].map(|()| locker(store.clone(), LockSettings::builder()));
     let layer = LockLayer::new(busy.clone(), place.clone());
@@ -47,7 +47,7 @@ async fn other_process_gets_a_place_while_the_busy_one_also_locks_many_other_key
 }
 
 #[tokio::test(start_paused = true)]
-async fn next_request_that_waits_is_not_refused_while_the_release_of_its_place_is_repeated() {
+async fn request_with_a_short_max_wait_gets_200_while_a_semaphore_release_is_retried() {
     let (store, key) = (ScriptedStore::new(), limited(2));
     let _other = locker(store.clone(), quick()).acquire(&key).await.unwrap();
     sleep(ms(10)).await;
@@ -59,7 +59,7 @@ async fn next_request_that_waits_is_not_refused_while_the_release_of_its_place_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn as_many_clients_as_places_get_no_429() {
+async fn four_clients_on_a_semaphore_of_four_never_get_429() {
     for mode in MODES {
         for settings in [quick(), quick().max_wait(ms(5)), quick().max_wait(ms(5)).max_waiters(0)] {
             let locker = locker(ScriptedStore::distant(ms(2)), settings.clone());
@@ -80,7 +80,7 @@ async fn as_many_clients_as_places_get_no_429() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn overload_of_a_limit_is_refused_soon_although_some_release_is_always_under_way() {
+async fn overloaded_semaphore_answers_429_in_bounded_time_despite_constant_releases() {
     let (command_timeout, round_trip, work) = (ms(30), ms(4), ms(3));
     let locker = locker(ScriptedStore::distant(round_trip / 2), quick().command_timeout(command_timeout));
     let app = app(&locker, &limited(8), ReleaseMode::Background, work);

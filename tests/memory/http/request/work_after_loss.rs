@@ -50,7 +50,7 @@ async fn check_no_second_payment(settings: LockSettingsBuilder, lose: impl Async
 }
 
 #[tokio::test(start_paused = true)]
-async fn payment_keeps_its_token_if_the_client_disconnects_after_the_limit_of_a_drain() {
+async fn running_payment_stays_locked_if_its_client_disconnects_after_a_drain_timeout() {
     check_no_second_payment(LockSettings::builder(), async |locker| {
         assert_ne!(locker.drain(ms(100)).await.unfinished(), 0);
     })
@@ -58,7 +58,7 @@ async fn payment_keeps_its_token_if_the_client_disconnects_after_the_limit_of_a_
 }
 
 #[tokio::test(start_paused = true)]
-async fn payment_keeps_its_token_if_the_client_disconnects_after_max_hold() {
+async fn running_payment_stays_locked_if_its_client_disconnects_after_max_hold() {
     check_no_second_payment(LockSettings::builder().max_hold(secs(1)), async |_| sleep(secs(2)).await).await;
 }
 

@@ -106,7 +106,7 @@ async fn body_of_a_handler_that_loses_its_lock_is_discarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stalled_bodies_delay_no_refusal_and_1024_are_kept_for_2_s() {
+async fn stalled_uploads_get_409_immediately_and_at_most_1024_stay_open_for_2_s() {
     let (uploads, app) = (Uploads::default(), app().layer(busy().1));
     for _round in 0..2 {
         let start = Instant::now();

@@ -87,7 +87,7 @@ async fn body_of_another_type_stays_unread() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tiny_frames_pin_no_buffer_and_count_with_their_overhead() {
+async fn read_ahead_copies_tiny_frames_and_counts_their_overhead_toward_its_limit() {
     let (uploads, buffer) = (Uploads::default(), Bytes::from(vec![0; MIB]));
     let _body = after_wait(uploads.of(stream::iter([buffer.slice(..1)]).chain(stream::pending()))).await;
     assert!(buffer.is_unique());
@@ -102,7 +102,7 @@ async fn body_above_an_outer_limit_gets_413_after_a_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn free_lock_leaves_the_body_to_the_handler() {
+async fn request_body_is_not_read_ahead_if_the_lock_is_free() {
     let locks = LockLayer::new(locker(ScriptedStore::distant(ms(1)), quick()), key("k"));
     let (uploads, app) = (Uploads::default(), Router::new().route("/", post(())).layer(locks));
     assert_eq!(status(&app, upload(uploads.body(MIB))).await, 200);
@@ -110,7 +110,7 @@ async fn free_lock_leaves_the_body_to_the_handler() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn spent_budget_pauses_reading_refuses_nothing_and_is_returned() {
+async fn read_ahead_pauses_at_its_64_mib_budget_and_frees_the_budget_when_requests_end() {
     let (store, locks) = busy();
     let app = app().layer(locks.max_wait(secs(9))).layer(DefaultBodyLimit::disable());
     // The pause must not count as the client's.

@@ -28,7 +28,7 @@ async fn crash_loop(
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_kills_its_process_is_repeated_at_once_and_then_after_pauses() {
+async fn job_that_crashes_its_process_is_retried_promptly_once_and_then_with_delays() {
     for (instances, max_tries) in [(1, 10), (3, 10), (3, 1), (3, 4)] {
         let service = Service::at(2 * HOUR);
         let _instances = crash_loop(&service, &nightly().max_tries(max_tries), instances, 4 * HOUR).await;
@@ -45,7 +45,7 @@ async fn run_that_kills_its_process_is_repeated_at_once_and_then_after_pauses() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarted_process_has_the_deadline_of_the_first_tick_that_has_crashed() {
+async fn job_deadline_gauge_after_a_restart_still_refers_to_the_first_crashed_tick() {
     let service = Service::at(2 * HOUR);
     for day in [Duration::ZERO, DAY] {
         service.until(day + 2 * HOUR).await;
@@ -62,7 +62,7 @@ async fn restarted_process_has_the_deadline_of_the_first_tick_that_has_crashed()
 }
 
 #[tokio::test(start_paused = true)]
-async fn weekly_job_with_a_short_window_is_repeated_after_a_kill() {
+async fn weekly_job_with_a_short_start_window_is_retried_after_its_process_is_killed() {
     for window in [secs(6), secs(15), secs(30)] {
         let (service, schedule) = (Service::at(Duration::ZERO), every(7 * DAY).start_within(window));
         let killed = service.start(&schedule, hangs);
@@ -75,7 +75,7 @@ async fn weekly_job_with_a_short_window_is_repeated_after_a_kill() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_is_killed_after_its_window_is_logged_and_missed() {
+async fn job_killed_after_its_start_window_is_logged_and_counted_as_missed() {
     let only = at(2 * HOUR);
     let once = Schedule::from_fn(move |after| (after < only).then_some(only)).start_within(MINUTE);
     for (schedule, has_standby) in [(short(), true), (short(), false), (once.clone(), true), (once, false)] {
@@ -95,7 +95,7 @@ async fn run_that_is_killed_after_its_window_is_logged_and_missed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_is_drained_after_its_window_is_missed_on_both_instances() {
+async fn job_stopped_by_a_drain_after_its_start_window_counts_as_missed_on_both_instances() {
     let service = Service::at(2 * HOUR);
     let leaving = service.start(&short(), hangs);
     sleep(secs(1)).await;
@@ -111,7 +111,7 @@ async fn run_that_is_drained_after_its_window_is_missed_on_both_instances() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_succeeds_after_its_window_is_a_success_for_every_instance() {
+async fn job_that_succeeds_after_its_start_window_is_not_counted_as_missed_by_the_standby() {
     let service = Service::at(2 * HOUR);
     let slow = service.start(&short(), async |_| {
         sleep(3 * MINUTE).await;

@@ -13,7 +13,7 @@ fn tenant(number: u32) -> LockKey {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_key_runs_once_and_all_share_the_series_of_one_job() {
+async fn job_with_50_keys_runs_once_per_key_and_adds_no_metric_series() {
     let service = Service::at(2 * HOUR);
     let start = |number| service.start_with(service.clock.clone(), &tenant(number), &nightly(), succeeds);
     let _first = start(0);
@@ -27,7 +27,7 @@ async fn each_key_runs_once_and_all_share_the_series_of_one_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn gauges_show_the_key_that_is_furthest_behind_until_its_job_is_dropped() {
+async fn job_gauges_show_the_most_overdue_key_until_its_job_is_dropped() {
     let service = Service::at(HOUR);
     let healthy = service.start_with(service.clock.clone(), &tenant(1), &every(HOUR), succeeds);
     let first_day = async |run: Run| if run.due() < at(DAY) { Ok(()) } else { fails(run).await };
@@ -45,7 +45,7 @@ async fn gauges_show_the_key_that_is_furthest_behind_until_its_job_is_dropped() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_live_job_with_one_key_is_an_error_and_a_replaced_one_is_not() {
+async fn starting_a_job_twice_with_one_key_logs_an_error_but_replacing_it_does_not() {
     let service = Service::at(HOUR);
     let locker = service.locker();
     let start = |name: &'static str| {
@@ -63,7 +63,7 @@ async fn second_live_job_with_one_key_is_an_error_and_a_replaced_one_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_by_hand_is_skipped_during_a_run_and_possible_in_the_pause_after_a_failure() {
+async fn manual_run_is_skipped_while_the_job_runs_but_allowed_between_retries() {
     let service = Service::at(2 * HOUR);
     let _instance = service.start(&nightly(), async |run| {
         sleep(secs(10)).await;
@@ -80,7 +80,7 @@ async fn run_by_hand_is_skipped_during_a_run_and_possible_in_the_pause_after_a_f
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_never_leave_the_key_free_delay_a_tick_only_by_their_turns() {
+async fn scheduled_job_still_runs_while_requests_keep_its_key_constantly_locked() {
     let service = Service::at(2 * HOUR - secs(1));
     let instance = service.start_with(service.clock.clone(), &tenant(1), &nightly(), succeeds);
     let settings = LockSettings::builder().max_wait(MINUTE).max_waiters(4).build().unwrap();
@@ -100,7 +100,7 @@ async fn requests_that_never_leave_the_key_free_delay_a_tick_only_by_their_turns
 }
 
 #[tokio::test(start_paused = true)]
-async fn runs_of_a_key_with_a_limit_do_not_overlap() {
+async fn scheduled_runs_do_not_overlap_even_if_the_job_key_is_a_semaphore() {
     let service = Service::at(Duration::ZERO);
     let limited = tenant(1).at_most(NonZeroU8::new(3).unwrap());
     let _instances =
@@ -110,7 +110,7 @@ async fn runs_of_a_key_with_a_limit_do_not_overlap() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_a_name_and_job_with_that_text_as_its_key_both_run() {
+async fn named_job_and_keyed_job_with_the_same_text_do_not_collide() {
     let service = Service::at(2 * HOUR);
     let _named = service.start(&nightly(), succeeds);
     let _keyed = service.start_with(service.clock.clone(), &key("bills"), &nightly(), succeeds);
@@ -119,7 +119,7 @@ async fn job_with_a_name_and_job_with_that_text_as_its_key_both_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_leaves_the_queue_when_another_one_has_got_the_key() {
+async fn instance_stops_waiting_for_the_job_lock_once_another_instance_runs_the_job() {
     let service = Service::at(2 * HOUR - secs(1));
     let instances = [(); 2].map(|()| service.start(&nightly(), hangs));
     service.locker().with_lock(&LockKey::of_job("bills"), |_| sleep(secs(5))).await.unwrap();

@@ -91,7 +91,7 @@ fn slow_lockers(service: &Service) -> (OverloadedStore, [Locker; 3]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_that_start_and_end_together_on_a_slow_store_run_once_and_delay_no_request() {
+async fn hundreds_of_simultaneous_jobs_on_a_slow_store_run_once_and_delay_no_request() {
     for work in [secs(0), secs(9)] {
         let service = shortly_before_the_tick();
         let (end, (_, lockers)) = (Instant::now() + secs(10) + work, slow_lockers(&service));
@@ -112,7 +112,7 @@ async fn jobs_that_start_and_end_together_on_a_slow_store_run_once_and_delay_no_
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_whose_tick_falls_into_an_outage_delay_no_request_afterwards() {
+async fn jobs_due_during_an_outage_run_afterwards_without_delaying_requests() {
     let service = shortly_before_the_tick();
     let (store, lockers) = slow_lockers(&service);
     let instances = lockers.map(|locker| Tenants::start(locker, 300, &nightly(), secs(0)));
@@ -155,7 +155,7 @@ async fn jobs_that_are_no_longer_polled_do_not_stop_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rolling_deployment_at_random_times_loses_no_waiting_job_and_keeps_the_limit() {
+async fn rolling_deployment_runs_each_job_once_and_respects_max_concurrent() {
     for seed in 0..4 {
         let (service, mut random) = (shortly_before_the_tick(), fastrand::Rng::with_seed(seed));
         let start = || {
@@ -182,7 +182,7 @@ async fn rolling_deployment_at_random_times_loses_no_waiting_job_and_keeps_the_l
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_that_is_too_small_is_logged_for_each_tick_and_leaves_out_other_tenants_each_night() {
+async fn too_low_max_concurrent_logs_missed_ticks_and_skips_different_tenants_each_night() {
     let service = shortly_before_the_tick();
     let schedule = nightly().start_within(secs(10)).max_concurrent(20);
     let tenants = [Tenants::start(service.locker(), 60, &schedule, secs(11))];
@@ -195,7 +195,7 @@ async fn limit_that_is_too_small_is_logged_for_each_tick_and_leaves_out_other_te
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_that_another_instance_ran_is_not_missed_by_an_instance_at_its_limit() {
+async fn instance_at_max_concurrent_does_not_count_ticks_run_elsewhere_as_missed() {
     let (service, schedule) = (shortly_before_the_tick(), nightly().start_within(MINUTE).max_concurrent(1));
     let instances = [2 * MINUTE, secs(1)].map(|work| Tenants::start(service.locker(), 20, &schedule, work));
     service.until(TICK + HOUR).await;
@@ -204,7 +204,7 @@ async fn tick_that_another_instance_ran_is_not_missed_by_an_instance_at_its_limi
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_whose_keys_are_held_leave_the_limit_to_others_and_run_later() {
+async fn jobs_waiting_for_a_held_key_do_not_count_toward_max_concurrent() {
     let service = shortly_before_the_tick();
     let (rival, mut guards) = (service.locker(), Vec::new());
     for tenant in 0..40 {
@@ -220,7 +220,7 @@ async fn jobs_whose_keys_are_held_leave_the_limit_to_others_and_run_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn aborted_and_panicking_runs_return_their_permit_and_a_limit_of_zero_counts_as_one() {
+async fn aborted_or_panicking_job_frees_its_permit_and_max_concurrent_zero_acts_as_one() {
     let (service, schedule) = (Service::at(TICK), nightly().max_concurrent(0));
     let locker = service.locker();
     let hanging = Running::start(locker.run_on_schedule_for(&key("hangs"), schedule.clone(), hangs));
@@ -237,7 +237,7 @@ async fn aborted_and_panicking_runs_return_their_permit_and_a_limit_of_zero_coun
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_tenant_that_uses_up_its_tries_is_logged() {
+async fn each_tenant_job_that_exhausts_max_tries_is_logged() {
     let service = shortly_before_the_tick();
     let locker = service.locker();
     let job =
@@ -249,7 +249,7 @@ async fn each_tenant_that_uses_up_its_tries_is_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn success_of_a_clock_that_was_four_minutes_ahead_is_named_in_one_warning() {
+async fn job_success_recorded_four_minutes_in_the_future_logs_one_warning() {
     let (service, schedule) = (Service::at(secs(1)), every(secs(10)));
     let _right = service.start(&schedule, succeeds);
     sleep(secs(1)).await;
@@ -262,7 +262,7 @@ async fn success_of_a_clock_that_was_four_minutes_ahead_is_named_in_one_warning(
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_is_reported_by_a_process_that_has_only_jobs_with_a_limit() {
+async fn store_outage_is_logged_even_if_the_process_only_runs_jobs_with_max_concurrent() {
     let service = shortly_before_the_tick();
     let (store, [locker, ..]) = slow_lockers(&service);
     let tenants = [Tenants::start(locker, 11, &nightly().max_concurrent(10), secs(1))];
@@ -273,7 +273,7 @@ async fn outage_is_reported_by_a_process_that_has_only_jobs_with_a_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_at_its_limit_learns_of_runs_elsewhere_and_needs_no_store_for_them_later() {
+async fn outage_does_not_make_a_busy_instance_count_jobs_finished_elsewhere_as_missed() {
     let (service, schedule) = (shortly_before_the_tick(), nightly().start_within(MINUTE).max_concurrent(1));
     let (store, [slow, fast, _]) = slow_lockers(&service);
     let slow = Tenants::start(slow, 20, &schedule, secs(50));

@@ -17,7 +17,7 @@ impl Drop for Inside {
 }
 
 #[test]
-fn runs_stay_within_their_window_and_max_tries_and_none_follows_a_success() {
+fn randomised_jobs_respect_start_window_and_max_tries_and_never_rerun_after_success() {
     for seed in 0..10 * u64::from(test_support::environment::load_factor()) {
         // A new runtime ends the background tasks of the instances that were killed.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();

@@ -6,7 +6,7 @@ use tower_redis_lock::telemetry::names::JOB_LAST_SUCCESS;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn finished_tick_does_not_run_again_with_a_longer_window() {
+async fn finished_tick_does_not_rerun_after_the_start_window_is_extended() {
     let service = Service::at(HOUR);
     let old = service.start(&nightly(), succeeds);
     service.until(10 * HOUR).await;
@@ -17,7 +17,7 @@ async fn finished_tick_does_not_run_again_with_a_longer_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_before_the_last_success_does_not_run_with_a_longer_period() {
+async fn lengthening_the_job_period_runs_no_tick_older_than_the_last_success() {
     for period in [HOUR, DAY, 7 * DAY] {
         let service = Service::at(26 * MINUTE);
         let old = service.start(&every(5 * MINUTE), succeeds);
@@ -31,7 +31,7 @@ async fn tick_before_the_last_success_does_not_run_with_a_longer_period() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn success_is_remembered_through_an_outage_of_days() {
+async fn finished_tick_does_not_rerun_after_six_days_without_any_instance() {
     let service = Service::at(Duration::ZERO);
     let old = service.start(&every(MINUTE), succeeds);
     service.until(secs(1)).await;
@@ -67,7 +67,7 @@ async fn success_from_a_clock_that_is_a_year_ahead_is_ignored_and_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn mark_of_version_0_1_3_is_recorded_as_a_success() {
+async fn tick_marked_finished_by_version_0_1_3_counts_as_a_success_and_does_not_rerun() {
     let service = Service::at(2 * HOUR + MINUTE);
     let tick = at(2 * HOUR).duration_since(UNIX_EPOCH).unwrap().as_millis();
     let mark = key(&format!("job::bills:{tick}"));
@@ -97,7 +97,7 @@ async fn success_during_an_outage_is_recorded_afterwards() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn not_before_keeps_a_new_job_from_running_and_missing_earlier_ticks() {
+async fn ticks_earlier_than_not_before_neither_run_nor_count_as_missed() {
     let service = Service::at(2 * HOUR + MINUTE);
     let _instance = service.start(&nightly().not_before(at(DAY + 3 * HOUR)), succeeds);
     service.until(2 * DAY).await;
@@ -107,7 +107,7 @@ async fn not_before_keeps_a_new_job_from_running_and_missing_earlier_ticks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn record_from_a_snapshot_does_not_turn_a_success_into_a_crash() {
+async fn stale_job_record_restored_from_a_snapshot_is_not_reported_as_a_crash() {
     let service = Service::at(2 * HOUR);
     let instance = service.start(&nightly(), succeeds);
     let record = key("job::bills:record");
@@ -123,7 +123,7 @@ async fn record_from_a_snapshot_does_not_turn_a_success_into_a_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_was_aborted_before_not_before_is_not_missed() {
+async fn aborted_run_is_not_counted_as_missed_if_the_job_restarts_with_a_later_not_before() {
     let service = Service::at(2 * HOUR);
     let removed = service.start(&nightly(), hangs);
     sleep(secs(1)).await;

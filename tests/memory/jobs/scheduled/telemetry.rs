@@ -5,7 +5,7 @@ use tower_redis_lock::telemetry::names::{ACQUISITIONS, JOB_LAST_SUCCESS};
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn healthy_job_logs_its_first_tick_and_each_run_and_its_standby_nothing_else() {
+async fn healthy_job_logs_only_one_line_at_startup_and_one_per_successful_run() {
     let service = Service::at(HOUR);
     let _instances = [(); 2].map(|()| service.start(&nightly(), succeeds));
     service.until(2 * DAY).await;
@@ -17,7 +17,7 @@ async fn healthy_job_logs_its_first_tick_and_each_run_and_its_standby_nothing_el
 }
 
 #[tokio::test(start_paused = true)]
-async fn runs_of_a_period_under_a_minute_are_not_logged_at_info() {
+async fn job_with_a_period_under_a_minute_does_not_log_successes_at_info() {
     let service = Service::at(Duration::ZERO);
     let _instance = service.start(&every(secs(59)), succeeds);
     service.until(5 * MINUTE).await;
@@ -26,7 +26,7 @@ async fn runs_of_a_period_under_a_minute_are_not_logged_at_info() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn function_that_ignores_its_argument_is_an_error() {
+async fn schedule_function_that_ignores_its_argument_logs_an_error() {
     let service = Service::at(MINUTE);
     let began = Instant::now();
     let upcoming = move |_| Some(at(HOUR * ((MINUTE + began.elapsed()).as_secs() / 3600 + 1) as u32));
@@ -36,7 +36,7 @@ async fn function_that_ignores_its_argument_is_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn function_that_always_returns_one_time_runs_at_that_time() {
+async fn schedule_function_that_returns_a_constant_time_runs_the_job_once() {
     let service = Service::at(MINUTE);
     let _instance = service.start(&Schedule::from_fn(|_| Some(at(HOUR))), succeeds);
     service.until(2 * HOUR).await;
@@ -44,7 +44,7 @@ async fn function_that_always_returns_one_time_runs_at_that_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outage_at_the_tick_counts_no_failed_acquisition() {
+async fn store_outage_when_a_job_is_due_is_not_counted_as_an_acquisition_error() {
     let service = Service::at(2 * HOUR - secs(1));
     let instance = service.start(&nightly(), succeeds);
     instance.store_does(Act::Fail(StoreErrorKind::Connect));
@@ -58,7 +58,7 @@ async fn outage_at_the_tick_counts_no_failed_acquisition() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deadline_stays_after_a_drain_and_ends_with_an_aborted_task() {
+async fn job_deadline_gauge_survives_a_drain_but_is_cleared_when_the_job_is_aborted() {
     let service = Service::at(HOUR);
     let drained = service.start(&nightly(), succeeds);
     sleep(secs(1)).await;
@@ -73,7 +73,7 @@ async fn deadline_stays_after_a_drain_and_ends_with_an_aborted_task() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_process_knows_the_last_success_and_a_moved_tick_is_not_overdue() {
+async fn restart_with_a_changed_schedule_keeps_the_last_success_and_is_not_overdue() {
     // The old schedule has run at 02:00, and the deployment is at 10:00.
     for (schedule, deadline) in [
         (nightly(), DAY + 3 * HOUR),
@@ -93,7 +93,7 @@ async fn new_process_knows_the_last_success_and_a_moved_tick_is_not_overdue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn process_that_starts_after_a_tick_without_any_instance_is_overdue() {
+async fn job_is_overdue_at_startup_if_a_tick_passed_while_no_instance_ran() {
     let service = Service::at(2 * HOUR);
     let old = service.start(&nightly(), succeeds);
     service.until(10 * HOUR).await;

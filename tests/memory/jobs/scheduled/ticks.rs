@@ -89,7 +89,7 @@ async fn each_tick_runs_once_and_in_time_on_three_instances() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn missed_tick_runs_within_an_hour_and_not_later() {
+async fn missed_tick_runs_at_startup_only_if_it_is_less_than_an_hour_old() {
     for (ago, expected) in [(50 * MINUTE, 1), (70 * MINUTE, 0), (61 * HOUR, 0)] {
         let (store, runs, week) = (ScriptedStore::new(), Runs::default(), 7 * 24 * HOUR);
         let _instance = runs.instance(&store, &every(week, week - ago), succeeds);
@@ -134,7 +134,7 @@ async fn job_that_always_fails_is_tried_ten_times_by_all_instances_together() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn sleeping_job_reads_its_record_once_and_a_drain_wakes_it() {
+async fn idle_job_sends_one_store_read_and_ends_immediately_on_drain() {
     let (store, runs) = (ScriptedStore::with_watch(), Runs::default());
     let (locker, job) = runs.instance(&store, &every(24 * HOUR, 12 * HOUR), succeeds);
     sleep(11 * HOUR).await;
@@ -146,7 +146,7 @@ async fn sleeping_job_reads_its_record_once_and_a_drain_wakes_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_ends_during_a_drain_or_is_left_to_another_instance_at_its_limit() {
+async fn running_job_finishes_during_a_drain_or_reruns_elsewhere_if_the_drain_times_out() {
     for (limit, expected) in [(secs(20), 1), (secs(1), 2)] {
         let (store, runs) = (ScriptedStore::with_watch(), Runs::default());
         let schedule = every(24 * HOUR, 24 * HOUR - MINUTE);
@@ -165,7 +165,7 @@ async fn run_ends_during_a_drain_or_is_left_to_another_instance_at_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_loses_its_data_repeats_no_run_that_the_instances_have_seen_end() {
+async fn finished_job_does_not_rerun_on_live_instances_after_the_store_loses_its_data() {
     let (store, runs) = (ScriptedStore::with_watch(), Runs::default());
     let schedule = every(24 * HOUR, 24 * HOUR - MINUTE);
     let instances = [(); 3].map(|()| runs.instance(&store, &schedule, succeeds));
@@ -181,7 +181,7 @@ async fn store_that_loses_its_data_repeats_no_run_that_the_instances_have_seen_e
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_runs_late_after_an_outage_and_beside_a_request_with_the_name_of_the_job() {
+async fn job_runs_after_an_outage_even_if_a_request_lock_has_the_same_name() {
     let (store, runs) = (ScriptedStore::new(), Runs::default());
     for key in [lock_key!("bills"), lock_key!("job", "bills")] {
         store.rival_takes(&key.unwrap());
@@ -206,7 +206,7 @@ async fn faulty_schedule_is_logged_and_neither_spins_nor_ends_the_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_ends_with_its_schedule_and_cannot_become_overdue() {
+async fn job_ends_after_its_final_tick_and_sets_its_deadline_gauge_to_infinity() {
     let (store, runs, recorded) = (ScriptedStore::new(), Runs::default(), Recorded::start());
     let only = SystemTime::now() + HOUR;
     let schedule = Schedule::from_fn(move |after| Some(only).filter(|only| *only > after));
@@ -220,7 +220,7 @@ async fn job_ends_with_its_schedule_and_cannot_become_overdue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn runs_of_run_once_are_counted_by_their_result() {
+async fn run_once_counts_failed_and_succeeded_runs_in_the_job_metric() {
     let (locker, recorded) = (locker(ScriptedStore::new(), LockSettings::builder()), Recorded::start());
     for result in [Err(()), Ok(()), Ok(())] {
         locker.run_once(&key("k"), HOUR, async |_| result).await.unwrap();

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn another_instance_gets_the_try_after_a_failure() {
+async fn failed_job_is_retried_on_a_different_instance() {
     for window in [secs(1), MINUTE, HOUR] {
         let service = Service::at(2 * HOUR);
         let schedule = nightly().start_within(window);
@@ -18,7 +18,7 @@ async fn another_instance_gets_the_try_after_a_failure() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_gets_max_tries_on_any_number_of_instances_and_the_next_one_gets_them_again() {
+async fn failing_job_runs_max_tries_times_per_tick_across_all_instances() {
     for (instances, max_tries) in [(1, 1), (3, 1), (3, 3), (1, 10), (3, 10), (2, 40)] {
         let service = Service::at(2 * HOUR);
         let start = |_| service.start(&nightly().max_tries(max_tries), fails);
@@ -39,7 +39,7 @@ async fn tick_gets_max_tries_on_any_number_of_instances_and_the_next_one_gets_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn restarts_give_a_tick_no_further_tries_and_shorten_no_pause() {
+async fn process_restarts_reset_neither_the_try_count_nor_the_retry_delay_of_a_job() {
     let service = Service::at(2 * HOUR);
     for _ in 0..60 {
         let _instance = service.start(&nightly().max_tries(3), fails);
@@ -50,7 +50,7 @@ async fn restarts_give_a_tick_no_further_tries_and_shorten_no_pause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_a_drain_stops_counts_as_a_try() {
+async fn job_run_stopped_by_a_drain_counts_toward_max_tries() {
     for (max_tries, expected) in [(1, 1), (2, 2)] {
         let service = Service::at(2 * HOUR);
         let leaving = service.start(&nightly().max_tries(max_tries), hangs);
@@ -64,7 +64,7 @@ async fn run_that_a_drain_stops_counts_as_a_try() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_try_is_not_used_up_by_a_lost_answer_or_an_outage_before_the_work() {
+async fn job_with_max_tries_1_still_runs_after_a_store_failure_before_its_start() {
     for acts in [vec![Act::LoseReply], vec![Act::Hang], vec![Act::LoseReply, Act::Hang, Act::Hang]] {
         let service = Service::at(2 * HOUR);
         let instances = [(); 2].map(|()| service.start(&nightly().max_tries(1), succeeds));
@@ -77,7 +77,7 @@ async fn only_try_is_not_used_up_by_a_lost_answer_or_an_outage_before_the_work()
 }
 
 #[tokio::test(start_paused = true)]
-async fn zero_tries_are_logged_and_count_as_one() {
+async fn max_tries_zero_logs_an_error_and_runs_the_job_once() {
     let service = Service::at(2 * HOUR);
     let _instance = service.start(&nightly().max_tries(0), fails);
     service.until(DAY).await;
@@ -86,7 +86,7 @@ async fn zero_tries_are_logged_and_count_as_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_schedules_do_not_reset_the_tries_of_each_other() {
+async fn two_schedules_for_one_job_do_not_reset_each_others_try_count() {
     let service = Service::at(2 * HOUR + MINUTE);
     let _instances = [nightly(), nightly().offset(2 * HOUR + MINUTE)].map(|one| service.start(&one, fails));
     service.until(DAY).await;
@@ -108,7 +108,7 @@ async fn failing_instance_whose_clock_is_ahead_does_not_stop_the_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_try_is_not_repeated_after_an_instance_whose_clock_is_ahead_has_begun_the_next_tick() {
+async fn job_with_max_tries_1_never_repeats_a_tick_if_one_clock_is_ahead() {
     for (period, ahead) in [(5, 1), (5, 6), (5, 12), (60, 90), (60, 290)] {
         let (service, schedule) = (Service::at(ms(500)), every(secs(period)).max_tries(1));
         let clock = Clock::tokio_at(at(ms(500) + secs(ahead)));
@@ -125,7 +125,7 @@ async fn only_try_is_not_repeated_after_an_instance_whose_clock_is_ahead_has_beg
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_that_has_failed_the_only_try_leaves_the_next_ticks_to_another_one() {
+async fn job_with_max_tries_1_moves_to_another_instance_for_the_ticks_after_a_failure() {
     let (service, schedule) = (Service::at(Duration::ZERO), every(secs(10)).max_tries(1));
     let _broken = service.start(&schedule, fails);
     let healthy = service.start(&schedule, succeeds);

@@ -7,7 +7,7 @@ use test_support::doubles::key;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn blocked_runtime_stops_no_other_instance_and_starts_no_late_run() {
+async fn job_on_a_blocked_runtime_neither_starts_late_nor_stops_other_instances() {
     // The block begins before, during and after each command of a try.
     for begins in 0..24 {
         let service = Service::at(ms(500));
@@ -27,7 +27,7 @@ async fn blocked_runtime_stops_no_other_instance_and_starts_no_late_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn short_block_starts_no_late_run_and_logs_no_crash() {
+async fn briefly_blocked_runtime_neither_starts_a_job_late_nor_logs_a_crash() {
     for begins in 0..8 {
         let service = Service::at(HOUR);
         let instance = service.start(&nightly().start_within(secs(1)), succeeds);
@@ -42,7 +42,7 @@ async fn short_block_starts_no_late_run_and_logs_no_crash() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_a_period_of_a_second_runs_on_a_store_that_is_150_ms_away() {
+async fn job_due_every_second_misses_no_tick_with_150_ms_store_latency() {
     let service = Service::at(ms(500));
     let instance = service.start(&every(secs(1)).not_before(at(secs(1))), async |_| Ok(()));
     instance.store_does(Act::Distant(ms(75)));
@@ -51,7 +51,7 @@ async fn job_with_a_period_of_a_second_runs_on_a_store_that_is_150_ms_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_run_and_no_term_begins_after_the_signal_and_the_only_try_is_left_to_another_instance() {
+async fn no_job_or_leader_starts_after_the_shutdown_signal_and_the_job_runs_elsewhere() {
     // The signal comes before the tick, and during each command of a try.
     for signal in [ms(700), ms(1001), ms(1011), ms(1031), ms(1051)] {
         let service = Service::at(2 * HOUR - secs(1));
@@ -77,7 +77,7 @@ async fn no_run_and_no_term_begins_after_the_signal_and_the_only_try_is_left_to_
 }
 
 #[tokio::test(start_paused = true)]
-async fn window_that_is_shorter_than_the_commands_before_a_run_does_not_stop_the_job() {
+async fn job_with_a_zero_start_window_still_runs_every_tick_on_a_slow_store() {
     let service = Service::at(secs(30));
     let instance = service.start(&every(MINUTE).start_within(Duration::ZERO), succeeds);
     instance.store_does(Act::Distant(ms(100)));
@@ -86,7 +86,7 @@ async fn window_that_is_shorter_than_the_commands_before_a_run_does_not_stop_the
 }
 
 #[tokio::test(start_paused = true)]
-async fn blocked_runtime_does_not_use_up_the_only_try() {
+async fn job_with_max_tries_1_still_runs_once_if_a_runtime_blocks_before_its_start() {
     for begins in 0..8 {
         let (service, schedule) = (Service::at(2 * HOUR - secs(1)), nightly().max_tries(1));
         let blocked = service.start(&schedule, succeeds);

@@ -33,7 +33,7 @@ fn forked_workers_make_different_tokens() {
 }
 
 #[test]
-fn locker_that_was_built_before_a_fork_logs_that() {
+fn using_a_locker_built_before_a_fork_logs_an_error() {
     let Some(output) = output_of_this_test() else {
         let locker = Locker::new(MemoryStore::new(), "p:").unwrap();
         // The background thread has to be asleep, as in a daemon that forks at its start.

@@ -96,7 +96,7 @@ fn shutdown_releases_a_lock_whose_guard_was_dropped_after_its_runtime_in_task_mo
 }
 
 #[test]
-fn lock_whose_guard_was_dropped_after_its_runtime_can_be_acquired_in_another_one_in_task_mode() {
+fn task_mode_lock_dropped_after_its_runtime_ended_can_be_acquired_on_a_new_runtime() {
     let locker = locker_with_keeper(&MemoryStore::new(), KeeperMode::Task);
     let runtime = one_thread();
     let guard = acquire_long(&locker, &runtime);
@@ -106,7 +106,7 @@ fn lock_whose_guard_was_dropped_after_its_runtime_can_be_acquired_in_another_one
 }
 
 #[test]
-fn release_that_is_cut_off_by_the_end_of_its_runtime_continues_in_another_one_in_task_mode() {
+fn task_mode_release_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
     let store = ScriptedStore::over(MemoryStore::new());
     store.next(Op::Release, [Act::Hang]);
     let locker = Locker::builder(store.clone(), "").keeper(KeeperMode::Task).build().unwrap();
@@ -120,7 +120,7 @@ fn release_that_is_cut_off_by_the_end_of_its_runtime_continues_in_another_one_in
 }
 
 #[test]
-fn clean_up_that_is_cut_off_by_the_end_of_its_runtime_continues_in_another_one_in_task_mode() {
+fn task_mode_cleanup_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
     let store = ScriptedStore::over(MemoryStore::new());
     store.next(Op::Acquire, [Act::LoseReply]);
     store.next(Op::CleanUp, [Act::Hang]);

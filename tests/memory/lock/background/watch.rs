@@ -30,12 +30,12 @@ async fn check_noticed_at_once(lose: impl FnOnce(&ScriptedStore), expected: Lost
 }
 
 #[tokio::test(start_paused = true)]
-async fn watched_lock_that_is_taken_over_is_lost_at_once() {
+async fn watched_lock_that_is_taken_over_is_lost_immediately() {
     check_noticed_at_once(|store| drop(store.take_over(&key("k"))), LostReason::TakenOver).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn watched_lock_that_is_deleted_is_lost_at_once() {
+async fn watched_lock_that_is_deleted_is_lost_immediately() {
     check_noticed_at_once(|store| store.delete(&key("k")), LostReason::Deleted).await;
 }
 
@@ -64,7 +64,7 @@ async fn lock_held_for_a_short_time_is_not_watched() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reported_change_without_a_loss_keeps_the_lock() {
+async fn spurious_key_change_notification_does_not_lose_the_lock() {
     let store = ScriptedStore::with_watch();
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     sleep(ms(300)).await;
@@ -81,7 +81,7 @@ async fn reported_change_without_a_loss_keeps_the_lock() {
 
 /// Redis reports them to all connections, whichever database was flushed.
 #[tokio::test(start_paused = true)]
-async fn many_flushes_of_another_database_cause_few_questions() {
+async fn burst_of_flush_notifications_causes_a_bounded_number_of_lock_reads() {
     const LOCKS: usize = 200;
     const FLUSHES: usize = 5_000;
     let store = ScriptedStore::with_watch();
@@ -130,7 +130,7 @@ async fn waiter_wakes_when_another_process_releases() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_watch_renewals_notice_losses_and_waiters_retry_at_intervals() {
+async fn broken_key_watch_falls_back_to_renewals_for_loss_detection_and_polling_for_waiters() {
     let (store, recorded, logged) = (ScriptedStore::with_watch(), Recorded::start(), Logged::start());
     store.break_watch();
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
@@ -152,7 +152,7 @@ async fn without_a_watch_renewals_notice_losses_and_waiters_retry_at_intervals()
 }
 
 #[tokio::test(start_paused = true)]
-async fn closed_watch_is_reopened_and_finds_earlier_losses() {
+async fn key_watch_reconnects_and_detects_a_lock_deleted_while_it_was_down() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     sleep(ms(300)).await;
@@ -202,7 +202,7 @@ async fn watch_is_closed_when_nothing_was_watched_for_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_is_woken_although_a_held_lock_of_its_process_watches_the_same_key() {
+async fn release_wakes_a_waiter_even_if_a_local_holder_watches_the_same_key() {
     let store = ScriptedStore::with_watch();
     // The pauses are so long that only a reported change can wake the waiter.
     let patient = quick().ttl(secs(60)).max_wait(secs(50)).retry(secs(40), secs(40));
@@ -225,7 +225,7 @@ async fn waiter_is_woken_although_a_held_lock_of_its_process_watches_the_same_ke
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_reports_of_a_key_cause_few_questions_until_the_next_renewal() {
+async fn burst_of_key_change_notifications_causes_only_rate_limited_reads() {
     let store = ScriptedStore::with_watch();
     let locker = locker(store.clone(), quick().ttl(secs(30)));
     let keys: Vec<_> = (0..10).map(|index| key(&format!("k{index}"))).collect();
@@ -252,7 +252,7 @@ async fn many_reports_of_a_key_cause_few_questions_until_the_next_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_that_cannot_be_watched_causes_few_questions() {
+async fn key_watch_whose_reads_keep_failing_retries_at_a_limited_rate() {
     let store = ScriptedStore::with_watch();
     store.panic_at_looks();
     store.rival_takes(&key("k"));
@@ -271,7 +271,7 @@ async fn key_that_cannot_be_watched_causes_few_questions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watch_counts_as_working_only_after_it_has_read_a_key() {
+async fn watch_up_gauge_stays_unset_while_no_key_read_succeeds() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     store.panic_at_looks();
     let _held = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();

@@ -67,7 +67,7 @@ async fn second_attempt_dropped_after_any_poll_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clean_up_continues_after_an_outage() {
+async fn lock_of_a_cancelled_acquisition_is_cleaned_up_after_the_outage_ends() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::Acquire, [Act::PendReply(3)]);
     store.always(Op::CleanUp, DOWN);
@@ -86,7 +86,7 @@ async fn clean_up_continues_after_an_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn clean_up_does_not_release_the_next_holder() {
+async fn cleanup_of_a_cancelled_acquisition_does_not_release_another_owners_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let rival = store.rival_takes(&key("/k"));
     store.next(Op::Acquire, [Act::Pend(3)]);
@@ -171,7 +171,7 @@ async fn dropped_wait_for_a_loss_has_no_effect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_cancelled_at_once_cause_few_commands_and_no_dropped_clean_up() {
+async fn ten_thousand_cancelled_acquisitions_send_few_commands_and_are_all_cleaned_up() {
     const CLIENTS: usize = 10_000;
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Acquire, Act::Slow(ms(10)));

@@ -13,7 +13,7 @@ async fn check_is_removed_within_2_s(store: &ScriptedStore) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_that_arrives_at_any_time_within_its_ttl_is_removed_within_2_s() {
+async fn lock_set_by_a_delayed_acquire_command_is_removed_within_2_s() {
     for delay in [3, 10, 27] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), LockSettings::builder());
@@ -25,7 +25,7 @@ async fn attempt_that_arrives_at_any_time_within_its_ttl_is_removed_within_2_s()
 }
 
 #[tokio::test(start_paused = true)]
-async fn clean_up_of_an_attempt_that_never_arrives_ends_after_the_ttl() {
+async fn cleanup_of_a_lost_acquire_command_stops_retrying_after_the_ttl() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
@@ -39,7 +39,7 @@ async fn clean_up_of_an_attempt_that_never_arrives_ends_after_the_ttl() {
 /// The cleanup removes the token of the second attempt first, which does not show that the first
 /// one has arrived.
 #[tokio::test(start_paused = true)]
-async fn attempt_that_arrives_after_the_clean_up_of_a_lost_lock_is_removed() {
+async fn acquire_command_that_arrives_after_its_lost_lock_was_cleaned_up_leaves_no_lock() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(secs(1)));
     store.next(Op::Acquire, [Act::HoldBack]);
@@ -51,7 +51,7 @@ async fn attempt_that_arrives_after_the_clean_up_of_a_lost_lock_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_late_attempts_of_one_acquisition_are_both_removed() {
+async fn two_delayed_acquire_commands_of_one_request_both_leave_no_lock() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(10)));
     store.next(Op::Acquire, [Act::HoldBack, Act::HoldBack]);

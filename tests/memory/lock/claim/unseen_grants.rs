@@ -9,7 +9,7 @@ use tower_redis_lock::LockSettings;
 use tower_redis_lock::store::StoreErrorKind;
 
 #[tokio::test(start_paused = true)]
-async fn locks_of_ended_handlers_are_released_beside_thousands_of_cancelled_attempts() {
+async fn dropped_guards_are_released_after_an_outage_despite_6000_cancelled_acquisitions() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     let keys: Vec<_> = (0..200).map(|number| key(&format!("held{number}"))).collect();

@@ -221,7 +221,7 @@ async fn released_locks_leave_nothing_in_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn releases_beyond_a_queue_of_100_000_are_left_out_and_their_locks_expire() {
+async fn releases_beyond_the_queue_limit_of_100_000_are_skipped_and_their_locks_expire() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(600)));
     let mut guards = Vec::new();
@@ -236,7 +236,7 @@ async fn releases_beyond_a_queue_of_100_000_are_left_out_and_their_locks_expire(
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_held_for_too_long_is_free_once_its_guard_is_dropped() {
+async fn lock_past_max_hold_is_released_only_when_its_guard_is_dropped() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(30)).max_hold(secs(1)));
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -281,7 +281,7 @@ async fn release_with_an_unexpected_answer_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn earlier_attempt_without_an_answer_is_cleaned_up_although_the_release_fails() {
+async fn acquire_with_a_lost_reply_is_cleaned_up_even_if_the_release_fails() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     store.next(Op::Acquire, [Act::LoseReply]);
@@ -293,7 +293,7 @@ async fn earlier_attempt_without_an_answer_is_cleaned_up_although_the_release_fa
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_guards_release_at_once_while_one_node_of_a_cluster_is_dead() {
+async fn dropped_guards_are_released_promptly_while_another_cluster_node_is_dead() {
     let store = ScriptedStore::new();
     store.never_answer_for("dead");
     let locker = locker(store.clone(), quick().ttl(secs(60)));

@@ -334,7 +334,7 @@ async fn three_thousand_locks_are_renewed_at_different_times() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_whose_renewal_is_confirmed_after_a_pause_is_released_with_its_guard() {
+async fn lock_lost_to_a_late_renewal_reply_is_released_when_its_guard_is_dropped() {
     let store = ScriptedStore::new();
     store.next(Op::Renew, [Act::LateReply(ms(1))]);
     let (_locker, guard) = held(&store, quick()).await;

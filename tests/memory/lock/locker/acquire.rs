@@ -129,7 +129,7 @@ async fn waiter_acquires_the_lock_of_a_dead_holder_when_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquisition_returns_at_once_after_its_last_attempt() {
+async fn acquire_fails_without_a_final_backoff_delay_after_max_attempts() {
     let store = ScriptedStore::new();
     store.rival_takes(&key("k"));
     let locker = locker(store.clone(), waiting(60_000).retry(ms(200), ms(200)).max_attempts(3));
@@ -213,7 +213,7 @@ async fn acquisition_succeeds_after_an_outage_shorter_than_max_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn permanent_error_is_returned_at_once() {
+async fn permanent_error_is_returned_immediately() {
     use StoreErrorKind::{Auth, Moved, NoPermission, Tls, WrongType};
     for kind in [Auth, Moved, NoPermission, Tls, WrongType] {
         let store = ScriptedStore::new();
@@ -235,7 +235,7 @@ async fn silent_store_fails_within_max_wait_and_one_command_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_without_an_answer_is_recognised_by_the_next_one() {
+async fn acquire_retry_after_a_lost_reply_recognises_its_own_token_and_succeeds() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::Acquire, [Act::LoseReply]);
     let guard = locker(store.clone(), waiting(5000)).acquire(&key("k")).await.unwrap();
@@ -260,7 +260,7 @@ async fn lock_that_may_have_been_granted_is_cleaned_up_after_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_acquisition_needs_no_clean_up() {
+async fn refused_acquisition_needs_no_cleanup() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Fail(StoreErrorKind::OutOfMemory)]);
     locker(store.clone(), waiting(0)).acquire(&key("k")).await.unwrap_err();
@@ -285,7 +285,7 @@ async fn waiting_does_not_shorten_the_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_grant_has_a_shorter_lease_and_is_renewed_at_once() {
+async fn lock_granted_with_a_slow_reply_has_a_shorter_lease_and_is_renewed_immediately() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(ms(800))]);
     let locker = locker(store.clone(), LockSettings::builder().ttl(secs(1)));
@@ -421,7 +421,7 @@ async fn waiters_of_many_instances_retry_at_different_times() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_behind_a_holder_with_the_longest_remaining_time_waits() {
+async fn waiter_retries_and_acquires_after_the_holder_reports_a_ttl_of_duration_max() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Refuse(Duration::MAX)]);
     let locker = locker(store, quick().max_wait(secs(5)));

@@ -145,7 +145,7 @@ async fn lock_that_is_lost_while_another_is_waited_for_fails_the_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_command_without_an_answer_is_repeated_or_cleaned_up() {
+async fn acquire_all_leaks_no_lock_if_the_reply_for_its_second_key_is_lost() {
     for (max_wait, is_acquired) in [(secs(2), true), (secs(0), false)] {
         let store = ScriptedStore::new();
         store.next(Op::Acquire, [Act::Do, Act::LoseReply]);
@@ -160,7 +160,7 @@ async fn second_command_without_an_answer_is_repeated_or_cleaned_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_with_and_without_a_limit_is_acquired_without_it() {
+async fn key_listed_both_with_and_without_a_limit_is_locked_exclusively() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let limited = key("k").at_most(std::num::NonZeroU8::new(3).unwrap());
@@ -172,7 +172,7 @@ async fn key_with_and_without_a_limit_is_acquired_without_it() {
 
 /// By their names, the order would be sorted between the places of `exports`.
 #[tokio::test(start_paused = true)]
-async fn job_with_all_places_and_job_with_one_do_not_wait_for_each_other() {
+async fn calls_for_a_whole_semaphore_and_for_one_place_do_not_deadlock_on_a_shared_key() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(10)));
     let (exports, order) = (key("exports").at_most(std::num::NonZeroU8::new(2).unwrap()), key("order"));
@@ -226,7 +226,7 @@ fn numbered(count: usize) -> Vec<LockKey> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn free_keys_that_are_left_after_max_wait_take_one_round_trip() {
+async fn acquire_all_takes_the_remaining_free_keys_in_one_round_trip_after_max_wait() {
     for (count, max_wait) in [(3, ms(0)), (100, ms(0)), (100, secs(1))] {
         // One round trip is in flight when `max_wait` ends, and one is for all other keys.
         let bound = max_wait + ms(300) * 2;
@@ -239,7 +239,7 @@ async fn free_keys_that_are_left_after_max_wait_take_one_round_trip() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_key_or_too_many_keys_after_max_wait_fail_the_call_and_leave_no_lock() {
+async fn acquire_all_past_max_wait_fails_on_a_held_key_or_2000_keys_and_leaves_no_lock() {
     let store = ScriptedStore::distant(ms(150));
     let locker = locker(store.clone(), quick());
     store.rival_takes(&key("c"));
@@ -256,7 +256,7 @@ async fn held_key_or_too_many_keys_after_max_wait_fail_the_call_and_leave_no_loc
 }
 
 #[tokio::test(start_paused = true)]
-async fn fencing_token_that_was_returned_before_is_an_error_after_a_loss_or_release() {
+async fn cached_fencing_token_is_not_returned_after_the_lock_is_lost_or_released() {
     let store = ScriptedStore::new();
     let locks = locker(store.clone(), quick()).acquire_all(&keys(["a", "b"])).await.unwrap();
     let (lost, released) = (locks.held()[0].clone(), locks.held()[1].clone());

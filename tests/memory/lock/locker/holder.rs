@@ -6,7 +6,7 @@ use test_support::eventually::{eventually, ms, secs};
 use tokio::time::timeout;
 
 #[tokio::test(start_paused = true)]
-async fn labelled_attempt_without_an_answer_is_recognised_by_the_next_one() {
+async fn acquire_retry_after_a_lost_reply_reuses_its_labelled_token_and_succeeds() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LoseReply]);
     let settings = quick().max_wait(secs(2));
@@ -22,7 +22,7 @@ async fn labelled_attempt_without_an_answer_is_recognised_by_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn labelled_attempt_that_was_dropped_is_cleaned_up() {
+async fn cancelled_acquire_with_an_owner_label_leaves_no_lock() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(secs(60))]);
     let locker = locker_builder(store.clone(), quick()).owner(owner("us-1")).build().unwrap();

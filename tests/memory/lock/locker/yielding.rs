@@ -20,7 +20,7 @@ fn check_all_yield(locker: &Locker) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calls_yield_if_the_lock_is_held_the_store_is_down_or_the_locker_shuts_down() {
+async fn lock_calls_yield_to_the_runtime_on_contention_outage_and_shutdown() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let guard = locker.acquire(&key("k")).await.unwrap();

@@ -31,7 +31,7 @@ async fn store_that_failed_once_is_usable_a_second_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_reports_no_outage_after_the_store_has_answered_another_request() {
+async fn waiter_timeout_is_not_an_outage_error_if_the_store_answered_another_request() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(400))]);
     let locker = locker(store, quick().retry(ms(10), ms(10)));
@@ -90,7 +90,7 @@ async fn job_is_run_once_after_an_outage_that_is_shorter_than_max_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn locks_that_cannot_be_released_are_refused_and_that_is_no_outage() {
+async fn missing_release_permission_refuses_new_locks_without_counting_as_an_outage() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     store.always(Op::Release, Act::Fail(StoreErrorKind::NoPermission));
@@ -107,7 +107,7 @@ async fn locks_that_cannot_be_released_are_refused_and_that_is_no_outage() {
 
 /// Their cleanups repeat their commands until the store answers.
 #[tokio::test(start_paused = true)]
-async fn end_of_an_outage_is_noticed_at_once_although_many_requests_were_cancelled() {
+async fn locking_works_1_s_after_an_outage_despite_thousands_of_cancelled_requests() {
     let store = ScriptedStore::new();
     for op in [Op::Acquire, Op::Release, Op::CleanUp] {
         store.always(op, Act::Hang);

@@ -29,7 +29,7 @@ async fn holder_and_waiter(
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_dropped_at_any_time_during_a_hand_over_leaves_no_lock() {
+async fn waiter_dropped_at_any_time_during_a_handover_leaves_no_lock() {
     for act in SLOW.into_iter().chain([Act::Do]) {
         for turns in 0..8 {
             let what = format!("{act:?}, dropped {turns} turns after the release began");
@@ -52,7 +52,7 @@ async fn waiter_dropped_at_any_time_during_a_hand_over_leaves_no_lock() {
 
 /// The handover was carried out, its answer was lost, and the next holder was dropped.
 #[tokio::test(start_paused = true)]
-async fn waiter_dropped_during_an_unanswered_hand_over_leaves_no_lock() {
+async fn waiter_dropped_during_an_unanswered_handover_leaves_no_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::HandOver, [Act::LoseReply]);
     let locker = locker(store.clone(), quick().ttl(secs(60)).max_wait(secs(50)));
@@ -68,7 +68,7 @@ async fn waiter_dropped_during_an_unanswered_hand_over_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_dropped_during_a_hand_over_leaves_the_lock_to_the_next_waiter() {
+async fn release_dropped_during_a_handover_leaves_the_lock_to_the_next_waiter() {
     for act in SLOW {
         for polls in 1..=5 {
             let what = format!("{act:?} dropped after {polls} polls");

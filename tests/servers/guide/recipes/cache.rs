@@ -70,7 +70,7 @@ fn request(instance: &(Locker, Cache)) -> Running<Result<String, Error>> {
 }
 
 #[test]
-fn recipe_and_its_dependency_are_those_of_the_guide() {
+fn cache_recipe_and_its_redis_dependency_match_the_guide() {
     check_recipe(JOBS, "fn for_prices", include_str!("cache.rs"));
     let dependency = JOBS.lines().find(|line| line.starts_with("redis = ")).unwrap();
     let manifest = include_str!("../../../../Cargo.toml").replace("default-features = false, ", "");
@@ -78,7 +78,7 @@ fn recipe_and_its_dependency_are_those_of_the_guide() {
 }
 
 #[tokio::test]
-async fn ttl_is_3_s_unless_the_command_timeout_is_longer() {
+async fn cache_recipe_uses_a_3_s_ttl_unless_the_command_timeout_needs_more() {
     let redis = RedisServer::start().await;
     let (locker, _) = for_prices(&default_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap();
     assert_eq!(locker.settings().ttl(), secs(3));

@@ -42,12 +42,12 @@ async fn check_cools_down(server: &Server) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn cooldown_recipe_matches_the_code_in_the_guide() {
     check_recipe(LAYERS, "fn send_code", include_str!("cooldown.rs"));
 }
 
 #[tokio::test]
-async fn cool_down_outlasts_a_drain_and_ends_when_redis_loses_its_data() {
+async fn cooldown_outlasts_a_drain_and_ends_when_redis_loses_its_data() {
     let mut redis = RedisServer::start().await;
     let ((old, before), (_, after)) = (instance(&redis).await, instance(&redis).await);
     Work::end(End::Success);
@@ -61,7 +61,7 @@ async fn cool_down_outlasts_a_drain_and_ends_when_redis_loses_its_data() {
 }
 
 #[tokio::test]
-async fn disconnect_does_not_skip_the_cool_down() {
+async fn disconnect_does_not_skip_the_cooldown() {
     let redis = RedisServer::start().await;
     let (locker, server) = instance(&redis).await;
     server.disconnect_during(CODE).await;
@@ -73,7 +73,7 @@ async fn disconnect_does_not_skip_the_cool_down() {
 }
 
 #[tokio::test]
-async fn error_and_panic_start_no_cool_down() {
+async fn handler_error_or_panic_starts_no_cooldown() {
     let redis = RedisServer::start().await;
     let (_, server) = instance(&redis).await;
     Work::end(End::Error);

@@ -10,7 +10,7 @@ use tower_redis_lock::{
 };
 
 #[tokio::test]
-async fn message_tells_a_busy_lock_from_an_outage_and_the_source_has_the_details() {
+async fn error_message_distinguishes_a_held_lock_from_a_store_outage() {
     let mut redis = RedisServer::start().await;
     let (locker, key) = (tolerant_locker(&redis.url(), "shop:"), lock_key!("order", 42).unwrap());
     redis.rival_takes("shop:order:42").await;
@@ -43,7 +43,7 @@ fn message_of_each_error_has_its_cause_but_no_address() {
 }
 
 #[tokio::test]
-async fn holder_in_a_handler_answers_503_without_retry_after_in_an_outage() {
+async fn failed_holder_query_in_a_handler_becomes_503_without_retry_after() {
     async fn is_locked(locker: &Locker) -> Result<String, Rejection> {
         Ok(locker.holder(&lock_key!("order", 42)?).await?.is_some().to_string())
     }

@@ -29,12 +29,12 @@ async fn shop() -> (MemoryStore, Locker, Server) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn handler_recipe_matches_the_code_in_the_guide() {
     check_recipe(JOBS, "State(locker)", include_str!("handler.rs"));
 }
 
 #[tokio::test]
-async fn work_keeps_its_lock_after_a_disconnect_and_further_requests_get_409() {
+async fn work_keeps_its_lock_after_a_disconnect_and_other_requests_get_409() {
     let (_, _, server) = shop().await;
     server.disconnect_during("/42").await;
     let refused = server.http.post("/42").await;
@@ -46,7 +46,7 @@ async fn work_keeps_its_lock_after_a_disconnect_and_further_requests_get_409() {
 }
 
 #[tokio::test]
-async fn work_stops_at_a_disconnect_without_the_task() {
+async fn disconnect_releases_the_lock_if_the_work_is_not_in_a_spawned_task() {
     let (store, locker, server) = shop().await;
     server.disconnect_during("/plain/42").await;
     eventually("the release, although the work never ends", secs(60), async || store.is_empty()).await;

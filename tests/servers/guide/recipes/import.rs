@@ -70,7 +70,7 @@ async fn until_all_places_are_free(redis: &RedisServer) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn import_recipe_matches_the_code_in_the_guide() {
     check_recipe(LAYERS, "fn import_as_job", include_str!("import.rs"));
 }
 
@@ -100,7 +100,7 @@ async fn check_runs_alone(start: impl FnOnce(&Locker, &Server) -> Running<()>) {
 }
 
 #[tokio::test]
-async fn route_waits_for_all_bookings_and_refuses_new_ones() {
+async fn import_route_waits_for_running_bookings_and_refuses_new_ones() {
     check_runs_alone(|_, server| {
         let http = server.http.clone();
         Running::start(async move { assert_eq!(http.post("/7/import").await.status, 200) })
@@ -109,7 +109,7 @@ async fn route_waits_for_all_bookings_and_refuses_new_ones() {
 }
 
 #[tokio::test]
-async fn job_waits_for_all_bookings_and_refuses_new_ones() {
+async fn import_job_waits_for_running_bookings_and_refuses_new_ones() {
     check_runs_alone(|locker, _| {
         let job = start_job(locker);
         Running::start(async move { job.end().await.unwrap() })
@@ -118,7 +118,7 @@ async fn job_waits_for_all_bookings_and_refuses_new_ones() {
 }
 
 #[tokio::test]
-async fn import_outlasts_a_disconnect_and_its_end_a_panic_and_a_drain_free_all_places() {
+async fn import_keeps_its_semaphore_on_disconnect_and_frees_it_on_success_panic_or_drain() {
     let redis = RedisServer::start().await;
     let (locker, server) = instance(&redis).await;
     server.disconnect_during("/7/import").await;
@@ -139,7 +139,7 @@ async fn import_outlasts_a_disconnect_and_its_end_a_panic_and_a_drain_free_all_p
 }
 
 #[tokio::test]
-async fn restart_of_redis_stops_the_job_and_bookings_continue() {
+async fn redis_restart_stops_the_import_job_and_new_bookings_succeed() {
     let mut redis = RedisServer::start().await;
     let (locker, server) = instance(&redis).await;
     let job = start_job(&locker);

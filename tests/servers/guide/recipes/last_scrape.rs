@@ -21,14 +21,14 @@ async fn wait_for_a_scrape(report: ShutdownReport, scrape_interval: Duration) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn last_scrape_recipe_matches_the_code_in_the_guide() {
     let guide = include_str!("../../../../guide/metrics.md");
     check_recipe(guide, "fn wait_for_a_scrape", include_str!("last_scrape.rs"));
 }
 
 /// Runs in a process of its own, because it installs the global recorder.
 #[tokio::test]
-async fn handler_that_the_drain_has_stopped_can_be_scraped_for_one_more_interval() {
+async fn lock_loss_caused_by_a_drain_can_still_be_scraped_after_the_server_stops() {
     if let Some(output) = output_of_this_test() {
         return assert!(output.contains("ok. 1 passed"), "{output}");
     }

@@ -57,12 +57,12 @@ fn instance(redis: &RedisServer, name: &'static str) -> (Locker, Database) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn leader_recipe_matches_the_code_in_the_guide() {
     check_recipe(JOBS, "fn start_relay", include_str!("leader.rs"));
 }
 
 #[tokio::test]
-async fn relay_continues_after_more_panics_and_errors_than_there_are_instances() {
+async fn leader_task_restarts_after_repeated_panics_and_errors() {
     let redis = RedisServer::start().await;
     let _instances = [instance(&redis, "a"), instance(&redis, "b")];
     for end in [End::Panic, End::Panic, End::Panic, End::Error, End::Error, End::Error] {
@@ -72,7 +72,7 @@ async fn relay_continues_after_more_panics_and_errors_than_there_are_instances()
 }
 
 #[tokio::test]
-async fn relay_starts_again_after_a_restart_of_redis() {
+async fn leader_task_restarts_after_a_redis_restart() {
     let mut redis = RedisServer::start().await;
     let _instance = instance(&redis, "a");
     Work::until_started(1).await;
@@ -82,7 +82,7 @@ async fn relay_starts_again_after_a_restart_of_redis() {
 }
 
 #[tokio::test]
-async fn drain_ends_the_loop_and_another_instance_takes_over() {
+async fn drain_ends_the_leader_loop_and_another_instance_takes_over() {
     let redis = RedisServer::start().await;
     let (locker, db) = instance(&redis, "a");
     Work::until_started(1).await;

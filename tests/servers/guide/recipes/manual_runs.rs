@@ -28,12 +28,12 @@ fn hourly_job() -> (Service, Running<()>) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn manual_run_recipe_matches_the_code_in_the_guide() {
     check_recipe(JOBS, "fn bill_by_hand", include_str!("manual_runs.rs"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_waits_for_a_run_by_hand_and_then_excludes_another_one() {
+async fn scheduled_run_waits_for_a_manual_run_and_then_blocks_another_manual_run() {
     let (service, _job) = hourly_job();
     let locker = service.instance();
     let by_hand = Running::start(async move { bill_by_hand(&locker).await.unwrap() });
@@ -48,7 +48,7 @@ async fn tick_waits_for_a_run_by_hand_and_then_excludes_another_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_by_hand_starts_in_the_pause_after_a_failure_and_the_tick_is_still_repeated() {
+async fn manual_run_between_retries_does_not_cancel_the_scheduled_retry() {
     let (service, _job) = hourly_job();
     for end in [End::Error, End::Success, End::Success] {
         Work::end(end);
@@ -60,7 +60,7 @@ async fn run_by_hand_starts_in_the_pause_after_a_failure_and_the_tick_is_still_r
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_by_hand_has_the_name_of_its_job_and_continues_when_its_caller_is_dropped() {
+async fn manual_run_holds_the_job_lock_and_continues_after_its_caller_is_dropped() {
     let service = Service::starting_at(at(0, 0));
     let locker = service.instance();
     assert!(tokio::time::timeout(MINUTE, bill_by_hand(&locker)).await.is_err());
@@ -74,7 +74,7 @@ async fn run_by_hand_has_the_name_of_its_job_and_continues_when_its_caller_is_dr
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_a_run_by_hand_is_an_error_and_frees_the_job() {
+async fn panic_in_a_manual_run_returns_an_error_and_releases_the_job_lock() {
     let service = Service::starting_at(at(0, 0));
     Work::end(End::Panic);
     Work::end(End::Success);

@@ -30,12 +30,12 @@ async fn send_bills(db: &Pool, due: SystemTime) -> std::io::Result<u64> {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn nightly_job_recipe_matches_the_code_in_the_guide() {
     check_recipe(JOBS, "fn start_bills", include_str!("nightly.rs"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_deployed_at_half_past_two_runs_at_once_and_is_repeated_until_it_succeeds() {
+async fn nightly_job_deployed_30_minutes_late_runs_immediately_and_retries_until_success() {
     let (service, db) = (Service::starting_at(at(2, 30)), Pool::default());
     for _ in 0..3 {
         start_bills(&service.instance(), db.clone()).unwrap();
@@ -85,19 +85,19 @@ async fn runs_around(old: Schedule, deployed: SystemTime, new: (&'static str, Sc
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_that_moves_later_runs_twice_that_day_unless_it_has_not_before() {
+async fn daily_job_moved_to_a_later_hour_runs_twice_that_day_unless_not_before_is_set() {
     let runs = async |new| runs_around(daily_at(2), at(3, 0), ("bills", new)).await;
     assert_eq!(runs(daily_at(4)).await, [at(2, 0), at(4, 0), at(28, 0)]);
     assert_eq!(runs(daily_at(4).not_before(at(24, 0))).await, [at(2, 0), at(28, 0)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn tick_that_moves_earlier_does_not_run_that_day() {
+async fn daily_job_moved_to_an_hour_already_past_does_not_run_that_day() {
     assert_eq!(runs_around(daily_at(4), at(3, 30), ("bills", daily_at(2))).await, [at(26, 0)]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn not_before_midnight_gives_one_run_each_day_only_if_deployed_after_the_run() {
+async fn job_rescheduled_from_midnight_skips_today_if_deployed_before_todays_run() {
     for (old, new) in [(2, 4), (4, 2)] {
         let runs = async |deployed| {
             runs_around(daily_at(old), deployed, ("bills", daily_at(new).not_before(at(24, 0)))).await
@@ -109,7 +109,7 @@ async fn not_before_midnight_gives_one_run_each_day_only_if_deployed_after_the_r
 }
 
 #[tokio::test(start_paused = true)]
-async fn renamed_job_repeats_the_tick_unless_it_has_not_before() {
+async fn renamed_job_reruns_its_last_tick_unless_not_before_is_set() {
     let runs = async |name, new| runs_around(daily_at(2), at(2, 30), (name, new)).await;
     assert_eq!(runs("bills", daily_at(2)).await, [at(2, 0), at(26, 0)]);
     assert_eq!(runs("invoices", daily_at(2)).await, [at(2, 0), at(2, 0), at(26, 0)]);

@@ -98,7 +98,7 @@ async fn retry_after_a_disconnect_does_not_charge_again() {
 }
 
 #[tokio::test]
-async fn panic_for_a_task_local_of_an_outer_layer_is_logged_with_its_cause_and_frees_the_lock() {
+async fn missing_task_local_panic_after_a_disconnect_is_logged_and_releases_the_lock() {
     let (redis, log) = (RedisServer::start().await, Logged::start());
     let locks = payments(tolerant_locker(&redis.url(), "shop:")).unwrap().name("payments");
     let shop = shop(post(pay).route_layer(locks).route_layer(from_fn(enter_user))).await;
@@ -135,7 +135,7 @@ async fn drain_waits_for_a_payment_whose_client_has_disconnected() {
 
 /// The runbook of `TowerLockLost` describes this.
 #[tokio::test]
-async fn after_a_restart_of_redis_both_payments_get_200_and_the_first_knows_of_its_loss() {
+async fn redis_restart_lets_two_payments_succeed_and_the_first_sees_its_lock_loss() {
     let mut redis = RedisServer::start().await;
     let ((locker, here), (_, elsewhere)) = (instance(&redis).await, instance(&redis).await);
     let first = here.begin(PAY).await;

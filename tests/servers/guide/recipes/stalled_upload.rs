@@ -41,25 +41,25 @@ async fn retry_after(pause: Duration, route: MethodRouter) -> u16 {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn stalled_upload_recipe_matches_the_code_in_the_guide() {
     let recipe = LAYERS.split('`').find(|code| code.starts_with("post(upload)")).unwrap();
     assert!(include_str!("stalled_upload.rs").contains(recipe), "{recipe}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_gets_409_until_max_hold_without_a_body_timeout() {
+async fn retry_of_a_stalled_upload_gets_409_until_max_hold_if_there_is_no_body_timeout() {
     assert_eq!(retry_after(secs(290), post(upload).route_layer(locks())).await, 409);
     assert_eq!(retry_after(secs(301), post(upload).route_layer(locks())).await, 200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_gets_200_after_the_body_timeout() {
+async fn retry_of_a_stalled_upload_gets_200_after_the_body_timeout() {
     assert_eq!(retry_after(secs(5), upload_route(locks())).await, 409);
     assert_eq!(retry_after(secs(11), upload_route(locks())).await, 200);
 }
 
 #[tokio::test(start_paused = true)]
-async fn retry_gets_200_immediately_with_a_key_function() {
+async fn retry_of_a_stalled_upload_gets_200_if_the_layer_uses_a_key_function() {
     let locks = LockLayer::from_fn(locker(), async || lock_key!("album"));
     assert_eq!(retry_after(secs(1), post(upload).route_layer(locks)).await, 200);
 }

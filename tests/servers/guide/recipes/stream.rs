@@ -49,7 +49,7 @@ async fn start_chat(locker: Locker) -> Response {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn stream_recipe_matches_the_code_in_the_guide() {
     check_recipe(LAYERS, "fn chat", include_str!("stream.rs"));
 }
 

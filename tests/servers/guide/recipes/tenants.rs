@@ -92,7 +92,7 @@ async fn update(instances: &mut [(Locker, Jobs)], db: &Pool) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn tenant_jobs_recipe_matches_the_code_in_the_guide() {
     check_recipe(JOBS, "fn update_reports", include_str!("tenants.rs"));
 }
 
@@ -137,7 +137,7 @@ async fn aborted_run_is_repeated_by_an_instance_that_still_has_the_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_time_replaces_the_job_on_an_instance_that_did_not_restart() {
+async fn changed_report_time_reschedules_the_job_without_a_restart() {
     let (service, db, logged) = (Service::starting_at(at(12, 0)), Pool::default(), Logged::start());
     (0..5).for_each(|_| Work::end(End::Success));
     db.tenants.lock().insert(7, at(12, 0));
@@ -153,7 +153,7 @@ async fn changed_time_replaces_the_job_on_an_instance_that_did_not_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn tenant_that_is_activated_again_is_not_overdue() {
+async fn job_of_a_reactivated_tenant_is_not_reported_as_overdue() {
     let (service, db, recorded) = (Service::starting_at(at(0, 0)), Pool::default(), Recorded::start());
     Work::end(End::Success);
     db.tenants.lock().insert(7, at(0, 0));
@@ -167,7 +167,7 @@ async fn tenant_that_is_activated_again_is_not_overdue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ten_reports_run_concurrently_and_their_failures_share_the_limit_of_the_log() {
+async fn fifty_failing_tenant_jobs_run_ten_at_a_time_and_log_only_five_failures() {
     let (service, db, logged) = (Service::starting_at(at(0, 0)), Pool::default(), Logged::start());
     db.tenants.lock().extend((0..50).map(|id| (id, at(0, 0))));
     let _reports = Running::start(run_reports(service.instance(), db.clone()));

@@ -12,7 +12,7 @@ use tower_redis_lock::{LockLayer, Locker, MemoryStore, StopSignal};
 use super::{End, Work};
 
 #[tokio::test]
-async fn one_serve_until_ends_both_servers_after_their_requests_but_drains_no_other_locker() {
+async fn serve_until_stops_two_servers_gracefully_and_drains_only_its_own_locker() {
     let store = MemoryStore::new();
     let [locker, separate] = [(); 2].map(|()| Locker::new(store.clone(), "shop:").unwrap());
     let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -9,7 +9,7 @@ use crate::scenarios::release_with_limit::{app, clients, limited, longest_wait};
 
 /// The limit leaves room for a busy machine. Without fairness, the wait is 10 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn other_process_gets_a_place_beside_one_client_on_redis() {
+async fn busy_client_does_not_starve_another_process_of_a_redis_semaphore() {
     let (redis, key) = (RedisServer::start().await, limited(1));
     let proxy = Proxy::to(redis.addr()).await;
     proxy.delay_commands(ms(5));

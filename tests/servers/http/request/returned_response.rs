@@ -47,7 +47,7 @@ async fn status_on(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn success_after_the_limit_of_a_drain_or_max_hold_is_sent_while_the_token_is_stored() {
+async fn response_stays_200_after_a_drain_timeout_or_max_hold_if_the_lock_is_still_in_redis() {
     let drained = status_after(secs(60), None, async |locker, held, _| {
         locker.drain(ms(10)).await;
         assert_eq!(held.lost_reason(), Some(LostReason::Drained));
@@ -59,7 +59,7 @@ async fn success_after_the_limit_of_a_drain_or_max_hold_is_sent_while_the_token_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn success_is_replaced_if_the_token_was_deleted_after_a_drain_or_has_expired_after_max_hold() {
+async fn response_becomes_500_if_the_lock_is_deleted_after_a_drain_or_expires_after_max_hold() {
     let deleted = status_after(secs(3), None, async |locker, _, redis| {
         locker.drain(ms(10)).await;
         let () = redis.command(&["DEL", "p:/k"]).await;
@@ -75,7 +75,7 @@ async fn success_is_replaced_if_the_token_was_deleted_after_a_drain_or_has_expir
 
 /// The inner layer would wait for its release, and the outer one would meanwhile stop it.
 #[tokio::test(flavor = "multi_thread")]
-async fn success_after_max_hold_of_an_outer_layer_passes_an_inner_layer() {
+async fn nested_layers_return_200_if_a_blocking_handler_outlasts_the_outer_max_hold() {
     let redis = RedisServer::start().await;
     let settings = || ttl_and_wait(secs(60), secs(20));
     let outer = redis_locker(&redis.url(), "outer:", settings().max_hold(Some(secs(2))));
@@ -90,7 +90,7 @@ async fn success_after_max_hold_of_an_outer_layer_passes_an_inner_layer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn success_is_replaced_if_another_holder_has_run_after_max_hold_with_and_without_a_watch() {
+async fn response_becomes_500_if_another_process_took_the_lock_after_max_hold() {
     let redis = RedisServer::start().await;
     for (url, max_hold) in [(redis.url(), ms(200)), (redis.url_without_tracking().await, ms(400))] {
         let locker = redis_locker(&url, "p:", ttl_and_wait(secs(60), secs(20)).max_hold(Some(max_hold)));

@@ -10,7 +10,7 @@ use tower_redis_lock::telemetry::names::STORE_DELAYED;
 
 /// The process is paused before the command is written. Redis then grants the lock too late.
 #[tokio::test]
-async fn lock_that_is_granted_during_a_pause_of_the_runtime_is_acquired_again() {
+async fn lock_granted_while_the_runtime_is_blocked_is_reacquired_with_a_fresh_ttl() {
     let redis = RedisServer::start().await;
     let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(4), ms(0)).command_timeout(ms(500)));
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();

@@ -10,7 +10,7 @@ use tower_redis_lock::{Locker, RedisStore};
 
 /// Redis then reports a key for each other one that is read.
 #[tokio::test]
-async fn more_locks_than_redis_can_track_cause_few_questions() {
+async fn overflowing_the_redis_tracking_table_causes_no_flood_of_reads() {
     let redis = RedisServer::start_with(&["--tracking-table-max-keys", "20"]).await;
     let locker = tolerant_locker(&redis.url(), "");
     let mut guards = Vec::new();
@@ -26,7 +26,7 @@ async fn more_locks_than_redis_can_track_cause_few_questions() {
 }
 
 #[tokio::test]
-async fn loss_is_noticed_soon_after_refused_logins() {
+async fn deleted_lock_is_noticed_soon_after_a_temporary_authentication_failure() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;
     let store = RedisStore::new(&redis.url().replace("//", "//shop:secret@")).unwrap();

@@ -40,7 +40,7 @@ async fn check_late_token_is_removed(redis: &RedisServer, proxy: &Proxy) {
 }
 
 #[tokio::test]
-async fn attempt_that_the_kernel_delivers_after_2_s_of_packet_loss_leaves_no_lock() {
+async fn acquire_command_delayed_by_2_s_of_packet_loss_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let (locker, key) = (warm_locker(&proxy).await, key("k"));

@@ -61,7 +61,7 @@ impl LockStore for Audited {
 }
 
 #[tokio::test]
-async fn request_that_is_dropped_in_a_wrapping_store_after_the_grant_leaves_no_lock() {
+async fn request_cancelled_in_a_store_wrapper_after_redis_granted_it_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let locker = Locker::new(Audited(RedisStore::new(&redis.url()).unwrap()), "p:").unwrap();
     for key in [key("k"), key("k").at_most(3.try_into().unwrap())] {

@@ -91,30 +91,30 @@ async fn check_empty_restart(holder: fn(&str) -> Locker, downtime: Duration) {
 }
 
 #[tokio::test]
-async fn holders_with_a_watch_notice_an_empty_restart_before_new_work_starts() {
+async fn holders_with_notifications_detect_redis_data_loss_before_new_holders_start() {
     check_empty_restart(instance, ms(200)).await;
 }
 
 /// Pauses between reconnections that grow with the downtime would outlast the delay of new work.
 #[tokio::test]
-async fn holders_notice_an_empty_restart_after_three_seconds_before_new_work_starts() {
+async fn holders_detect_data_loss_after_3_s_of_redis_downtime_before_new_holders_start() {
     check_empty_restart(instance, secs(3)).await;
 }
 
 #[tokio::test]
-async fn holders_without_a_watch_notice_an_empty_restart_before_new_work_starts() {
+async fn holders_without_notifications_detect_redis_data_loss_before_new_holders_start() {
     check_empty_restart(instance_without_watch, ms(200)).await;
 }
 
 #[tokio::test]
-async fn holders_with_a_pool_notice_an_empty_restart_before_new_work_starts() {
+async fn holders_on_a_connection_pool_detect_redis_data_loss_before_new_holders_start() {
     check_empty_restart(instance_with_pool, ms(200)).await;
 }
 
 /// The server accepts connections immediately, and refuses commands for longer than new work is
 /// delayed.
 #[tokio::test]
-async fn holders_notice_a_restart_with_a_slowly_loaded_snapshot_before_new_work_starts() {
+async fn holders_detect_a_slow_redis_restart_from_an_old_snapshot_before_new_holders_start() {
     let mut redis = start_server().await;
     let fill = "for number = 1, 100 do redis.call('SET', number, string.rep('x', 1024)) end";
     let () = redis.command(&["EVAL", fill, "0"]).await;
@@ -128,7 +128,7 @@ async fn holders_notice_a_restart_with_a_slowly_loaded_snapshot_before_new_work_
 }
 
 #[tokio::test]
-async fn request_job_leader_and_fill_start_after_the_holder_has_noticed_an_empty_restart() {
+async fn no_work_starts_after_redis_data_loss_until_the_old_holder_has_noticed() {
     let mut redis = start_server().await;
     let (holder, keys) =
         (instance_without_watch(&redis.url()), ["/request", "job", "leader", "fill"].map(key));
@@ -194,7 +194,7 @@ async fn holders_notice_a_planned_sentinel_failover_before_new_work_starts() {
 }
 
 #[tokio::test]
-async fn holders_notice_the_crash_of_a_master_with_cut_replication_before_new_work_starts() {
+async fn holders_of_unreplicated_locks_detect_a_master_crash_before_new_holders_start() {
     let (mut group, rivals) = start_group_with_cut_replication().await;
     group.master.kill();
     // Sentinels promote no replica that was cut off for ten times as long before the crash.
@@ -220,7 +220,7 @@ async fn release_that_was_not_replicated_is_repeated_after_a_failover_that_takes
 
 /// As a managed service with one endpoint.
 #[tokio::test]
-async fn holders_notice_that_their_address_leads_to_a_late_replica_before_new_work_starts() {
+async fn holders_detect_failover_to_a_stale_replica_before_new_holders_start() {
     let mut master = start_server().await;
     master.config_set("repl-diskless-sync-delay", "0").await;
     let replica = RedisServer::start_with(&USER_WITHOUT_WATCH).await;

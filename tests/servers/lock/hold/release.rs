@@ -8,7 +8,7 @@ use test_support::redis_server::RedisServer;
 use tower_redis_lock::{LockSettings, LostReason};
 
 #[tokio::test]
-async fn lock_held_for_too_long_is_released_although_its_first_attempt_got_no_answer() {
+async fn lock_past_max_hold_is_released_even_if_its_first_acquire_reply_was_lost() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let settings = LockSettings::builder().ttl(secs(30)).max_hold(ms(500)).command_timeout(secs(10));

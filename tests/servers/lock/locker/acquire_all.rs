@@ -11,7 +11,7 @@ use tower_redis_lock::LockSettings;
 
 /// `LOAD_FACTOR=20` takes 100 s.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn batches_of_many_keys_are_acquired_beside_clients_of_single_keys() {
+async fn acquire_all_of_16_keys_is_not_starved_by_single_key_clients() {
     let redis = RedisServer::start().await;
     let settings = || LockSettings::builder().command_timeout(secs(5));
     let instances = [(); 2].map(|()| redis_locker(&redis.url(), "", settings()));

@@ -54,7 +54,7 @@ async fn contention_error_and_log_name_the_holding_instance() {
 }
 
 #[tokio::test]
-async fn value_of_another_program_is_shown_in_part_if_it_is_short_text() {
+async fn foreign_lock_value_is_shown_truncated_if_short_text_and_otherwise_as_unknown() {
     let (redis, traced) = (RedisServer::start().await, Traced::start(LevelFilter::DEBUG));
     let locker = instance(&redis, "orders-a");
     let set = "return redis.call('SET', KEYS[1], loadstring('return ' .. ARGV[1])(), 'PX', 30000)";

@@ -14,7 +14,7 @@ fn is_outage<T>(result: &Result<T, AcquireError>) -> bool {
 }
 
 #[tokio::test]
-async fn acquisitions_recover_although_only_the_keys_of_locks_are_permitted() {
+async fn locking_recovers_from_an_outage_if_the_acl_allows_only_lock_keys() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let rules = ["ACL", "SETUSER", "shop", "on", ">secret", "~shop:order:*", "~fence:*", "&*", "+@all"];
@@ -38,7 +38,7 @@ async fn acquisitions_recover_although_only_the_keys_of_locks_are_permitted() {
 }
 
 #[tokio::test]
-async fn full_server_is_an_outage_although_it_still_says_that_a_lock_is_held() {
+async fn redis_out_of_memory_counts_as_an_outage_until_memory_is_available() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "");
     let _held = locker.acquire(&key("held")).await.unwrap();
@@ -53,7 +53,7 @@ async fn full_server_is_an_outage_although_it_still_says_that_a_lock_is_held() {
 }
 
 #[tokio::test]
-async fn open_connections_are_used_although_new_ones_are_refused_for_their_credentials() {
+async fn open_connections_keep_working_after_the_redis_password_changes() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;

@@ -56,13 +56,13 @@ async fn check_scripts_for_a_turn(redis: &RedisServer, url: &str, most: u64) {
 }
 
 #[tokio::test]
-async fn turn_costs_at_most_30_scripts_while_32_instances_wait_with_a_watch() {
+async fn acquisition_with_32_waiting_instances_costs_at_most_30_scripts_with_notifications() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url(), 30).await;
 }
 
 #[tokio::test]
-async fn turn_costs_at_most_35_scripts_while_32_instances_wait_without_a_watch() {
+async fn acquisition_with_32_waiting_instances_costs_at_most_35_scripts_with_polling() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url_without_tracking().await, 35).await;
 }

@@ -64,7 +64,7 @@ async fn check_silent_host(
 }
 
 #[tokio::test]
-async fn each_instance_delays_new_work_after_a_host_has_died_silently() {
+async fn each_instance_delays_new_locks_after_failover_from_an_unresponsive_host() {
     check_in_one_of_four_rounds(async || {
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
         new.use_connection_ids(200).await;
@@ -75,7 +75,7 @@ async fn each_instance_delays_new_work_after_a_host_has_died_silently() {
 }
 
 #[tokio::test]
-async fn each_instance_delays_new_work_if_haproxy_has_not_marked_the_silent_master_down() {
+async fn each_instance_delays_new_locks_after_failover_even_if_haproxy_keeps_the_hung_master() {
     check_in_one_of_four_rounds(async || {
         let old = RedisServer::start().await;
         let new = RedisServer::start_with(&["--replicaof", "127.0.0.1", "1"]).await;
@@ -95,7 +95,7 @@ async fn each_instance_delays_new_work_if_haproxy_has_not_marked_the_silent_mast
 
 /// The `command_timeout` is 2 s, so the request is not sent again before its connection is closed.
 #[tokio::test]
-async fn new_work_is_delayed_if_a_connection_hangs_for_a_second_and_is_closed_then() {
+async fn connection_that_hangs_for_1_s_and_then_closes_triggers_the_failover_delay() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
@@ -112,7 +112,7 @@ async fn new_work_is_delayed_if_a_connection_hangs_for_a_second_and_is_closed_th
 }
 
 #[tokio::test]
-async fn close_of_side_connections_delays_nothing_and_a_later_fail_over_does() {
+async fn closed_auxiliary_connection_does_not_delay_new_locks_but_a_later_failover_does() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
@@ -146,7 +146,7 @@ async fn close_of_side_connections_delays_nothing_and_a_later_fail_over_does() {
 }
 
 #[tokio::test]
-async fn idle_close_delays_nothing_if_a_frozen_process_notices_it_just_before_it_locks() {
+async fn idle_timeout_during_a_process_freeze_does_not_trigger_the_failover_delay() {
     let (redis, recorded) = (RedisServer::start_with(&["--timeout", "1"]).await, Recorded::start());
     let locker = instance_on_this_thread(&redis.url());
     for _ in 0..2 {
@@ -160,7 +160,7 @@ async fn idle_close_delays_nothing_if_a_frozen_process_notices_it_just_before_it
 
 /// Imitates Envoy, which says 0 to each connection, and proxies that count on their own.
 #[tokio::test]
-async fn connection_ids_of_proxies_delay_nothing() {
+async fn constant_or_decreasing_client_ids_from_a_proxy_do_not_trigger_the_failover_delay() {
     let ids: [fn(usize) -> usize; 2] = [|_| 0, |number| 1000 - number];
     for id in ids {
         let (redis, recorded) = (RedisServer::start().await, Recorded::start());

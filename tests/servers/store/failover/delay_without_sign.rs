@@ -95,7 +95,7 @@ async fn silent_master(
 }
 
 #[tokio::test]
-async fn no_work_starts_within_the_delay_after_the_address_of_a_silent_master_has_changed() {
+async fn new_locks_wait_for_the_failover_delay_after_a_hung_master_is_replaced() {
     check_many(async |mut random| {
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
         new.use_connection_ids(200).await;
@@ -107,7 +107,7 @@ async fn no_work_starts_within_the_delay_after_the_address_of_a_silent_master_ha
 }
 
 #[tokio::test]
-async fn no_work_starts_within_the_delay_after_haproxy_has_left_a_silent_master() {
+async fn new_locks_wait_for_the_failover_delay_after_haproxy_switches_from_a_hung_master() {
     check_many(async |mut random| {
         let old = RedisServer::start().await;
         let new = RedisServer::start_with(&["--replicaof", "127.0.0.1", "1"]).await;
@@ -162,7 +162,7 @@ async fn note_and_continue(starts: Starts) -> Result<(), String> {
 }
 
 #[tokio::test]
-async fn standby_leader_waits_for_the_delay_on_a_new_server() {
+async fn standby_leader_waits_for_the_failover_delay_after_redis_is_replaced() {
     let lead = |locker: Locker, starts: Starts| {
         Running::start(async move {
             drop(locker.run_as_leader(&key("k"), |_| note_and_continue(starts.clone())).await)
@@ -172,7 +172,7 @@ async fn standby_leader_waits_for_the_delay_on_a_new_server() {
 }
 
 #[tokio::test]
-async fn scheduled_job_waits_for_the_delay_on_a_new_server() {
+async fn scheduled_job_waits_for_the_failover_delay_after_redis_is_replaced() {
     let due = SystemTime::now() - secs(5);
     let schedule = Schedule::from_fn(move |after| (after < due).then_some(due));
     let run = |locker: Locker, starts: Starts| {
@@ -195,7 +195,7 @@ fn is_delayed_on(runtime: &tokio::runtime::Runtime, locker: &Locker, name: &str)
 }
 
 #[tokio::test]
-async fn first_connection_of_a_runtime_is_delayed_once_while_an_older_one_waits_in_vain() {
+async fn new_connection_triggers_the_failover_delay_once_if_an_older_connection_hangs() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
@@ -213,7 +213,7 @@ async fn first_connection_of_a_runtime_is_delayed_once_while_an_older_one_waits_
 }
 
 #[tokio::test]
-async fn runtimes_that_rest_or_end_between_their_calls_delay_nothing() {
+async fn idle_or_short_lived_runtimes_do_not_trigger_the_failover_delay() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "p:");
     let delays = tokio::task::spawn_blocking(move || {

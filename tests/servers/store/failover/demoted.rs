@@ -75,7 +75,7 @@ async fn check_refused(outdated: Option<&str>, serves_outdated_data: bool) {
 }
 
 #[tokio::test]
-async fn answer_of_an_outdated_replica_about_a_lock_is_not_believed_and_commands_reach_the_master() {
+async fn lock_reply_from_a_stale_replica_is_ignored_and_commands_go_to_the_master() {
     for outdated in [None, Some("rival"), Some("ours")] {
         check_refused(outdated, true).await;
     }
@@ -83,7 +83,7 @@ async fn answer_of_an_outdated_replica_about_a_lock_is_not_believed_and_commands
 }
 
 #[tokio::test]
-async fn healthy_lock_is_kept_and_released_although_some_connections_lead_to_an_outdated_replica() {
+async fn lock_is_renewed_and_released_even_if_some_connections_reach_a_stale_replica() {
     let servers = Servers::start().await;
     let settings =
         LockSettings::builder().ttl(secs(6)).command_timeout(secs(2)).max_wait(secs(5)).build().unwrap();
@@ -109,7 +109,7 @@ async fn healthy_lock_is_kept_and_released_although_some_connections_lead_to_an_
 }
 
 #[tokio::test]
-async fn full_server_still_says_that_another_process_holds_the_lock() {
+async fn redis_out_of_memory_still_reports_a_lock_held_by_another_process() {
     let server = RedisServer::start().await;
     let store = RedisStore::new(&server.url()).unwrap();
     let watch = store.open_watch(ChangeSink::new(drop)).await.unwrap().unwrap();

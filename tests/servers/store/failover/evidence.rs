@@ -34,7 +34,7 @@ fn pooled(url: &str) -> Locker {
 }
 
 #[tokio::test]
-async fn idle_connection_of_a_pool_is_no_evidence() {
+async fn idle_timeout_of_a_pooled_connection_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
     let (locker, mut turns) = (pooled(&redis.url()), Vec::new());
     take_turn(&locker, &key("k")).await;
@@ -49,7 +49,7 @@ async fn idle_connection_of_a_pool_is_no_evidence() {
 
 /// The host of the old master is gone, so nothing closes its connections.
 #[tokio::test]
-async fn holder_notices_a_silent_master_before_new_work_starts() {
+async fn holder_detects_failover_from_a_hung_master_before_a_new_holder_starts() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     old.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
@@ -69,7 +69,7 @@ async fn holder_notices_a_silent_master_before_new_work_starts() {
 }
 
 #[tokio::test]
-async fn request_that_is_no_longer_polled_during_the_delay_leaves_no_lock() {
+async fn request_left_unpolled_during_the_failover_delay_leaves_no_lock() {
     let mut redis = RedisServer::start().await;
     redis.use_connection_ids(200).await;
     let locker = instance_on_this_thread(&redis.url());
@@ -85,7 +85,7 @@ async fn request_that_is_no_longer_polled_during_the_delay_leaves_no_lock() {
 }
 
 #[tokio::test]
-async fn server_that_is_not_ready_is_not_flooded() {
+async fn renewals_back_off_while_a_restarted_redis_refuses_writes() {
     let mut redis = RedisServer::start().await;
     let (locker, mut guards) = (at(&redis.url()), Vec::new());
     for number in 0..200 {
@@ -104,7 +104,7 @@ async fn server_that_is_not_ready_is_not_flooded() {
 }
 
 #[tokio::test]
-async fn stall_during_the_first_release_leaves_the_queue_on() {
+async fn redis_stall_during_the_first_release_does_not_disable_the_wait_queue() {
     let (mut redis, logged) = (RedisServer::start().await, Logged::start());
     let locker = at(&redis.url());
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -117,7 +117,7 @@ async fn stall_during_the_first_release_leaves_the_queue_on() {
 }
 
 #[tokio::test]
-async fn full_server_with_tls_is_no_evidence() {
+async fn tls_server_at_maxclients_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_over(true, &[]).await, Logged::start());
     let url = format!("rediss://localhost:{}/", redis.announced().port());
     let locker = tolerant_on(trusting(&url).build().unwrap());
@@ -138,7 +138,7 @@ async fn full_server_with_tls_is_no_evidence() {
 
 /// As in a program that calls `block_on` for each request, the close is noticed only by the next command.
 #[tokio::test]
-async fn idle_connection_of_a_runtime_that_was_not_driven_is_no_evidence() {
+async fn idle_timeout_on_a_blocked_runtime_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
     let locker = tolerant_on(RedisStore::new(&redis.url()).unwrap());
     take_turn(&locker, &key("k")).await;

@@ -37,7 +37,7 @@ async fn start_after_switch(mut random: fastrand::Rng) -> u128 {
 }
 
 #[tokio::test]
-async fn holder_delays_new_work_after_all_its_connections_were_closed() {
+async fn closing_all_connections_of_a_lock_holder_triggers_the_failover_delay() {
     let mut starts = Vec::new();
     for round in 0..2 * u64::from(load_factor()) {
         let runs = (0..4).map(|run| start_after_switch(fastrand::Rng::with_seed(round * 4 + run)));
@@ -47,7 +47,7 @@ async fn holder_delays_new_work_after_all_its_connections_were_closed() {
 }
 
 #[tokio::test]
-async fn holder_delays_nothing_after_only_its_idle_connection_was_closed() {
+async fn closing_only_an_idle_connection_of_a_lock_holder_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let locker = instance_on_this_thread(&redis.url());
     let _long = acquire_when_available(&locker, &key("long")).await;

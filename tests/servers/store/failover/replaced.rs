@@ -41,7 +41,7 @@ async fn check_was_delayed(guard: LockGuard, before: Instant, logged: &Logged) {
 }
 
 #[tokio::test]
-async fn request_without_max_wait_is_delayed_and_not_refused_after_a_restart() {
+async fn try_acquire_after_a_redis_restart_is_delayed_but_succeeds() {
     let logged = Logged::start();
     let (_redis, locker, before) = restarted_while_idle().await;
     let guard = locker.try_acquire(&key("k")).await.unwrap();
@@ -51,7 +51,7 @@ async fn request_without_max_wait_is_delayed_and_not_refused_after_a_restart() {
 
 /// A busy machine can delay a renewal for longer than this TTL.
 #[tokio::test]
-async fn lock_with_a_ttl_below_the_delay_is_renewed_until_its_work_starts() {
+async fn lock_with_a_ttl_shorter_than_the_failover_delay_is_renewed_until_its_work_starts() {
     check_in_one_of_four_rounds(async || {
         let logged = Logged::start();
         let (_redis, locker, before) = restarted_while_idle().await;
@@ -67,7 +67,7 @@ async fn lock_with_a_ttl_below_the_delay_is_renewed_until_its_work_starts() {
 }
 
 #[tokio::test]
-async fn lock_is_taken_during_the_delay_and_released_if_its_request_is_dropped() {
+async fn request_cancelled_during_the_failover_delay_releases_its_lock() {
     check_in_one_of_four_rounds(async || {
         let (redis, locker, _before) = restarted_while_idle().await;
         let k = key("k");
@@ -84,7 +84,7 @@ async fn lock_is_taken_during_the_delay_and_released_if_its_request_is_dropped()
 }
 
 #[tokio::test]
-async fn new_work_is_delayed_after_a_failed_connection_although_connection_ids_have_grown() {
+async fn failed_connection_triggers_the_failover_delay_even_without_a_client_id_reset() {
     let (mut redis, logged) = (RedisServer::start().await, Logged::start());
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
@@ -98,7 +98,7 @@ async fn new_work_is_delayed_after_a_failed_connection_although_connection_ids_h
 
 /// The old master becomes a replica, and keeps its connections.
 #[tokio::test]
-async fn new_work_is_delayed_after_a_refused_write_although_connection_ids_have_grown() {
+async fn read_only_error_triggers_the_failover_delay_even_without_a_client_id_reset() {
     let ((old, new), logged) = (tokio::join!(RedisServer::start(), RedisServer::start()), Logged::start());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
@@ -111,7 +111,7 @@ async fn new_work_is_delayed_after_a_refused_write_although_connection_ids_have_
 }
 
 #[tokio::test]
-async fn first_connections_of_a_process_are_no_evidence() {
+async fn first_connections_of_a_process_are_not_treated_as_a_failover() {
     let logged = Logged::start();
     // twemproxy closes the first connection, because it does not know `HELLO`.
     let (redis, cluster, proxy) =
@@ -132,7 +132,7 @@ async fn first_connections_of_a_process_are_no_evidence() {
 }
 
 #[tokio::test]
-async fn connection_that_the_server_has_closed_as_idle_is_no_evidence() {
+async fn connection_closed_by_the_redis_idle_timeout_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
@@ -148,7 +148,7 @@ async fn connection_that_the_server_has_closed_as_idle_is_no_evidence() {
 }
 
 #[tokio::test]
-async fn connection_that_is_replaced_is_evidence_if_it_is_silent_and_not_if_it_is_slow() {
+async fn hung_connection_is_treated_as_a_failover_but_a_slow_one_is_not() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let faults: [fn(&Proxy); 2] = [|proxy| proxy.delay_replies(ms(400)), |proxy| proxy.swallow(1)];
     for (number, fault) in faults.into_iter().enumerate() {

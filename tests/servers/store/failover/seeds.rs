@@ -35,17 +35,17 @@ async fn check_empty_restart(idle: Duration) {
 }
 
 #[tokio::test]
-async fn restart_of_a_seed_that_announces_another_name_delays_new_work() {
+async fn restart_of_a_cluster_seed_node_with_another_announced_name_delays_new_locks() {
     check_empty_restart(Duration::ZERO).await;
 }
 
 #[tokio::test]
-async fn restart_of_a_seed_delays_new_work_of_an_idle_process() {
+async fn restart_of_a_cluster_seed_node_delays_new_locks_of_an_idle_process() {
     check_empty_restart(ms(1500)).await;
 }
 
 #[tokio::test]
-async fn restart_of_a_seed_delays_new_work_even_if_another_master_is_used_first() {
+async fn restart_of_a_cluster_seed_node_delays_new_locks_even_if_another_master_is_used_first() {
     let recorded = Recorded::start();
     let mut cluster = Cluster::without_replicas().await;
     let locker = seeded_instance(&cluster).await;
@@ -55,7 +55,7 @@ async fn restart_of_a_seed_delays_new_work_even_if_another_master_is_used_first(
 }
 
 #[tokio::test]
-async fn first_redirect_from_a_healthy_seed_delays_nothing() {
+async fn first_redirect_from_a_healthy_seed_node_does_not_trigger_the_failover_delay() {
     let recorded = Recorded::start();
     let cluster = Cluster::without_replicas().await;
     let locker = seeded_instance(&cluster).await;

@@ -32,7 +32,7 @@ async fn unpolled_waiter_does_not_block_its_own_process() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unanswered_hand_over_to_an_unpolled_waiter_is_taken_back() {
+async fn unanswered_handover_to_an_unpolled_waiter_is_revoked() {
     let store = ScriptedStore::with_watch();
     store.next(Op::HandOver, [Act::LoseReply]);
     let [own, other] = two_instances(&store);

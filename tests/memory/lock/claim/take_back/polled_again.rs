@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::{AcquireError, LockSettings};
 
 #[tokio::test(start_paused = true)]
-async fn job_that_was_taken_back_is_not_skipped_because_of_its_own_token() {
+async fn job_whose_lock_was_revoked_while_unpolled_still_runs_when_polled_again() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::Slow(ms(10))]);
@@ -22,7 +22,7 @@ async fn job_that_was_taken_back_is_not_skipped_because_of_its_own_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_attempt_of_an_unpolled_request_is_removed() {
+async fn delayed_acquire_command_of_an_unpolled_request_leaves_no_lock() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
@@ -35,7 +35,7 @@ async fn late_attempt_of_an_unpolled_request_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hand_over_that_arrives_after_a_refusal_is_taken_back() {
+async fn late_handover_to_a_refused_and_unpolled_waiter_is_revoked() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     let holder = own.acquire(&key).await.unwrap();
@@ -52,7 +52,7 @@ async fn hand_over_that_arrives_after_a_refusal_is_taken_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_does_not_wait_for_an_unpolled_waiter_without_a_token_in_the_store() {
+async fn drain_does_not_wait_for_an_unpolled_waiter_whose_lock_was_revoked() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     let holder = own.acquire(&key).await.unwrap();
@@ -67,7 +67,7 @@ async fn drain_does_not_wait_for_an_unpolled_waiter_without_a_token_in_the_store
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_is_taken_back_a_second_time_after_twice_as_long() {
+async fn lock_is_revoked_again_if_its_request_stops_being_polled_a_second_time() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::LateReply(ms(10)), Act::LateReply(ms(10))]);
@@ -95,7 +95,7 @@ async fn request_that_is_polled_only_every_three_seconds_gets_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_that_is_polled_less_often_than_its_ttl_ends_with_the_cause() {
+async fn request_polled_less_often_than_its_ttl_fails_with_a_not_polled_error() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder().ttl(ms(600)));
     store.always(Op::Acquire, Act::LateReply(ms(10)));
@@ -111,7 +111,7 @@ async fn request_that_is_polled_less_often_than_its_ttl_ends_with_the_cause() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn earlier_keys_of_an_unpolled_call_are_taken_back_and_acquired_again() {
+async fn unpolled_acquire_all_gives_up_its_keys_and_reacquires_them_when_polled() {
     let (store, keys) = (ScriptedStore::with_watch(), [key("a"), key("b")]);
     let own = locker(store.clone(), LockSettings::builder().max_wait(secs(600)));
     let rival = store.rival_takes(&keys[1]);
@@ -127,7 +127,7 @@ async fn earlier_keys_of_an_unpolled_call_are_taken_back_and_acquired_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn wait_and_take_back_are_logged_at_debug_without_the_key() {
+async fn lock_wait_and_revocation_are_logged_at_debug_without_the_key() {
     let logged = Logged::start_at(tracing::Level::DEBUG);
     let (own, key) =
         (locker(ScriptedStore::new(), LockSettings::builder().max_wait(secs(60))), key("secret"));

@@ -13,7 +13,7 @@ use tower_redis_lock::{AcquireError, LockKey, LockSettings, LostReason};
 use crate::scenarios::all_places::{last_start_before_job, limited, run_jobs};
 
 #[tokio::test(start_paused = true)]
-async fn job_waits_only_for_the_work_that_runs_or_has_come_earlier() {
+async fn acquiring_a_whole_semaphore_waits_only_for_running_and_earlier_requests() {
     for (places, clients, jobs) in [(8, 4, 1), (64, 16, 1), (32, 64, 1), (16, 8, 3)] {
         let locker = locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(6)));
         let (waited, _) = run_jobs(&[locker], places, clients, ms(100), jobs).await;
@@ -22,14 +22,14 @@ async fn job_waits_only_for_the_work_that_runs_or_has_come_earlier() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_gets_its_turn_if_the_running_work_takes_most_of_max_wait() {
+async fn whole_semaphore_is_acquired_even_if_its_holders_run_for_most_of_max_wait() {
     let locker = locker(ScriptedStore::with_watch(), LockSettings::builder());
     let (waited, _) = run_jobs(&[locker], 8, 4, ms(900), 1).await;
     assert!(waited <= ms(910), "{waited:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_for_free_places_does_not_wait_for_a_call_that_wants_others() {
+async fn call_for_free_semaphore_places_does_not_queue_behind_a_call_for_other_places() {
     let (store, places) = (ScriptedStore::with_watch(), limited(4).places());
     let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(60)));
     store.rival_takes(&places[0]);
@@ -39,7 +39,7 @@ async fn call_for_free_places_does_not_wait_for_a_call_that_wants_others() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_is_refused_or_dropped_leaves_no_place_and_no_gate() {
+async fn refused_or_cancelled_call_for_a_whole_semaphore_leaves_no_keys() {
     let store = ScriptedStore::with_watch();
     let (locker, places) = (locker(store.clone(), LockSettings::builder()), limited(4).places());
     let rival = store.rival_takes(&places[2]);
@@ -52,7 +52,7 @@ async fn job_that_is_refused_or_dropped_leaves_no_place_and_no_gate() {
 
 /// The first call gives its places back while it waits for another limit, and then needs them again.
 #[tokio::test(start_paused = true)]
-async fn call_that_takes_its_places_a_second_time_does_not_block_with_another_job() {
+async fn call_that_reacquires_its_semaphore_places_does_not_deadlock_with_another_call() {
     let locker = locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(60)));
     let (other, places) = (key("a").at_most(NonZeroU8::MIN), limited(3).places());
     let job = |keys: Vec<LockKey>| {
@@ -74,7 +74,7 @@ async fn call_that_takes_its_places_a_second_time_does_not_block_with_another_jo
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_fails_at_once_while_the_store_is_known_to_be_down() {
+async fn acquiring_a_whole_semaphore_fails_immediately_during_a_known_outage() {
     let store = ScriptedStore::with_watch();
     let locker = locker(store.clone(), LockSettings::builder());
     store.always(Op::Acquire, Act::Hang);
@@ -90,7 +90,7 @@ async fn job_fails_at_once_while_the_store_is_known_to_be_down() {
 /// The fourth job finds no room among the waiters for the gate. If it took places without the gate,
 /// it and the fifth job would each get one.
 #[tokio::test(start_paused = true)]
-async fn job_beyond_max_waiters_does_not_block_with_a_later_job() {
+async fn whole_semaphore_call_beyond_max_waiters_is_refused_and_the_others_succeed() {
     let locker =
         locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(60)).max_waiters(2));
     let job = || {
@@ -120,7 +120,7 @@ async fn job_beyond_max_waiters_does_not_block_with_a_later_job() {
 
 /// While the call waits for its limited key, it gives its named places back, and that key gets one.
 #[tokio::test(start_paused = true)]
-async fn call_for_a_limit_and_some_of_its_places_does_not_wait_for_itself() {
+async fn acquiring_a_semaphore_together_with_specific_places_of_it_does_not_deadlock() {
     for name in ["bookings", "uploads"] {
         for limit in 2..=4 {
             let limited = key(name).at_most(NonZeroU8::new(limit).unwrap());
@@ -140,7 +140,7 @@ async fn call_for_a_limit_and_some_of_its_places_does_not_wait_for_itself() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_hold_counts_from_the_return_of_the_call() {
+async fn max_hold_starts_when_acquire_all_returns() {
     let lists = [limited(4).places(), vec![key("a"), key("bookings")], vec![key("z"), limited(1)]];
     for (keys, wait) in lists.iter().flat_map(|keys| [(keys, ms(1600)), (keys, secs(3))]) {
         let store = ScriptedStore::with_watch();
@@ -160,7 +160,7 @@ async fn max_hold_counts_from_the_return_of_the_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_jobs_run_one_after_the_other_if_the_store_loses_its_data_while_they_wait() {
+async fn two_waiters_for_a_whole_semaphore_both_succeed_after_the_store_loses_its_data() {
     for (seed, has_watch) in (0..40).flat_map(|seed| [(seed, true), (seed, false)]) {
         let mut random = fastrand::Rng::with_seed(seed);
         let store = if has_watch { ScriptedStore::with_watch() } else { ScriptedStore::new() };
@@ -191,7 +191,7 @@ async fn two_jobs_run_one_after_the_other_if_the_store_loses_its_data_while_they
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_keeps_no_place_from_requests_that_have_come_earlier() {
+async fn waiter_for_a_whole_semaphore_does_not_delay_earlier_requests() {
     let locker =
         locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(20)).max_waiters(200));
     let last = last_start_before_job(&[locker], ms(100)).await;

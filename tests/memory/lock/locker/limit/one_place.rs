@@ -36,7 +36,7 @@ fn holder(locker: &Locker, key: &LockKey, time: Duration) -> Running<Instant> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_applies_across_all_instances() {
+async fn semaphore_limit_is_enforced_across_instances() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let [a, b] = [(); 2].map(|()| locker(store.clone(), quick()));
     let first = a.acquire(&limited(3)).await.unwrap();
@@ -59,7 +59,7 @@ async fn limit_applies_across_all_instances() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_gets_a_free_place_while_others_of_its_process_occupy_the_places_of_a_lower_limit() {
+async fn request_with_a_higher_semaphore_limit_acquires_while_those_with_a_lower_limit_wait() {
     for max_wait in [secs(0), secs(1)] {
         let store = ScriptedStore::new();
         let locker = locker(store, quick().max_wait(max_wait));
@@ -83,7 +83,7 @@ async fn request_gets_a_free_place_while_others_of_its_process_occupy_the_places
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_all_places_runs_beside_requests_of_its_process_without_a_watch() {
+async fn whole_semaphore_is_acquired_under_constant_local_load_without_notifications() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Slow(ms(1)));
     let locker = locker(store, quick().max_wait(secs(5)));
@@ -107,7 +107,7 @@ async fn job_with_all_places_runs_beside_requests_of_its_process_without_a_watch
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_of_one_process_start_in_their_order_and_all_places_are_used() {
+async fn semaphore_serves_local_requests_in_arrival_order_at_full_concurrency() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)).max_waiters(300));
     let start = Instant::now();
@@ -125,7 +125,7 @@ async fn requests_of_one_process_start_in_their_order_and_all_places_are_used() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_come_together_are_not_refused_while_places_are_free() {
+async fn simultaneous_requests_are_refused_only_once_the_semaphore_is_full() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Slow(ms(5)));
     let locker = locker(store, quick().max_wait(secs(1)).max_waiters(0));
@@ -150,7 +150,7 @@ async fn requests_that_come_together_are_not_refused_while_places_are_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_gets_a_released_place_of_its_process_without_a_watch() {
+async fn local_semaphore_release_wakes_a_waiter_without_store_notifications() {
     let store = ScriptedStore::new();
     let locker = locker(store, quick().ttl(secs(60)).max_wait(secs(50)).retry(secs(40), secs(40)));
     let running = [1, 2].map(|seconds| holder(&locker, &limited(2), secs(seconds)));
@@ -162,7 +162,7 @@ async fn waiter_gets_a_released_place_of_its_process_without_a_watch() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_limit_costs_few_commands_for_each_turn() {
+async fn saturated_semaphore_averages_at_most_11_commands_per_acquisition() {
     const TURNS: usize = 300;
     let store = ScriptedStore::with_watch();
     let settings = || quick().ttl(secs(30)).max_wait(secs(60)).max_waiters(TURNS);
@@ -178,7 +178,7 @@ async fn full_limit_costs_few_commands_for_each_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn place_of_a_dead_holder_is_acquired_when_it_expires() {
+async fn semaphore_place_of_a_dead_holder_is_acquired_when_it_expires() {
     let store = ScriptedStore::new();
     let dead = locker(store.clone(), quick().without_renewal());
     let places = [dead.acquire(&limited(2)).await.unwrap(), dead.acquire(&limited(2)).await.unwrap()];
@@ -192,7 +192,7 @@ async fn place_of_a_dead_holder_is_acquired_when_it_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holder_and_waiter_of_one_process_both_notice_a_deleted_place() {
+async fn deleting_a_semaphore_place_notifies_its_holder_and_wakes_a_local_waiter() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick().ttl(secs(30)).max_wait(secs(20)).retry(secs(15), secs(15)));
     let holders = [locker.acquire(&limited(2)).await.unwrap(), locker.acquire(&limited(2)).await.unwrap()];
@@ -212,7 +212,7 @@ async fn holder_and_waiter_of_one_process_both_notice_a_deleted_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn attempt_without_an_answer_never_occupies_a_second_place() {
+async fn semaphore_acquire_retried_after_a_lost_reply_takes_only_one_place() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     let blocking = locker.acquire(&limited(3)).await.unwrap();
@@ -230,7 +230,7 @@ async fn attempt_without_an_answer_never_occupies_a_second_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquisition_that_is_dropped_at_any_poll_leaves_all_places_free() {
+async fn semaphore_acquire_cancelled_at_any_poll_leaks_no_place() {
     for act in [Act::Pend(2), Act::PendReply(2), Act::LateReply(ms(5)), Act::LoseReply] {
         for polls in 1..20 {
             let store = ScriptedStore::new();
@@ -251,7 +251,7 @@ async fn acquisition_that_is_dropped_at_any_poll_leaves_all_places_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_all_places_runs_alone_and_stops_when_it_loses_one() {
+async fn job_holding_a_whole_semaphore_runs_alone_and_stops_if_it_loses_one_place() {
     let store = ScriptedStore::with_watch();
     let builder = || prefixed_locker_builder(store.clone(), "shop:", quick().max_wait(secs(20)));
     let [jobs, instances @ ..] = [(); 4].map(|()| builder().build().unwrap());
@@ -292,7 +292,7 @@ async fn job_with_all_places_runs_alone_and_stops_when_it_loses_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn places_can_be_inspected_and_released_by_their_keys() {
+async fn semaphore_places_can_be_inspected_and_force_released_by_key() {
     let store = ScriptedStore::new();
     let locker = prefixed_locker_builder(store, "shop:", quick()).build().unwrap();
     let guards = [locker.acquire(&limited(2)).await.unwrap(), locker.acquire(&limited(2)).await.unwrap()];
@@ -322,7 +322,7 @@ async fn place_is_renewed_while_its_work_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn highest_limit_applies_if_instances_have_different_ones() {
+async fn highest_semaphore_limit_applies_if_instances_use_different_limits() {
     let store = ScriptedStore::new();
     let [old, new] = [(); 2].map(|()| locker(store.clone(), quick()));
     let acquire = async |locker: &Locker, limit| {
@@ -344,7 +344,7 @@ async fn highest_limit_applies_if_instances_have_different_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_jobs_that_want_all_places_run_one_after_the_other() {
+async fn two_jobs_that_each_acquire_the_whole_semaphore_run_one_after_the_other() {
     let store = ScriptedStore::with_watch();
     store.always(Op::Acquire, Act::Slow(ms(1)));
     let instances = [(); 2].map(|()| locker(store.clone(), quick().max_wait(secs(2))));
@@ -366,7 +366,7 @@ async fn two_jobs_that_want_all_places_run_one_after_the_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn holder_of_a_place_that_wants_all_places_is_refused_and_leaves_the_others_free() {
+async fn acquire_all_of_a_semaphore_place_the_caller_holds_times_out_and_frees_the_rest() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
     let _blocking = locker.acquire(&limited(3)).await.unwrap();

@@ -29,7 +29,7 @@ async fn call(locker: &Locker, keys: &[LockKey]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_with_one_of_its_places_runs_beside_a_job_for_all_places() {
+async fn call_for_a_semaphore_and_one_of_its_places_does_not_deadlock_with_a_call_for_all() {
     for (name, after) in
         ["bookings", "uploads"].into_iter().flat_map(|name| (0..8).map(move |after| (name, after)))
     {
@@ -46,7 +46,7 @@ async fn limit_with_one_of_its_places_runs_beside_a_job_for_all_places() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_beside_its_named_places_gets_a_lock_of_its_own() {
+async fn acquiring_a_semaphore_and_one_specific_place_of_it_holds_two_distinct_places() {
     for (name, max_wait) in ["bookings", "uploads"].into_iter().flat_map(|name| [(name, 0), (name, 1)]) {
         let (store, places) = (ScriptedStore::new(), limited(name, 3).places());
         store.rival_takes(&places[0]);
@@ -78,7 +78,7 @@ fn is_out_of_order(of_names: &[Vec<LockKey>]) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn random_calls_end_in_about_the_time_of_their_work() {
+async fn random_multi_key_calls_finish_without_deadlock_and_leave_no_lock() {
     for seed in 0..300 {
         let mut random = fastrand::Rng::with_seed(seed);
         let store = ScriptedStore::with_watch();

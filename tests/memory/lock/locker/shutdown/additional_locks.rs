@@ -44,7 +44,7 @@ async fn guard_from_begun_work(locker: &Locker) -> Result<LockGuard, AcquireErro
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_with_a_guard_gets_a_further_lock_after_its_helper_has_used_run() {
+async fn guard_owner_can_acquire_more_locks_during_a_drain_after_its_helper_task_ends() {
     check_ends_during_a_drain(async |locker| {
         let guard = locker.acquire(&key("first")).await?;
         let held = guard.held().clone();
@@ -56,7 +56,7 @@ async fn task_with_a_guard_gets_a_further_lock_after_its_helper_has_used_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_with_a_guard_and_its_running_helper_both_get_further_locks() {
+async fn guard_owner_and_its_helper_task_can_both_acquire_more_locks_during_a_drain() {
     check_ends_during_a_drain(async |locker| {
         let guard = locker.acquire(&key("first")).await?;
         let (held, own) = (guard.held().clone(), locker.clone());
@@ -75,7 +75,7 @@ async fn task_with_a_guard_and_its_running_helper_both_get_further_locks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_under_a_lock_that_begun_work_took_during_the_drain_gets_further_locks() {
+async fn work_under_a_lock_acquired_during_a_drain_can_acquire_more_locks() {
     check_ends_during_a_drain(async |locker| {
         let second = guard_from_begun_work(&locker).await?;
         let further =
@@ -86,7 +86,7 @@ async fn work_under_a_lock_that_begun_work_took_during_the_drain_gets_further_lo
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_with_a_guard_that_begun_work_took_during_the_drain_gets_further_locks() {
+async fn task_with_a_guard_acquired_during_a_drain_can_acquire_more_locks() {
     check_ends_during_a_drain(async |locker| {
         let _second = guard_from_begun_work(&locker).await?;
         locker.acquire(&key("third")).await.map(drop)

@@ -27,7 +27,7 @@ async fn acquisition_after_shutdown_fails_without_a_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_refuses_waiting_acquisitions_at_once() {
+async fn shutdown_refuses_waiting_acquisitions_immediately() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.rival_takes(&key("k"));
     let locker = locker(store.clone(), quick().max_wait(secs(600)).retry(secs(60), secs(60)));
@@ -113,7 +113,7 @@ async fn dropped_shutdown_still_refuses_acquisitions() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquisition_of_a_lock_that_is_held_during_shutdown_reports_the_shutdown() {
+async fn acquiring_a_held_lock_during_shutdown_fails_with_shutting_down() {
     let locker = locker(ScriptedStore::new(), quick().max_wait(secs(1)).max_waiters(0));
     let _held = locker.acquire(&key("k")).await.unwrap();
     assert_eq!(locker.shutdown(ms(10)).await.unfinished(), 1);
@@ -147,7 +147,7 @@ async fn lock_acquired_during_shutdown_is_waited_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_whose_release_is_under_way_counts_once() {
+async fn shutdown_counts_a_lock_with_a_hanging_release_as_one_unfinished_lock() {
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::Hang);
     let locker = locker(store.clone(), quick());
@@ -156,7 +156,7 @@ async fn lock_whose_release_is_under_way_counts_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_held_for_too_long_is_waited_for_until_it_is_released() {
+async fn shutdown_waits_for_the_release_of_a_lock_past_max_hold() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_hold(secs(1)));
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -171,7 +171,7 @@ async fn lock_held_for_too_long_is_waited_for_until_it_is_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_that_is_being_handed_over_counts_once() {
+async fn shutdown_counts_a_lock_with_a_hanging_handover_as_one_unfinished_lock() {
     let store = ScriptedStore::new();
     store.always(Op::HandOver, Act::Hang);
     let locker = locker(store.clone(), quick().max_wait(secs(600)));
@@ -188,7 +188,7 @@ async fn lock_that_is_being_handed_over_counts_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acquisition_that_is_being_refused_is_no_unfinished_lock() {
+async fn shutdown_does_not_count_refused_acquisitions_as_unfinished_locks() {
     for round in 0..300 {
         let locker = Locker::new(MemoryStore::new(), "").unwrap();
         let guard = locker.acquire(&key("k")).await.unwrap();

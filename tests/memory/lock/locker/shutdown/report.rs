@@ -51,7 +51,7 @@ async fn drain_logs_that_it_has_not_ended_while_a_release_fails() {
 
 /// The first attempt is held back, the second one gets the lock, and then the key is deleted.
 #[tokio::test(start_paused = true)]
-async fn drain_counts_a_lost_lock_whose_first_attempt_may_still_arrive() {
+async fn drain_removes_or_reports_a_lost_lock_recreated_by_a_delayed_acquire_command() {
     let store = ScriptedStore::with_watch();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
@@ -64,7 +64,7 @@ async fn drain_counts_a_lost_lock_whose_first_attempt_may_still_arrive() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_waits_for_an_attempt_that_may_still_arrive_and_removes_its_token() {
+async fn drain_waits_for_a_delayed_acquire_command_and_removes_its_lock() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);

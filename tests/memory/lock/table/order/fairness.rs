@@ -26,28 +26,28 @@ async fn check_longest_wait(busy_clients: usize, max_wait: Duration) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_client_beside_eight_of_another_process_waits_for_less_than_the_documented_bound() {
+async fn client_competing_with_eight_clients_of_another_process_waits_within_the_documented_bound() {
     check_longest_wait(8, PATIENT).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_client_beside_one_busy_client_of_another_process_waits_for_less_than_the_documented_bound() {
+async fn client_competing_with_one_busy_client_of_another_process_waits_within_the_documented_bound() {
     check_longest_wait(1, PATIENT).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_client_beside_clients_of_another_process_that_never_wait_gets_its_turns() {
+async fn client_is_not_starved_by_non_waiting_clients_of_another_process() {
     check_longest_wait(1, NEVER_WAITS).await;
     check_longest_wait(4, NEVER_WAITS).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_client_beside_clients_of_another_process_that_wait_for_a_millisecond_gets_its_turns() {
+async fn client_is_not_starved_by_clients_of_another_process_with_a_1_ms_max_wait() {
     check_longest_wait(4, WAITS_FOR_A_MILLISECOND).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_do_not_pause_while_places_of_their_limit_are_free() {
+async fn semaphore_with_free_places_adds_no_fairness_pause() {
     let one_way = ms(2);
     let locker = locker(ScriptedStore::distant(one_way), LockSettings::builder());
     let key = key("k").at_most(10.try_into().unwrap());
@@ -69,7 +69,7 @@ async fn requests_do_not_pause_while_places_of_their_limit_are_free() {
 
 /// The waiter asks whenever the lock is due to expire, and so meets its second holder twice.
 #[tokio::test(start_paused = true)]
-async fn waiter_that_has_met_one_of_many_short_holders_twice_still_notices_a_release_at_once() {
+async fn waiter_notices_a_release_immediately_after_many_rapid_holder_changes() {
     let (store, key) = (ScriptedStore::with_watch(), key("k"));
     let own = locker(store.clone(), LockSettings::builder().max_wait(secs(600)).retry(secs(60), secs(60)));
     let mut token = store.rival_takes(&key);

@@ -62,7 +62,7 @@ async fn waiters_acquire_in_order_of_arrival_with_one_command_per_turn() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_is_released_after_its_last_hand_over() {
+async fn other_process_gets_the_lock_after_the_local_handover_limit_is_reached() {
     let store = ScriptedStore::new();
     let ours = locker(store.clone(), quick().max_wait(secs(60)).hand_over(5, secs(60)));
     let inside = Arc::default();
@@ -93,7 +93,7 @@ async fn lock_is_released_after_its_last_hand_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_is_not_handed_over_while_an_attempt_may_still_arrive() {
+async fn lock_is_released_instead_of_handed_over_if_an_acquire_reply_was_lost() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
     store.next(Op::Acquire, [Act::LoseReply]);
@@ -153,7 +153,7 @@ async fn lock_that_is_being_released_has_no_remaining_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn full_queue_refuses_at_once() {
+async fn acquire_fails_immediately_if_the_wait_queue_is_full() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)).max_waiters(3));
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -204,7 +204,7 @@ async fn next_waiter_acquires_a_lost_lock_when_its_new_owner_releases_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_whose_max_wait_ends_before_the_store_answers_the_first_request_gets_contended() {
+async fn waiter_that_times_out_behind_a_slow_acquire_gets_a_contended_error() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Slow(ms(200)));
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
@@ -281,7 +281,7 @@ async fn release_whose_future_is_not_polled_does_not_block_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hand_over_whose_future_is_not_polled_does_not_block_the_next_request() {
+async fn handover_whose_future_is_not_polled_does_not_block_the_next_request() {
     for act in [Act::PendReply(1), Act::Pend(1)] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), quick().max_wait(secs(20)));
@@ -298,7 +298,7 @@ async fn hand_over_whose_future_is_not_polled_does_not_block_the_next_request() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_is_not_passed_after_a_hand_over_that_took_longer_than_its_own_time_limit() {
+async fn waiters_keep_their_order_after_a_slow_or_hanging_handover() {
     // The answer arrives when the waiter's TTL has passed.
     for hand_over in [Act::Hang, Act::Slow(secs(4))] {
         let store = ScriptedStore::new();
@@ -344,7 +344,7 @@ async fn slow_release_does_not_delay_a_later_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_request_does_not_pass_those_that_wait_behind_a_request_that_is_not_polled() {
+async fn new_request_does_not_overtake_waiters_queued_behind_an_unpolled_request() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(20)));
     store.next(Op::Acquire, [Act::Slow(ms(5))]);
@@ -360,7 +360,7 @@ async fn new_request_does_not_pass_those_that_wait_behind_a_request_that_is_not_
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_of_a_request_that_was_passed_after_a_pause_of_the_process_can_be_inspected_and_released() {
+async fn lock_acquired_after_a_process_pause_can_be_inspected_and_force_released() {
     for key in [key("k"), key("k").at_most(1.try_into().unwrap())] {
         let store = ScriptedStore::new();
         let rival = store.rival_takes(&key);

@@ -8,7 +8,7 @@ use tower_redis_lock::LockSettings;
 use crate::scenarios::time_of_arrival::{check_second_key_has_the_rank_of_the_call, order_with_pauses};
 
 #[tokio::test(start_paused = true)]
-async fn calls_of_a_stream_keep_their_order_if_its_consumer_pauses() {
+async fn lock_calls_in_a_stream_keep_their_order_if_the_consumer_pauses() {
     for pause in [900, 1200, 1600, 3000, 40_000].map(ms) {
         for after in [&[1][..], &[2], &[1, 2, 3]] {
             let locker = locker(ScriptedStore::distant(ms(1)), LockSettings::builder().max_wait(secs(600)));
@@ -19,7 +19,7 @@ async fn calls_of_a_stream_keep_their_order_if_its_consumer_pauses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_key_of_a_call_has_the_rank_of_the_call_in_its_process() {
+async fn acquire_all_keeps_its_arrival_time_in_the_local_queue_of_its_second_key() {
     let locker = locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(60)));
     check_second_key_has_the_rank_of_the_call(&locker, &locker).await;
 }

@@ -11,7 +11,7 @@ use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
 
 #[tokio::test]
-async fn job_that_is_unpolled_while_it_connects_is_not_skipped_because_of_its_own_token() {
+async fn job_left_unpolled_while_connecting_still_runs_when_polled_again() {
     let redis = RedisServer::start().await;
     let rounds = (0..10).map(async |round| {
         let (own, key) = (default_locker(&redis.url(), "p:"), key(&format!("k{round}")));
@@ -25,7 +25,7 @@ async fn job_that_is_unpolled_while_it_connects_is_not_skipped_because_of_its_ow
 }
 
 #[tokio::test]
-async fn drain_ends_at_once_after_jobs_whose_attempts_were_taken_back() {
+async fn drain_finishes_within_1_s_after_unpolled_acquisitions_were_revoked() {
     let redis = RedisServer::start().await;
     let own = default_locker(&redis.url(), "p:");
     let job = async |number| {

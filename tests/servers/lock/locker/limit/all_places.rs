@@ -15,7 +15,7 @@ use crate::scenarios::all_places::{last_start_before_job, limited, run_jobs};
 /// Turns are counted instead of the time, which depends on the machine. A job that takes one place
 /// after the other is passed about once by each client for each place.
 #[tokio::test]
-async fn jobs_on_two_instances_are_passed_by_few_requests() {
+async fn waiter_for_a_whole_semaphore_is_overtaken_by_few_requests_across_two_instances() {
     let redis = RedisServer::start().await;
     let lockers = [instance(&redis.url()), instance(&redis.url())];
     for (places, clients, jobs) in [(64, 16, 1), (32, 64, 1), (32, 16, 2), (100, 16, 1)] {
@@ -28,7 +28,7 @@ async fn jobs_on_two_instances_are_passed_by_few_requests() {
 }
 
 #[tokio::test]
-async fn later_request_waits_for_the_job_although_a_slow_holder_has_only_the_first_place() {
+async fn later_request_cannot_overtake_a_job_waiting_for_the_last_place_of_a_semaphore() {
     let redis = RedisServer::start().await;
     let [slow, importer, later] = [(); 3].map(|()| instance(&redis.url()));
     let holder = slow.acquire(&limited(4)).await.unwrap();
@@ -45,7 +45,7 @@ async fn later_request_waits_for_the_job_although_a_slow_holder_has_only_the_fir
 }
 
 #[tokio::test]
-async fn job_keeps_no_place_from_earlier_requests_of_other_instances() {
+async fn waiter_for_a_whole_semaphore_does_not_delay_earlier_requests_of_other_instances() {
     let redis = RedisServer::start().await;
     check_in_one_of_four_rounds(async || {
         let lockers = [(); 3].map(|()| instance(&redis.url()));
@@ -57,7 +57,7 @@ async fn job_keeps_no_place_from_earlier_requests_of_other_instances() {
 }
 
 #[tokio::test]
-async fn two_jobs_run_one_after_the_other_if_redis_loses_its_data_while_they_wait() {
+async fn two_waiters_for_a_whole_semaphore_both_succeed_after_redis_is_flushed() {
     let pair = async |seed| {
         let (redis, mut random) = (RedisServer::start().await, fastrand::Rng::with_seed(seed));
         redis.rival_takes("p:bookings").await;
@@ -78,7 +78,7 @@ async fn two_jobs_run_one_after_the_other_if_redis_loses_its_data_while_they_wai
 }
 
 #[tokio::test]
-async fn later_request_does_not_pass_the_job_if_all_places_become_free_together() {
+async fn waiter_for_a_whole_semaphore_runs_before_a_later_request_when_all_places_free_up() {
     let is_job_first = async |_| {
         let redis = RedisServer::start().await;
         let ([clients, importer, later], key) = ([(); 3].map(|()| instance(&redis.url())), limited(4));

@@ -62,7 +62,7 @@ async fn check_late_attempt(end: End) {
 }
 
 #[tokio::test]
-async fn attempt_that_arrives_after_the_release_leaves_all_places_free() {
+async fn semaphore_acquire_command_that_arrives_after_the_release_leaks_no_place() {
     tokio::join!(
         check_late_attempt(End::Released),
         check_late_attempt(End::KeptForAnHour),

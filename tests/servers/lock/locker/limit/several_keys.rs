@@ -16,7 +16,7 @@ fn limited(name: &str, places: u8) -> LockKey {
 }
 
 #[tokio::test]
-async fn calls_that_wait_for_another_key_occupy_no_place() {
+async fn acquire_all_holds_no_semaphore_place_while_it_waits_for_another_key() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     // The limit sorts before and after the busy key, which is exclusive or has a limit too.
@@ -42,7 +42,7 @@ async fn calls_that_wait_for_another_key_occupy_no_place() {
 }
 
 #[tokio::test]
-async fn calls_that_use_the_same_keys_with_and_without_limits_all_succeed() {
+async fn concurrent_calls_that_use_the_same_keys_as_locks_and_semaphores_all_succeed() {
     let redis = RedisServer::start().await;
     let lists =
         [[limited("a", 1), key("b")], [key("a"), limited("b", 1)], [limited("a", 1), limited("b", 1)]];
@@ -65,7 +65,7 @@ async fn calls_that_use_the_same_keys_with_and_without_limits_all_succeed() {
 }
 
 #[tokio::test]
-async fn call_gets_two_limited_keys_that_both_have_waiters_all_the_time() {
+async fn acquire_all_gets_two_semaphores_that_are_both_constantly_contended() {
     let redis = RedisServer::start().await;
     let (locker, keys) = (patient_locker(&redis.url()), [limited("a", 2), limited("b", 2)]);
     let client = |key: &LockKey| {

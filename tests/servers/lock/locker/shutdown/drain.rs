@@ -36,7 +36,7 @@ async fn start_drain(locker: &Locker, limit: u64) -> Running<(usize, usize)> {
 }
 
 #[tokio::test]
-async fn job_takes_its_further_locks_and_waits_for_them_during_a_drain() {
+async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
     let redis = RedisServer::start().await;
     let (locker, rival, billed) =
         (patient_locker(&redis.url()), patient_locker(&redis.url()), Arc::new(AtomicUsize::new(0)));
@@ -66,7 +66,7 @@ async fn job_takes_its_further_locks_and_waits_for_them_during_a_drain() {
 }
 
 #[tokio::test]
-async fn task_with_a_guard_continues_but_a_lock_of_another_locker_does_not_count() {
+async fn drain_allows_new_locks_only_for_tasks_that_hold_a_lock_of_the_same_locker() {
     let redis = RedisServer::start().await;
     let (locker, other, (go, gone)) =
         (patient_locker(&redis.url()), patient_locker(&redis.url()), oneshot::channel::<()>());
@@ -89,7 +89,7 @@ async fn task_with_a_guard_continues_but_a_lock_of_another_locker_does_not_count
 }
 
 #[tokio::test]
-async fn shutdown_during_a_drain_refuses_work_that_holds_a_lock() {
+async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders() {
     let redis = RedisServer::start().await;
     let (locker, rival) = (patient_locker(&redis.url()), patient_locker(&redis.url()));
     let (_in_the_way, own) = (rival.acquire(&key("inner")).await.unwrap(), locker.clone());
@@ -104,7 +104,7 @@ async fn shutdown_during_a_drain_refuses_work_that_holds_a_lock() {
 }
 
 #[tokio::test]
-async fn limit_stops_a_leader_and_a_job_and_releases_their_locks() {
+async fn drain_timeout_stops_a_leader_and_a_job_and_releases_their_locks() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     let own = locker.clone();
@@ -120,7 +120,7 @@ async fn limit_stops_a_leader_and_a_job_and_releases_their_locks() {
 }
 
 #[tokio::test]
-async fn lock_of_work_that_ignores_the_loss_is_reported_and_renewed_until_it_ends() {
+async fn lock_of_work_that_outlasts_a_drain_is_logged_and_renewed_until_the_work_ends() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let settings = LockSettings::builder().ttl(secs(2)).on_lost(OnLost::Notify).build().unwrap();
     let (locker, (end, ended)) =
@@ -157,7 +157,7 @@ async fn open_stream(
 }
 
 #[tokio::test]
-async fn stream_takes_locks_during_a_drain_and_its_own_is_released_although_nobody_reads_it() {
+async fn response_stream_can_lock_during_a_drain_and_loses_its_lock_at_the_drain_timeout() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     let mut body = open_stream(&locker).await;
@@ -172,7 +172,7 @@ async fn stream_takes_locks_during_a_drain_and_its_own_is_released_although_nobo
 }
 
 #[tokio::test]
-async fn loop_that_passes_guards_to_other_tasks_is_refused() {
+async fn drain_stops_a_dispatcher_loop_that_keeps_acquiring_locks_for_other_tasks() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     let own = locker.clone();

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use tower_redis_lock::{AcquireError, Locker, RedisStore};
 
 #[tokio::test]
-async fn drain_without_a_lock_returns_at_once_while_redis_is_down() {
+async fn drain_with_no_held_locks_returns_immediately_while_redis_is_down() {
     let mut redis = RedisServer::start().await;
     let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "p:").unwrap();
     locker.with_lock(&key("before"), async |_| ()).await.unwrap();

@@ -45,7 +45,7 @@ async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std:
 }
 
 #[test]
-fn shutdown_recipe_is_that_of_the_guide() {
+fn shutdown_recipe_matches_the_code_in_the_guide() {
     check_is_pasted(
         include_str!("../../../../../guide/layers.md"),
         "async fn serve",

@@ -89,7 +89,7 @@ async fn requests_run_in_order_with_the_documented_permissions_and_leave_no_key(
 }
 
 #[tokio::test]
-async fn requests_run_in_order_without_a_watch() {
+async fn requests_run_in_arrival_order_without_redis_notifications() {
     let redis = RedisServer::start().await;
     check_order_of_all_kinds(&redis.url_without_tracking().await).await;
 }
@@ -105,7 +105,7 @@ async fn requests_run_in_order_in_a_cluster_with_sentinel_and_behind_twemproxy()
 }
 
 #[tokio::test]
-async fn offer_is_claimed_over_a_link_that_is_slower_than_a_nearby_offer() {
+async fn offer_of_a_released_lock_lasts_longer_for_a_waiter_with_high_latency() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     proxy.delay_commands(ms(40));
@@ -131,7 +131,7 @@ async fn cancelled_waiter_leaves_the_queue() {
 }
 
 #[tokio::test]
-async fn offer_to_a_future_that_is_not_polled_expires_and_the_next_waiter_gets_the_lock() {
+async fn offer_of_a_lock_to_an_unpolled_waiter_expires_and_the_next_waiter_acquires_it() {
     let redis = RedisServer::start().await;
     let (guard, frozen, k) = (
         patient_locker(&redis.url()).acquire(&key("k")).await.unwrap(),
@@ -180,7 +180,7 @@ async fn check_exclusion(url: &str, key: LockKey, meanwhile: impl Future) {
 }
 
 #[tokio::test]
-async fn locks_work_whatever_the_key_of_the_queue_contains() {
+async fn locks_stay_exclusive_if_the_wait_queue_key_contains_garbage() {
     let redis = RedisServer::start().await;
     let entry = |entry: &str| format!("2 2000 0 0\n{entry}");
     let values = [
@@ -209,7 +209,7 @@ async fn locks_work_whatever_the_key_of_the_queue_contains() {
 }
 
 #[tokio::test]
-async fn locks_work_if_scripts_with_the_queue_are_refused() {
+async fn locks_stay_exclusive_if_access_to_the_wait_queue_key_is_refused() {
     for verdict in [Verdict::Refuse("ERR one key only".to_owned()), Verdict::Close, Verdict::Hang] {
         let redis = RedisServer::start().await;
         let url = front(
@@ -224,7 +224,7 @@ async fn locks_work_if_scripts_with_the_queue_are_refused() {
 }
 
 #[tokio::test]
-async fn waiters_exclude_each_other_while_their_slot_moves() {
+async fn locks_stay_exclusive_while_their_cluster_slot_migrates() {
     for key in [key("{b}"), key("{b}").at_most(2.try_into().unwrap())] {
         let cluster = Cluster::without_replicas().await;
         let moving = async {
@@ -239,7 +239,7 @@ async fn waiters_exclude_each_other_while_their_slot_moves() {
 
 /// The rival asks every millisecond, so it needs the lock to be free, but no luck.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lock_without_an_entry_gets_its_turn_beside_processes_that_always_wait() {
+async fn plain_set_nx_client_is_not_starved_by_queued_waiters() {
     let redis = RedisServer::start().await;
     let rival = async {
         let mut connection = redis.connection().await;
@@ -273,7 +273,7 @@ async fn waiter_behind_a_long_holder_sends_at_most_five_commands_a_second() {
 }
 
 #[tokio::test]
-async fn lock_whose_key_is_the_name_of_a_queue_is_left_alone() {
+async fn lock_whose_key_collides_with_a_wait_queue_key_is_not_overwritten() {
     let redis = RedisServer::start().await;
     let named_so = patient_locker(&redis.url()).acquire(&key("queue:{p:k}")).await.unwrap();
     check_exclusion(&redis.url(), key("k"), async {}).await;

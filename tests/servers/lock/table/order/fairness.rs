@@ -15,7 +15,7 @@ use crate::scenarios::fairness::{NEVER_WAITS, PATIENT, WAITS_FOR_A_MILLISECOND, 
 
 /// In real time, the waits depend on how busy the machine is.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_beside_a_busy_process_gets_its_turns_on_redis() {
+async fn client_is_not_starved_by_a_busy_process_on_redis() {
     let redis = RedisServer::start().await;
     for (busy_clients, max_wait) in
         [(8, PATIENT), (1, PATIENT), (1, NEVER_WAITS), (4, NEVER_WAITS), (4, WAITS_FOR_A_MILLISECOND)]
@@ -71,7 +71,7 @@ async fn check_other_process_gets_turns(busy_clients: usize, one_way: Duration, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_client_beside_clients_of_another_process_that_use_up_a_limit_gets_its_turns() {
+async fn client_is_not_starved_by_another_process_that_saturates_a_semaphore() {
     tokio::join!(
         check_other_process_gets_turns(1, ms(1), 1),
         check_other_process_gets_turns(4, ms(1), 1),

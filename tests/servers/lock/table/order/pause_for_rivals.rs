@@ -34,7 +34,7 @@ async fn granted_at_once(
 }
 
 #[tokio::test]
-async fn try_acquire_gets_a_free_key_at_once_after_a_release_with_a_slow_answer() {
+async fn try_acquire_succeeds_immediately_after_a_release_with_a_slow_reply() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
         let proxy = Proxy::to(redis.addr()).await;
@@ -51,7 +51,7 @@ async fn try_acquire_gets_a_free_key_at_once_after_a_release_with_a_slow_answer(
 
 /// The pause is due at the third release.
 #[tokio::test]
-async fn acquire_gets_a_free_key_at_once_after_each_of_three_releases_that_arrive_late() {
+async fn acquire_succeeds_immediately_after_each_of_three_slow_releases() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
         let proxy = Proxy::to(redis.addr()).await;
@@ -92,16 +92,16 @@ async fn check_order_over_a_pause(before: &[usize], after: &[usize]) {
 }
 
 #[tokio::test]
-async fn waiter_of_the_releasing_instance_does_not_pass_an_older_one_in_the_pause() {
+async fn local_waiter_does_not_overtake_an_older_remote_waiter_during_the_fairness_pause() {
     check_order_over_a_pause(&[1, 0], &[]).await;
 }
 
 #[tokio::test]
-async fn waiters_of_three_instances_keep_their_order_over_the_pause() {
+async fn waiters_of_three_instances_keep_their_order_across_the_fairness_pause() {
     check_order_over_a_pause(&[1, 2, 0, 1], &[]).await;
 }
 
 #[tokio::test]
-async fn request_that_follows_a_release_of_its_instance_does_not_pass_the_queue_in_the_pause() {
+async fn new_local_request_does_not_jump_the_queue_during_the_fairness_pause() {
     check_order_over_a_pause(&[1, 2], &[0]).await;
 }

@@ -10,20 +10,20 @@ use tokio::time::sleep;
 use crate::scenarios::time_of_arrival::{check_second_key_has_the_rank_of_the_call, order_with_pauses};
 
 #[tokio::test]
-async fn calls_of_a_stream_keep_their_order_on_redis_if_its_consumer_pauses() {
+async fn lock_calls_in_a_stream_keep_their_order_on_redis_if_the_consumer_pauses() {
     let redis = RedisServer::start().await;
     assert_eq!(order_with_pauses(&instance(&redis.url()), ms(1400), &[1]).await, [1, 2, 3, 4]);
 }
 
 #[tokio::test]
-async fn second_key_of_a_call_has_the_rank_of_the_call_in_the_queue() {
+async fn acquire_all_keeps_its_arrival_time_in_the_redis_queue_of_its_second_key() {
     let redis = RedisServer::start().await;
     check_second_key_has_the_rank_of_the_call(&instance(&redis.url()), &instance(&redis.url())).await;
 }
 
 /// The later request of the same process has an entry in the queue when the call comes to its key.
 #[tokio::test]
-async fn second_key_of_a_call_passes_a_later_request_that_is_in_the_queue_already() {
+async fn acquire_all_gets_its_second_key_before_a_later_request_already_queued_for_it() {
     let redis = RedisServer::start().await;
     let (own, other) = (instance(&redis.url()), instance(&redis.url()));
     let (a, b) = (other.acquire(&key("a")).await.unwrap(), other.acquire(&key("b")).await.unwrap());

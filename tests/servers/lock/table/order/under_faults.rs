@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use tower_redis_lock::{AcquireError, LockKey, Locker};
 
 #[tokio::test]
-async fn instance_whose_round_trip_rises_to_80_ms_gets_its_turns_beside_near_ones() {
+async fn instance_with_80_ms_latency_is_not_starved_by_low_latency_instances() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
         let (proxy, near_turns) = (Proxy::to(redis.addr()).await, Arc::new(AtomicUsize::new(0)));
@@ -100,7 +100,7 @@ async fn check_store_fails(locker: &Locker, key: &LockKey) {
 
 /// No script with the queue has succeeded before the first error.
 #[tokio::test]
-async fn healthy_shard_keeps_its_order_after_requests_for_a_dead_shard_of_twemproxy() {
+async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_requests_to_a_dead_shard() {
     let (mut proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     let (healthy, dead) = (name_in(&proxy, 0).await, key(&name_in(&proxy, 1).await));
     proxy.shards[1].kill();
@@ -112,7 +112,7 @@ async fn healthy_shard_keeps_its_order_after_requests_for_a_dead_shard_of_twempr
 }
 
 #[tokio::test]
-async fn healthy_shard_keeps_its_order_after_a_shard_of_twemproxy_dies_under_a_holder_and_waiters() {
+async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_a_shard_with_waiters_dies() {
     let (mut proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     let (healthy, dying) = (name_in(&proxy, 0).await, key(&name_in(&proxy, 1).await));
     let lockers = [(); 3].map(|()| instance(&proxy.url));
@@ -130,7 +130,7 @@ async fn healthy_shard_keeps_its_order_after_a_shard_of_twemproxy_dies_under_a_h
 
 /// The backend is back immediately, so the script without the queue would succeed.
 #[tokio::test]
-async fn order_is_kept_after_a_proxy_has_failed_one_script_with_an_error_of_its_backend() {
+async fn wait_queue_stays_enabled_after_one_backend_error_from_a_proxy() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let fails_next = Arc::new(AtomicBool::new(false));
     let url = front(&redis, {

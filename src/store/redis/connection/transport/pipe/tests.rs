@@ -31,7 +31,7 @@ fn runtime() -> Runtime {
 }
 
 #[test]
-fn commands_fail_at_once_when_the_runtime_of_the_connection_has_ended() {
+fn commands_fail_immediately_when_the_runtime_of_the_connection_has_ended() {
     let first = runtime();
     let (pipe, _server) = first.block_on(async { pipe() });
     let earlier = ping(&pipe);
@@ -68,7 +68,7 @@ async fn endless_reply_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn replies_that_arrive_in_pieces_reach_their_tasks() {
+async fn replies_that_arrive_byte_by_byte_are_matched_to_their_commands() {
     let (pipe, mut server) = pipe();
     let replies = "$5\r\na\r\nb\n\r\n:7\r\n*2\r\n+OK\r\n$-1\r\n+OK\r\n";
     let commands = ["a", "b", "c", "d"].map(|_| ping(&pipe));
@@ -90,7 +90,7 @@ async fn replies_that_arrive_in_pieces_reach_their_tasks() {
 }
 
 #[tokio::test]
-async fn replies_are_read_while_the_server_reads_nothing() {
+async fn replies_are_still_read_while_a_large_write_is_blocked() {
     let (pipe, mut server) = pipe();
     let first = ping(&pipe);
     let large = vec![b'x'; 1024 * 1024];
@@ -105,7 +105,7 @@ async fn replies_are_read_while_the_server_reads_nothing() {
 }
 
 #[tokio::test]
-async fn error_that_a_server_sends_before_it_closes_the_connection_is_the_reason() {
+async fn command_on_a_closed_connection_fails_with_the_last_error_that_the_server_sent() {
     let (pipe, mut server) = pipe();
     server.write_all(b"-ERR max number of clients reached\r\n").await.expect("an open connection");
     drop(server);
@@ -115,7 +115,7 @@ async fn error_that_a_server_sends_before_it_closes_the_connection_is_the_reason
 }
 
 #[tokio::test]
-async fn replies_that_have_arrived_count_although_the_next_command_cannot_be_written() {
+async fn received_reply_is_delivered_even_if_writing_the_next_command_fails() {
     let (pipe, mut server) = pipe();
     let first = ping(&pipe);
     tokio::task::yield_now().await;
@@ -127,7 +127,7 @@ async fn replies_that_have_arrived_count_although_the_next_command_cannot_be_wri
 }
 
 #[tokio::test(start_paused = true)]
-async fn command_reaches_the_server_through_a_stream_that_buffers() {
+async fn command_written_to_a_buffered_stream_is_flushed_to_the_server() {
     let (client, mut server) = duplex(4);
     let pipe = Pipe::new(tokio::io::BufWriter::new(client), None);
     let _reply = ping(&pipe);
@@ -137,7 +137,7 @@ async fn command_reaches_the_server_through_a_stream_that_buffers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_written_after_a_failed_write_of_a_caller() {
+async fn failed_socket_write_fails_the_command_and_is_not_retried() {
     /// A stream whose first write fails, as a socket's write does while the system is out of
     /// buffers.
     struct FailsOnce(bool);
