@@ -69,11 +69,11 @@ where
     E: Send + 'static,
 {
     // Give the task shared ownership of the lock, so that dropping the caller does not release it.
-    // `share` cannot fail here, because the caller still holds the guard.
-    let share = held.hold().share().ok_or(LostReason::Expired)?;
+    // `add_reference` cannot fail here, because the caller still holds the guard.
+    let reference = held.hold().add_reference().ok_or(LostReason::Expired)?;
     let fill = fill(held);
     let task = async move {
-        let held = share.held();
+        let held = reference.held();
         let mut work = pin!(held.run_as_set(reported(held, fill)));
         timeout(limit, &mut work).await.unwrap_or_else(|_| Err(held.hold().lose(LostReason::MaxHold)))
     };

@@ -33,10 +33,10 @@ impl LockKey {
     ///
     /// Each key can have its own limit, for example based on a tenant's plan. If instances use
     /// different limits for the same key, as during a rollout, the highest one applies. Every
-    /// acquire attempt checks all permits, so keep limits below 64.
+    /// acquire attempt checks all places, so keep limits below 64.
     ///
     /// [Fencing tokens](crate::HeldLock::fencing_token) cannot order writes across concurrent
-    /// holders, because each permit has its own token sequence.
+    /// holders, because each place has its own token sequence.
     #[must_use]
     #[doc(alias = "semaphore")]
     pub fn at_most(mut self, limit: NonZeroU8) -> Self {
@@ -49,7 +49,7 @@ impl LockKey {
     ///
     /// A job can get exclusive access by passing all these keys to
     /// [`Locker::acquire_all`](crate::Locker::acquire_all). The job's `at_most` limit must be at
-    /// least as high as every other caller's: a job that locks 3 permits does not stop a caller
+    /// least as high as every other caller's: a job that locks 3 places does not stop a caller
     /// from taking a 4th. Deploy a higher limit to the job first, and a lower limit to the job
     /// last.
     pub fn places(&self) -> Vec<Self> {

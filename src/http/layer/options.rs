@@ -61,11 +61,11 @@ impl<K: Clone> LockLayer<K> {
 
     /// Makes the lock a semaphore: up to `limit` requests with the same key run concurrently across
     /// all instances, as with [`LockKey::at_most`](crate::LockKey::at_most). Additional requests
-    /// wait up to `max_wait` and then get 429. Each request holds its permit until its response
+    /// wait up to `max_wait` and then get 429. Each request holds its place until its response
     /// body ends.
     ///
     /// Code that locks the same key without `at_most` does not get exclusive access: it takes just
-    /// one of the permits. To exclude all other holders, follow the
+    /// one of the places. To exclude all other holders, follow the
     /// [exclusive import recipe](crate::guide::layers#exclusive-imports).
     ///
     /// The [guide](crate::guide::layers#semaphores) has an example. For per-tenant limits, call

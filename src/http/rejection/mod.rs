@@ -56,7 +56,7 @@ pub enum Rejection {
         /// When to try again.
         retry_after: Duration,
     },
-    /// All permits of the key's semaphore are taken: 429. See
+    /// All places of the key's semaphore are taken: 429. See
     /// [`LockKey::at_most`](crate::LockKey::at_most).
     LimitReached {
         /// When to try again.

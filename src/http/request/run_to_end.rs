@@ -78,7 +78,7 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F>
         if !self.locks.nested.is_empty() {
             settle_for_outer_layers();
         }
-        let mut shares = Locks::new();
+        let mut references = Locks::new();
         for held in self.locks.iter() {
             if held.lost_reason().is_some() && stops_on_loss(held) {
                 return held.hold().handler_aborted();
@@ -86,15 +86,15 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F>
             // Take a guard, so that the lock is not released until the handler finishes. Do this
             // even if the lock was reported lost: our owner token may still be in the store, where
             // it keeps other handlers out.
-            shares.extend(held.hold().share());
+            references.extend(held.hold().add_reference());
         }
         self.client.disconnected();
         // Make graceful shutdown wait for this handler. Shutdown already waits for held locks, and
         // with `OnLost::Abort` a handler cannot outlive its lock. Without such a lock, the handler
         // has to be registered with the shutdown task tracker.
-        let outlives_locks = !shares.iter().any(|share| stops_on_loss(share.held()));
+        let outlives_locks = !references.iter().any(|reference| stops_on_loss(reference.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
-        let locks = RequestLocks { locks: shares, is_own: false, is_nested: false };
+        let locks = RequestLocks { locks: references, is_own: false, is_nested: false };
         let detached = Detached::new(locks, self.layer_state.locker.metrics().clone(), task);
         // If the runtime is ending or gone, this future is dropped, and the locks expire.
         let finish = MustFinish::new(finish(handler, detached)).instrument(self.span.clone());

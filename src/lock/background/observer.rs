@@ -29,7 +29,7 @@ pub(crate) trait Observer: Send + Sync + 'static {
     fn is_interested(&self) -> bool;
     /// Called when the store reports that the observed key changed. Returns how urgently the key
     /// should be re-read.
-    fn reported(&self, now: Moment) -> Pace;
+    fn on_notification(&self, now: Moment) -> Pace;
     /// Called with the key's current ownership after each successful read.
     fn found(&self, ownership: Ownership);
     /// Called when the watch closes, meaning that changes to the key are no longer reported.

@@ -16,8 +16,8 @@ use crate::store::{Owned, OwnerToken, Ownership};
 /// The initial number of change notifications per key that cause an immediate read. Later reads are
 /// rate-limited until the request sees a new holder. Four covers normal activity: a renewal, a
 /// release and an acquisition cause one notification each. Many more are probably spurious.
-const FREE_REPORTS: u32 = 4;
-/// Replaces `FREE_REPORTS` as the number of immediate reads once the lock is seen changing hands.
+const FREE_NOTIFICATIONS: u32 = 4;
+/// Replaces `FREE_NOTIFICATIONS` as the number of immediate reads once the lock is seen changing hands.
 /// The count is refilled only at the request's next attempt, up to 0.5 s later. A new holder every
 /// millisecond, at two notifications each, would use 1,000 reads in that time.
 const FREE_WHILE_BUSY: u32 = 1024;
@@ -35,12 +35,12 @@ struct Signals {
     /// previous holder passed the lock to this request.
     token: Mutex<OwnerToken>,
     free: Notify,
-    reported: Notify,
+    notifier: Notify,
     /// The number of change notifications received since the request's last attempt.
-    reports: AtomicU32,
+    notifications: AtomicU32,
     /// How many more change notifications trigger an immediate read of the key. At zero, reads are
     /// rate-limited. `note_holder` refills the count when the request sees a new holder.
-    free_reports: AtomicU32,
+    free_notifications: AtomicU32,
     is_offered: AtomicBool,
 }
 
@@ -50,7 +50,7 @@ struct Place {
     timeout: Duration,
     state: Mutex<Known>,
     /// When the last change notification for this key arrived.
-    reported_at: Mutex<Moment>,
+    notified_at: Mutex<Moment>,
     signals: Arc<Signals>,
 }
 
@@ -70,9 +70,11 @@ impl Wakeups {
         let signals = Arc::new(Signals {
             token: Mutex::new(token.clone()),
             free: Notify::new(),
-            reported: Notify::new(),
-            reports: AtomicU32::new(0),
-            free_reports: AtomicU32::new(FREE_REPORTS * u32::from(key.limit().map_or(1, Into::<u8>::into))),
+            notifier: Notify::new(),
+            notifications: AtomicU32::new(0),
+            free_notifications: AtomicU32::new(
+                FREE_NOTIFICATIONS * u32::from(key.limit().map_or(1, Into::<u8>::into)),
+            ),
             is_offered: AtomicBool::new(false),
         });
         let place = |key| {
@@ -82,7 +84,7 @@ impl Wakeups {
                 token: token.clone(),
                 timeout,
                 state,
-                reported_at: Mutex::default(),
+                notified_at: Mutex::default(),
                 signals: Arc::clone(&signals),
             })
         };
@@ -111,13 +113,13 @@ impl Wakeups {
 
     /// Notified as soon as a change notification arrives, without waiting for the key to be read.
     /// Also notified when the watch closes.
-    pub(crate) fn reported(&self) -> &Notify {
-        &self.signals.reported
+    pub(crate) fn notifier(&self) -> &Notify {
+        &self.signals.notifier
     }
 
     /// The number of key changes that were reported since [`forget`](Self::forget).
-    pub(crate) fn reports(&self) -> u32 {
-        self.signals.reports.load(Ordering::Acquire)
+    pub(crate) fn notifications(&self) -> u32 {
+        self.signals.notifications.load(Ordering::Acquire)
     }
 
     /// Whether the previous holder has passed the lock to this request since the last call to
@@ -131,7 +133,7 @@ impl Wakeups {
     /// attempt's reply will reflect all earlier changes, so those changes must not trigger another
     /// retry.
     pub(crate) fn forget(&self) {
-        self.signals.reports.store(0, Ordering::Release);
+        self.signals.notifications.store(0, Ordering::Release);
         self.signals.is_offered.store(false, Ordering::Release);
     }
 
@@ -142,12 +144,13 @@ impl Wakeups {
     /// four, down to a small minimum. The drop is gradual because a busy lock can also show the
     /// same holder twice, and delayed reads would miss the brief moments when it is free.
     pub(crate) fn note_holder(&self, has_changed: bool) {
-        let few = FREE_REPORTS * u32::try_from(self.places.len()).unwrap_or(1);
-        let free_reports = &self.signals.free_reports;
+        let few = FREE_NOTIFICATIONS * u32::try_from(self.places.len()).unwrap_or(1);
+        let free_notifications = &self.signals.free_notifications;
         if has_changed {
-            free_reports.store(FREE_WHILE_BUSY, Ordering::Relaxed);
+            free_notifications.store(FREE_WHILE_BUSY, Ordering::Relaxed);
         } else {
-            free_reports.fetch_min(few.max(free_reports.load(Ordering::Relaxed) / 4), Ordering::Relaxed);
+            free_notifications
+                .fetch_min(few.max(free_notifications.load(Ordering::Relaxed) / 4), Ordering::Relaxed);
         }
     }
 
@@ -175,18 +178,20 @@ impl Observer for Place {
         true
     }
 
-    fn reported(&self, now: Moment) -> Pace {
-        let Signals { reports, reported, free_reports, .. } = &*self.signals;
-        reports.fetch_add(1, Ordering::AcqRel);
-        reported.notify_one();
+    fn on_notification(&self, now: Moment) -> Pace {
+        let Signals { notifications, notifier, free_notifications, .. } = &*self.signals;
+        notifications.fetch_add(1, Ordering::AcqRel);
+        notifier.notify_one();
         // Some servers send a change notification whenever a key is read, which would cause an
         // endless loop of reads. A notification that follows a quiet period cannot be part of such
         // a loop, so it is exempt from the rate limit.
-        let last = std::mem::replace(&mut *self.reported_at.lock(), now);
+        let last = std::mem::replace(&mut *self.notified_at.lock(), now);
         if now.since(last) >= PACED_EVERY * 2 {
             return Pace::Immediate;
         }
-        match free_reports.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1)) {
+        match free_notifications
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1))
+        {
             Ok(_) => Pace::Immediate,
             Err(_) => Pace::Paced,
         }
@@ -211,6 +216,6 @@ impl Observer for Place {
 
     fn unwatched(&self) {
         *self.state.lock() = Known::Unwatched;
-        self.signals.reported.notify_one();
+        self.signals.notifier.notify_one();
     }
 }

@@ -89,7 +89,7 @@ pub(super) struct Watch {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Cause {
     /// The store sent a change notification for this key.
-    Report,
+    Notification,
     /// A precautionary read, made because the observer is new or a notification may have been
     /// missed.
     Check,
@@ -182,7 +182,7 @@ impl Watch {
             () = sleep(pause.unwrap_or_default()), if pause.is_some() => self.maintain(),
             () = sleep(paced.unwrap_or_default()), if paced.is_some() => {
                 for observer in self.paced.take_round(self.clock.now()) {
-                    self.look(observer, Cause::Report);
+                    self.look(observer, Cause::Notification);
                 }
             }
         }
@@ -292,8 +292,8 @@ impl Watch {
                     of_key.map(|(id, observer)| (id.clone(), interested(observer))).collect();
                 for (id, observer) in of_key {
                     match observer {
-                        Some(observer) => match observer.reported(self.clock.now()) {
-                            Pace::Immediate => self.look(observer, Cause::Report),
+                        Some(observer) => match observer.on_notification(self.clock.now()) {
+                            Pace::Immediate => self.look(observer, Cause::Notification),
                             Pace::Paced => self.paced.add(&observer),
                         },
                         None => drop(self.observers.remove(&id)),
@@ -388,7 +388,7 @@ impl Watch {
                 let token = observer.token();
                 let mut owned = observer.owned();
                 owned.token = token.as_ref().unwrap_or(owned.token);
-                owned.is_after_report = cause == Cause::Report;
+                owned.is_after_notification = cause == Cause::Notification;
                 let result = caught(watch.look(owned)).await;
                 ReadResult { observer, result, number }
             }));

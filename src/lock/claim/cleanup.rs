@@ -54,8 +54,8 @@ pub(super) struct Cleanup {
     metrics: LockMetrics,
     id: ClaimId,
     token_state: Arc<TokenState>,
-    /// Whether the request would accept any free semaphore permit, as opposed to one specific
-    /// permit.
+    /// Whether the request would accept any free semaphore place, as opposed to one specific
+    /// place.
     wants_any_place: bool,
     /// The time until which the lock must stay held after its work ends, for example to mark a job
     /// as finished. See [`give_back`].
@@ -211,8 +211,8 @@ impl<'a> Pass<'a> {
         if self.traces.may_arrive && was_never_sent {
             engine.test_store(self.cleanup.key(), self.cleanup.command_timeout);
         }
-        // A semaphore stores each permit under its own key. If a delayed acquire command may still
-        // arrive, it could take any permit, so remove the token from all of the keys.
+        // A semaphore stores each place under its own key. If a delayed acquire command may still
+        // arrive, it could take any place, so remove the token from all of the keys.
         let key = self.cleanup.key();
         let places = if self.may_arrive() && self.cleanup.wants_any_place {
             key.whole().places()
@@ -235,7 +235,7 @@ impl<'a> Pass<'a> {
         // Keep the lock held until `kept_until`, for example to mark a job as finished. Despite its
         // name, this `release` call replaces our token with a new one that expires at that time.
         // The releases below match only the old token, so they leave the lock in place. For a
-        // semaphore, only the permit that the work held is kept.
+        // semaphore, only the place that the work held is kept.
         if let Some(until) = self.cleanup.kept_until.filter(|_| place == self.cleanup.key()) {
             self.release(owned, Some(until)).await?;
             is_gone = true;

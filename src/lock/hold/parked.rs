@@ -14,7 +14,7 @@ impl Hold {
     /// Whether a shutdown must wait for this lock, because the work is still running and the token
     /// may still be stored. This can be true even for a lost lock.
     pub(crate) fn delays_drain(&self) -> bool {
-        self.has_shares() && self.claim.delays_drain()
+        self.has_references() && self.claim.delays_drain()
     }
 
     /// Signals the work under this lock to stop. An idle response stream cannot react to the
@@ -28,7 +28,7 @@ impl Hold {
         // waiting for them. This is safe because the lock is already marked as lost, and each
         // stream checks for a loss before doing any more work.
         let state = self.state.lock();
-        let is_parked = state.shares > 0 && state.shares == state.parked;
+        let is_parked = state.reference_count > 0 && state.reference_count == state.parked;
         drop(state);
         if let Some(reason) = self.lease.lost_reason().filter(|_| is_parked) {
             self.end_lost(reason);

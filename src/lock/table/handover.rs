@@ -7,7 +7,7 @@
 //!
 //! If the receiver is dropped while the command is in flight, its cleanup is deferred until the
 //! result is known, because an earlier release could overtake the handover. If the receiver's
-//! future stops being polled, the lock is [released in the background](super::take_back).
+//! future stops being polled, the lock is [released in the background](super::revoke).
 
 use std::sync::Arc;
 
@@ -48,8 +48,8 @@ impl<H> KeyQueue<H> {
         now: Moment,
     ) -> Option<Box<Recipient>> {
         let wants = self.claims[index].wants;
-        // Semaphore permits are never handed over. A permit holder does not block the next waiter,
-        // so that waiter sends its own attempts and may already have acquired another permit.
+        // Semaphore places are never handed over. A place holder does not block the next waiter,
+        // so that waiter sends its own attempts and may already have acquired another place.
         if wants.has_limit() || self.claims.len() == 1 {
             return None;
         }

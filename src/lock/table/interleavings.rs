@@ -81,7 +81,7 @@ impl Model {
                 // release must wake the next waiter.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
                 Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
-                Step::TakenBack => panic!("no claim is overdue"),
+                Step::Revoked => panic!("no claim is overdue"),
             }
             next = self.table.step(&id, NOW);
         }

@@ -10,7 +10,7 @@ use crate::key::LockKey;
 /// keys if the seed were predictable.
 static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
-/// A lock key with its precomputed hash. Equality ignores `at_most` limits and permit numbers, so
+/// A lock key with its precomputed hash. Equality ignores `at_most` limits and place numbers, so
 /// all requests for the same lock key share one queue.
 #[derive(Clone, Debug, Eq)]
 pub(super) struct TableKey {

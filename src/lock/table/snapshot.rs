@@ -29,7 +29,7 @@ impl<H> Table<H> {
     pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
-        // `place` may be the store's key name for one semaphore permit, as given by the inspection
+        // `place` may be the store's key name for one semaphore place, as given by the inspection
         // API. The table is indexed by the key of the whole semaphore, which cannot be derived from
         // that name. For such names, search every queue for the token.
         let others = place.is_named_as_place().then(|| state.queues.values());
@@ -37,7 +37,7 @@ impl<H> Table<H> {
         queues.flat_map(|queue| &queue.claims).find(|claim| claim.token_state.token == *token)?.holder.clone()
     }
 
-    /// Whether a local request is waiting for a permit of the semaphore `key`.
+    /// Whether a local request is waiting for a place of the semaphore `key`.
     pub(crate) fn has_waiter_for_limit(&self, key: &LockKey) -> bool {
         let key = TableKey::new(key.clone());
         let state = self.state.lock();

@@ -25,7 +25,7 @@ pub(super) struct ClaimState<H> {
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
     pub(super) wants: Places,
-    /// The number of the semaphore permit that the store granted, or 1 for an ordinary lock.
+    /// The number of the semaphore place that the store granted, or 1 for an ordinary lock.
     pub(super) place: Option<u8>,
     pub(super) phase: Phase,
     /// Present only while the lock is being acquired. Boxed to keep entries for held locks small.
@@ -61,13 +61,13 @@ pub(super) enum Phase {
 }
 
 /// Which of a key's semaphore permits (*places*) a request will accept. A key with an `at_most`
-/// limit has several permits, and an ordinary key has one.
+/// limit has several places, and an ordinary key has one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Places {
-    /// The request accepts only the permit with this number. An ordinary lock is treated as permit
+    /// The request accepts only the place with this number. An ordinary lock is treated as place
     /// 1.
     Only(u8),
-    /// The request accepts any permit of a semaphore with this `at_most` limit.
+    /// The request accepts any place of a semaphore with this `at_most` limit.
     AtMost(NonZeroU8),
 }
 
@@ -107,7 +107,7 @@ pub(super) struct WaitState {
     /// `mod.rs`).
     pub(super) has_yielded: bool,
     /// Subscriptions to changes of a semaphore's keys. The previous request left them here when it
-    /// acquired a permit, so that this request does not have to subscribe again.
+    /// acquired a place, so that this request does not have to subscribe again.
     pub(super) wakeups: Option<Wakeups>,
 }
 
@@ -116,7 +116,7 @@ impl Places {
         key.limit().map_or_else(|| Self::Only(key.place_number()), Self::AtMost)
     }
 
-    /// Builds the key to send to the store: either a specific semaphore permit's key, or `key` with
+    /// Builds the key to send to the store: either a specific semaphore place's key, or `key` with
     /// its `at_most` limit.
     pub(super) fn key(self, key: &LockKey) -> LockKey {
         match self {
@@ -187,7 +187,7 @@ impl<H> ClaimState<H> {
         }
     }
 
-    /// The semaphore permit that the request holds or, if it has none yet, the permits that it
+    /// The semaphore place that the request holds or, if it has none yet, the places that it
     /// would accept.
     pub(super) fn places(&self) -> Places {
         self.place.map_or(self.wants, Places::Only)
@@ -231,7 +231,7 @@ impl<H> ClaimState<H> {
             }
     }
 
-    /// Whether this request is trying to acquire one of the permits in `places` and has a good
+    /// Whether this request is trying to acquire one of the places in `places` and has a good
     /// chance of success: either the store has not refused it yet, or this process may have
     /// released the lock since the refusal.
     pub(super) fn may_get_one_of(&self, places: Places, now: Moment) -> bool {

@@ -158,16 +158,16 @@ fn handed_over_lock_is_revoked_if_the_waiter_does_not_claim_it_in_time() {
     let (giver, receiver) = rig.hand_over();
     assert!(rig.0.handed_over(&receiver, Handover::Done { sent: NOW }, NOW).abandoned.is_none());
     rig.leave(&giver);
-    let (abandoned, next) = rig.0.take_back(NOW + GRACE / 2, false);
+    let (abandoned, next) = rig.0.revoke(NOW + GRACE / 2, false);
     assert_eq!((abandoned.len(), next), (0, Some(NOW + GRACE)));
     let late = NOW + GRACE;
-    let (abandoned, _) = rig.0.take_back(late, false);
-    assert!(matches!(rig.0.step(&receiver.id, late).step, Step::TakenBack));
+    let (abandoned, _) = rig.0.revoke(late, false);
+    assert!(matches!(rig.0.step(&receiver.id, late).step, Step::Revoked));
     assert!(!rig.0.hold(&receiver.id, Weak::new(), None, Grant { sent: NOW, answered: late }));
     rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
     rig.leave(&receiver.id);
     rig.check_empty();
-    assert_eq!(rig.0.take_back(late, false).1, None);
+    assert_eq!(rig.0.revoke(late, false).1, None);
 }
 
 #[test]
@@ -176,8 +176,8 @@ fn late_handover_result_is_ignored_after_the_waiter_restarts_with_a_new_token() 
     let (giver, first) = rig.hand_over();
     rig.leave(&giver);
     let late = NOW + SECOND * 10;
-    rig.0.take_back(NOW + SECOND * 5, false);
-    let (abandoned, _) = rig.0.take_back(late, false);
+    rig.0.revoke(NOW + SECOND * 5, false);
+    let (abandoned, _) = rig.0.revoke(late, false);
     rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
     let (next_giver, _) = rig.enter_at("a", SECOND * 60, 3, late);
     assert!(rig.0.hold(&next_giver, Weak::new(), None, Grant { sent: late, answered: late }));

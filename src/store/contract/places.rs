@@ -24,7 +24,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
         done("acquire_place", self.store.acquire_place(self.attempt(ttl)).await)
     }
 
-    /// Acquires a semaphore permit, and returns a contender whose key is that permit's key.
+    /// Acquires a semaphore place, and returns a contender whose key is that place's key.
     async fn lock_place(&self, ttl: Duration) -> Self {
         match self.acquire_place(ttl).await {
             AcquirePlace::Acquired(key) => {
@@ -36,7 +36,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     }
 }
 
-/// A semaphore admits one holder per permit, and a released permit can be acquired again.
+/// A semaphore admits one holder per place, and a released place can be acquired again.
 pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
@@ -58,7 +58,7 @@ pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S
     assert_eq!(next.lock_place(LONG).await.key, held[1].key);
 }
 
-/// When many attempts race for a semaphore, exactly one succeeds per permit.
+/// When many attempts race for a semaphore, exactly one succeeds per place.
 pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
@@ -67,7 +67,7 @@ pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockS
     assert_eq!(acquired, 3, "winners of 32 concurrent attempts on 3 places");
 }
 
-/// A retry gets the permit that its token already holds, even if a lower-numbered permit has become
+/// A retry gets the place that its token already holds, even if a lower-numbered place has become
 /// free.
 pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
@@ -79,7 +79,7 @@ pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(
     assert_eq!(again.release().await, Release::Released);
 }
 
-/// A semaphore permit that is never released becomes free when its TTL expires.
+/// A semaphore place that is never released becomes free when its TTL expires.
 pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
@@ -99,7 +99,7 @@ pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) 
 }
 
 /// Locking a semaphore's key as a plain lock, as an older application version might, takes the
-/// first permit.
+/// first place.
 pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let key = LockKey::new(first.key.as_bytes()).unwrap_or_else(|error| panic!("{error}"));

@@ -91,7 +91,7 @@ impl<'a> AcquisitionMetrics<'a> {
             let wait = self.metrics.clock().now().since(self.started);
             let _span = self.span.as_ref().map(Span::enter);
             // Acquiring a lock that the caller already holds is a mistake, unless the key is a
-            // semaphore: one handler may take several permits.
+            // semaphore: one handler may take several places.
             if is_own && !key.has_limit() {
                 return self.metrics.log().of_key(Event::AcquiredTwice, key);
             }

@@ -1,21 +1,21 @@
 //! Defines the order in which a call acquires multiple keys.
 //!
 //! A key with an `at_most` limit is a semaphore. Each of its permits, called a *place*, has a key
-//! of its own. A caller passes the `at_most` key to get any free permit, or a permit's key to get
-//! that specific permit.
+//! of its own. A caller passes the `at_most` key to get any free place, or a place's key to get
+//! that specific place.
 //!
 //! 1. **Exclusive keys come first, in sorted order.** Each stays held while the next is awaited.
 //! 2. **Keys that belong to the same semaphore are acquired together** (see [`places`]). This
-//!    covers both specific permits and the `at_most` key.
-//! 3. **A call avoids holding one semaphore's permit while waiting for another's.** Given
+//!    covers both specific places and the `at_most` key.
+//! 3. **A call avoids holding one semaphore's place while waiting for another's.** Given
 //!    semaphores A and B, the call waits for A and then tries B once. If B is full, the call
 //!    releases A, waits for B, and tries A once. This could go on forever if both have waiters, so
-//!    after two rounds the call keeps its permits while it waits. Specific permits follow rule 2
+//!    after two rounds the call keeps its places while it waits. Specific places follow rule 2
 //!    instead.
 //! 4. **Any remaining deadlock is broken by a timeout.** Suppose that a call holds key B and waits
 //!    for semaphore A, while a second call holds A and waits for B. After the timeout, the first
 //!    call releases every key that sorts after A. This deadlock requires that the second call uses
-//!    A without `at_most`, lists specific permits, or runs an earlier version of this crate.
+//!    A without `at_most`, lists specific places, or runs an earlier version of this crate.
 
 mod places;
 
@@ -56,7 +56,7 @@ const OUT_OF_ORDER: Duration = Duration::from_secs(1);
 struct Several<'a> {
     locker: &'a Locker,
     /// The keys, sorted and deduplicated. Keys of the same semaphore are adjacent: first those that
-    /// name a specific permit, then the `at_most` key, which asks for any free permit.
+    /// name a specific place, then the `at_most` key, which asks for any free place.
     keys: &'a [Key<'a>],
     locks: &'a ProvisionalLocks,
     options: AcquireOptions,
@@ -84,15 +84,15 @@ pub(super) async fn acquire_all(
     let mut keys: Vec<_> =
         keys.iter().map(|given| Key { prefixed: context.prefixed(given), given }).collect();
     // If the caller lists a key both with and without an `at_most` limit, lock only the plain key.
-    // The plain key doubles as the semaphore's first permit, so it satisfies both entries.
+    // The plain key doubles as the semaphore's first place, so it satisfies both entries.
     keys.sort_unstable_by(|one, other| by_name(&one.prefixed).cmp(&by_name(&other.prefixed)));
     keys.dedup_by(|one, other| one.prefixed == other.prefixed);
-    // Within each semaphore, sort the `at_most` key last. That key takes any free permit. If it
-    // went first, it could take a permit that the caller also requested by number.
+    // Within each semaphore, sort the `at_most` key last. That key takes any free place. If it
+    // went first, it could take a place that the caller also requested by number.
     keys.sort_by(|one, other| limit_last(&one.prefixed).cmp(&limit_last(&other.prefixed)));
     loop {
         // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
-        // wait for multiple permits of a semaphore.
+        // wait for multiple places of a semaphore.
         let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
         let several = Several { locker, keys: &keys, locks: &locks, options };
         let result = match locks.while_polled(several.acquire_all()).await {
@@ -106,7 +106,7 @@ pub(super) async fn acquire_all(
                 }
                 return Err(error.of_key(keys[index].given));
             }
-            Err(taken_back) => Err(taken_back),
+            Err(revoked) => Err(revoked),
         };
         match result {
             Ok(locks) => {
@@ -166,10 +166,10 @@ impl Several<'_> {
         AcquireOptions { if_held, ..self.options.without_time() }
     }
 
-    /// Acquires one permit from each `at_most` semaphore. Waits for one semaphore, then tries each
-    /// of the others once. If any is full, the call releases its permits so that other callers can
+    /// Acquires one place from each `at_most` semaphore. Waits for one semaphore, then tries each
+    /// of the others once. If any is full, the call releases its places so that other callers can
     /// use them, and waits for the full semaphore instead. After two such rounds, the call holds on
-    /// to its permits while waiting (rule 3 in the module docs).
+    /// to its places while waiting (rule 3 in the module docs).
     async fn acquire_limited(&self) -> Result<(), Refused> {
         let limited = self.missing(LockKey::has_limit);
         let Some(mut awaited) = limited.first().copied() else { return Ok(()) };
@@ -240,9 +240,9 @@ impl Several<'_> {
             if group.len() == 1 {
                 return self.acquire_key(index, self.options).await;
             }
-            // Release our permits of this semaphore before queueing for its gate, the lock that
-            // admits one multi-permit call at a time. The gate's holder may be waiting for our
-            // permits, so keeping them could deadlock.
+            // Release our places of this semaphore before queueing for its gate, the lock that
+            // admits one multi-place call at a time. The gate's holder may be waiting for our
+            // places, so keeping them could deadlock.
             release(self.locks.take(group.clone())).await;
             self.acquire_together(group).await
         });

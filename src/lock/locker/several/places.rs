@@ -1,9 +1,9 @@
 //! How a call acquires several places (permits) of one `at_most` semaphore.
 //!
-//! Acquiring the permits one by one would mean a new wait for each, because other requests keep
-//! taking the remaining ones. Instead, the call waits for all permits concurrently and keeps each
+//! Acquiring the places one by one would mean a new wait for each, because other requests keep
+//! taking the remaining ones. Instead, the call waits for all places concurrently and keeps each
 //! one that it gets, which makes later requests queue behind the call. Two such calls could each
-//! get some permits and deadlock. To prevent that, **a call may hold one permit while waiting for
+//! get some places and deadlock. To prevent that, **a call may hold one place while waiting for
 //! another only if it holds an extra lock, the [`GATE`].**
 
 use std::convert::Infallible;
@@ -20,14 +20,14 @@ use crate::lock::engine::LockContext;
 use crate::lock::hold::HeldLock;
 use crate::lock::table::STEP_EVERY;
 
-/// The permit number used for the *gate*: an extra lock that lets only one call at a time wait for
-/// several permits of a semaphore. Without the gate, two calls could each get some of the permits
-/// and deadlock. Real permits are numbered from 1.
+/// The place number used for the *gate*: an extra lock that lets only one call at a time wait for
+/// several places of a semaphore. Without the gate, two calls could each get some of the places
+/// and deadlock. Real places are numbered from 1.
 const GATE: u8 = 0;
 
 impl Several<'_> {
-    /// Acquires the keys in the index range `group`. These are specific permits of one semaphore,
-    /// optionally followed by the semaphore's own key, which accepts any permit.
+    /// Acquires the keys in the index range `group`. These are specific places of one semaphore,
+    /// optionally followed by the semaphore's own key, which accepts any place.
     pub(super) async fn acquire_together(&self, group: Range<usize>) -> Result<(), Refused> {
         let group: Vec<_> = group.collect();
         // Store the internal gate lock with the call's other locks, so that it is released along
@@ -41,7 +41,7 @@ impl Several<'_> {
                 never = check_at_intervals(&gate) => match never {},
             };
             // Succeed only if the release confirms that we still held the gate lock. A missing gate
-            // suggests that Redis lost its data while we waited. The permits that we acquired first
+            // suggests that Redis lost its data while we waited. The places that we acquired first
             // would then be gone too, although no loss has been reported yet.
             if has_all
                 && let Some(gate) = self.locks.take([gate_index]).pop()
@@ -49,15 +49,15 @@ impl Several<'_> {
             {
                 return Ok(());
             }
-            // The store has lost the gate lock, and probably the semaphore permits too. Another
-            // call may hold the gate now, so release the permits and the gate, and start over.
+            // The store has lost the gate lock, and probably the semaphore places too. Another
+            // call may hold the gate now, so release the places and the gate, and start over.
             release(self.locks.take(group.iter().copied().chain([gate_index]))).await;
         }
         Ok(())
     }
 
-    /// Acquires the gate lock, which a call must hold to wait for multiple permits of a semaphore.
-    /// Returns `None` if the gate is not needed because all permits were acquired without waiting.
+    /// Acquires the gate lock, which a call must hold to wait for multiple places of a semaphore.
+    /// Returns `None` if the gate is not needed because all places were acquired without waiting.
     async fn acquire_gate(&self, group: &[usize], gate_index: usize) -> Result<Option<HeldLock>, Refused> {
         // The gate lock only prevents deadlocks between waiting calls. If there is no time left to
         // wait, skip the gate and try each key once.
@@ -68,8 +68,8 @@ impl Several<'_> {
         let gate = self.keys[group[0]].prefixed.whole().place(GATE);
         let lock = match self.acquire_one(gate.clone(), self.try_only()).await {
             Err(error) if error.is_busy() => {
-                // Another call holds the gate lock, but may need different permits. Try each of our
-                // permits once before waiting for the gate.
+                // Another call holds the gate lock, but may need different places. Try each of our
+                // places once before waiting for the gate.
                 if self.acquire_each(group, self.try_only()).await.is_ok() {
                     return Ok(None);
                 }
@@ -86,8 +86,8 @@ impl Several<'_> {
                 Ok(Some(held))
             }
             // `max_wait` has elapsed, or too many calls are waiting for the gate lock. Try the
-            // permits one last time: they may be free, and if not, the error names a requested
-            // permit instead of the internal gate.
+            // places one last time: they may be free, and if not, the error names a requested
+            // place instead of the internal gate.
             Err(error) if error.is_busy() => try_once().await,
             Err(error) => Err(Refused { index: group[0], error }),
         }
@@ -103,17 +103,17 @@ impl Several<'_> {
         while let Some(result) = acquiring.next().await {
             result?;
         }
-        // Acquire the `at_most` key last, because it takes any free permit. If it went first, it
-        // could take a permit that the caller also requested by number.
+        // Acquire the `at_most` key last, because it takes any free place. If it went first, it
+        // could take a place that the caller also requested by number.
         self.acquire_each(&limited, self.options).await
     }
 
     /// Keeps this call from overtaking requests that are already waiting for the semaphore.
     ///
-    /// Requests for specific permits bypass the semaphore's queue, so the call first queues for an
-    /// arbitrary permit. The call keeps that permit if it is one of the requested ones (`named`),
+    /// Requests for specific places bypass the semaphore's queue, so the call first queues for an
+    /// arbitrary place. The call keeps that place if it is one of the requested ones (`named`),
     /// and releases it otherwise. This step is skipped if the queue is empty, because later
-    /// requests could take our permits in the meantime.
+    /// requests could take our places in the meantime.
     async fn let_earlier_requests_pass(&self, named: &[usize]) -> Result<(), Refused> {
         let mut wholes = named.iter().map(|index| self.keys[*index].prefixed.whole());
         let Some(limited) = wholes.find(|whole| whole.has_limit()) else { return Ok(()) };
@@ -125,7 +125,7 @@ impl Several<'_> {
                 Some(index) => self.locks.put(*index, lock),
                 None => release(vec![lock]).await,
             },
-            // Ignore this error. The specific permits are tried next, and if that fails, the error
+            // Ignore this error. The specific places are tried next, and if that fails, the error
             // will name a key that the caller passed in.
             Err(error) if error.is_busy() => {}
             Err(error) => return Err(Refused { index: named[0], error }),

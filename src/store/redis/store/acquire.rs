@@ -79,7 +79,7 @@ impl RedisStore {
     }
 
     /// Tries to acquire one of `places` with the queue script, which serves waiting processes in
-    /// order of arrival. `places` contains one key per semaphore permit, or a single key for an
+    /// order of arrival. `places` contains one key per semaphore place, or a single key for an
     /// ordinary lock.
     ///
     /// Returns `None` if the attempt has no queue entry (`attempt.waiter`), the queue is suspended,
@@ -94,7 +94,7 @@ impl RedisStore {
         Box::pin(self.queue.acquire(&self.router, attempt, waiter, places, limit)).await
     }
 
-    /// Tries to acquire a semaphore permit by attempting each key in `places` separately. This is
+    /// Tries to acquire a semaphore place by attempting each key in `places` separately. This is
     /// the fallback during a slot migration, when the keys may be split across two nodes and Redis
     /// rejects the usual multi-key script.
     pub(super) async fn acquire_one_of(
@@ -104,8 +104,8 @@ impl RedisStore {
         budget: Budget,
     ) -> Result<AcquirePlace, StoreError> {
         if attempt.number > 1 {
-            // An earlier attempt whose reply was lost may already have acquired a permit. If so,
-            // try that permit's key first, so that the caller does not end up holding two permits.
+            // An earlier attempt whose reply was lost may already have acquired a place. If so,
+            // try that place's key first, so that the caller does not end up holding two places.
             for index in 0..places.len() {
                 let holder = self.holder(&places[index], budget.for_command()).await?;
                 if holder.is_some_and(|holder| holder.token() == Some(attempt.token)) {

@@ -1,12 +1,12 @@
 //! Decides whether a token needs a cleanup when its request ends, or when the request's future is
 //! no longer polled.
 //!
-//! **If a request's future stalls while its token may hold the lock, the token is taken back
+//! **If a request's future stalls while its token may hold the lock, the token is revoked
 //! (revoked and released).** The request keeps its position among the waiters. If polling resumes,
-//! the request gets [`Step::TakenBack`](super::Step::TakenBack) and continues with a new token.
+//! the request gets [`Step::Revoked`](super::Step::Revoked) and continues with a new token.
 //! Reusing the old token would be unsafe, because the cleanup could delete it while the work runs.
 //!
-//! `claim/take_back.rs` decides when to call this module, and documents the timing.
+//! `claim/revoke.rs` decides when to call this module, and documents the timing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub(crate) struct Abandoned {
     /// Identifies the table entry that tracks the token until the cleanup ends.
     pub(crate) id: ClaimId,
     pub(crate) token_state: Arc<TokenState>,
-    /// Whether the request would accept any free semaphore permit, as opposed to one specific
-    /// permit.
+    /// Whether the request would accept any free semaphore place, as opposed to one specific
+    /// place.
     pub(crate) wants_any_place: bool,
 }
 
@@ -128,8 +128,7 @@ impl<H> Table<H> {
             }
             (queue.step(index, update), left)
         };
-        self.update(id, options.since, restart)
-            .unwrap_or_else(|| (Next::of(Step::TakenBack), Left::default()))
+        self.update(id, options.since, restart).unwrap_or_else(|| (Next::of(Step::Revoked), Left::default()))
     }
 
     /// Finds requests whose futures are no longer being polled, and wakes the waiters blocked
@@ -139,7 +138,7 @@ impl<H> Table<H> {
     ///
     /// If `is_draining` is set, a graceful shutdown is in progress. Stalled requests that certainly
     /// hold no lock are then deregistered, so that the shutdown does not wait for them.
-    pub(crate) fn take_back(
+    pub(crate) fn revoke(
         &self,
         now: Moment,
         is_draining: bool,
@@ -152,7 +151,7 @@ impl<H> Table<H> {
             return (Vec::new(), None);
         }
         let mut update = Update { now, counts, deferred: &mut deferred };
-        let mut taken_back = Vec::new();
+        let mut revoked = Vec::new();
         // New requests schedule no scan of their own while one is pending. A request that arrives
         // now can count as stalled after `GRACE` at the earliest, so scan again by then.
         let mut next = now + GRACE;
@@ -169,13 +168,13 @@ impl<H> Table<H> {
                     }
                     continue;
                 }
-                let left = queue.take_back(index, key, is_draining, &mut update);
-                taken_back.extend(left.abandoned.map(|abandoned| (abandoned, options)));
+                let left = queue.revoke(index, key, is_draining, &mut update);
+                revoked.extend(left.abandoned.map(|abandoned| (abandoned, options)));
                 update.deferred().tasks.extend(left.task);
             }
             queue.advance(&mut update);
         }
-        (taken_back, Some(next.max(now + SEARCH_PAUSE)))
+        (revoked, Some(next.max(now + SEARCH_PAUSE)))
     }
 }
 
@@ -207,13 +206,7 @@ impl<H> KeyQueue<H> {
 
     /// Handles the request at `index`, whose future was not polled in time. If the request's token
     /// may hold the lock, revokes the token and returns it for cleanup.
-    fn take_back(
-        &mut self,
-        index: usize,
-        key: &TableKey,
-        is_draining: bool,
-        update: &mut Update<'_>,
-    ) -> Left {
+    fn revoke(&mut self, index: usize, key: &TableKey, is_draining: bool, update: &mut Update<'_>) -> Left {
         let claim = &self.claims[index];
         let Some(wait) = claim.wait.as_ref().filter(|_| !claim.token_state.is_abandoned()) else {
             return Left::default();
@@ -280,7 +273,7 @@ impl<H> ClaimState<H> {
     }
 
     /// Builds the id of this table entry, using the key that the request asked for. Do not call
-    /// this after a semaphore permit has been granted: the id then needs the key of that permit.
+    /// this after a semaphore place has been granted: the id then needs the key of that place.
     fn id(&self, key: &TableKey) -> ClaimId {
         ClaimId { key: TableKey { hash: key.hash, key: self.wants.key(&key.key) }, number: self.number }
     }

@@ -39,7 +39,7 @@ use crate::lock::outage::MeteredStore;
 use crate::lock::table::{AcquireOptions, GRACE, Interruption, STEP_EVERY};
 use crate::telemetry::LockMetrics;
 
-fn log_take_back(metrics: &LockMetrics, key: &LockKey) {
+fn log_revocation(metrics: &LockMetrics, key: &LockKey) {
     metrics.log().debug(
         key,
         format_args!("lock revoked from a waiting caller, because its future is not being polled"),
@@ -79,14 +79,14 @@ impl Scheduled for Supervisor {
 
     fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
         let engine = self.engine.upgrade()?;
-        let (taken_back, next) = engine.table.take_back(now, engine.shutdown.tasks.is_closed());
+        let (revoked, next) = engine.table.revoke(now, engine.shutdown.tasks.is_closed());
         *self.due_at.lock() = next;
         // Schedule the next scan first. Starting a cleanup can call the application's metrics
         // recorder, and a panic there must not prevent future scans.
         engine.background.schedule(&self);
-        for (abandoned, options) in taken_back {
+        for (abandoned, options) in revoked {
             let clean_up = Cleanup::new(&engine, &self.metrics, abandoned, &options, None);
-            log_take_back(clean_up.metrics(), clean_up.key());
+            log_revocation(clean_up.metrics(), clean_up.key());
             clean_up.start(End::MaybeStored);
         }
         None
@@ -111,7 +111,7 @@ struct State {
     polled_at: Moment,
     /// The background task has an entry for these locks in its timer queue.
     is_scheduled: bool,
-    is_taken_back: bool,
+    is_revoked: bool,
     undo: Option<Undo>,
 }
 
@@ -127,13 +127,7 @@ impl ProvisionalLocks {
             engine: Arc::clone(&context.engine),
             patience: STEP_EVERY + GRACE + options.extra_grace,
             slot: TimerSlot::default(),
-            state: Mutex::new(State {
-                locks,
-                polled_at,
-                is_scheduled: false,
-                is_taken_back: false,
-                undo: None,
-            }),
+            state: Mutex::new(State { locks, polled_at, is_scheduled: false, is_revoked: false, undo: None }),
         }))
     }
 
@@ -209,8 +203,8 @@ impl ProvisionalLocks {
     fn note_poll(&self) -> Result<(), Interruption> {
         let now = self.0.engine.clock.now();
         let mut state = self.0.state.lock();
-        if state.is_taken_back {
-            return Err(Interruption::TakenBack { polled_at: state.polled_at });
+        if state.is_revoked {
+            return Err(Interruption::Revoked { polled_at: state.polled_at });
         }
         state.polled_at = now;
         Ok(())
@@ -276,14 +270,14 @@ impl Scheduled for Shared {
             return None;
         }
         let locks: Vec<_> = state.locks.iter_mut().filter_map(Option::take).collect();
-        state.is_taken_back |= !locks.is_empty();
+        state.is_revoked |= !locks.is_empty();
         state.is_scheduled = false;
         // Roll back the call's writes only if we are releasing its locks. If `locks` is empty, the
         // call resumed just in time and took the locks, so its writes must stay.
         let undo = state.undo.take().filter(|_| !locks.is_empty());
         drop(state);
         for lock in &locks {
-            log_take_back(&lock.hold().context().metrics, lock.held().key());
+            log_revocation(&lock.hold().context().metrics, lock.held().key());
         }
         let undo = undo?(Arc::clone(store));
         Some(Box::pin(async move {
