@@ -10,6 +10,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # Together, these take more time than all the others.
 long=(
   ::random::
+  ::progress::
   ::fairness::client_is_not_starved_by_
   four_clients_on_a_semaphore_of_four_never_get_429
   collected_or_repeated_long_keys_get_400_after_16_mib
