@@ -30,12 +30,15 @@ impl Body for DeclaredLength {
         let next = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match &next {
             Some(Ok(frame)) => self.missing = self.missing.saturating_sub(data_length(frame)),
+            // Fail only once, as hyper does. A handler that skips errors would otherwise loop forever.
+            Some(Err(_)) => self.missing = 0,
             // The count alone would fail a complete body if an outer layer shortens the data, but
             // passes on the server's size hint.
             None if self.missing > 0 && self.body.size_hint().lower() > 0 => {
+                self.missing = 0;
                 return Poll::Ready(Some(Err(CutOff.into())));
             }
-            _ => {}
+            None => {}
         }
         Poll::Ready(next)
     }

@@ -61,6 +61,9 @@ enum End {
     Complete,
     /// The source has ended without proof, or a gRPC stream has failed with this error.
     InDoubt(Option<BoxError>),
+    /// The handler has read [`CutOff`]. If that were repeated, a handler that skips errors would
+    /// loop forever.
+    Failed,
 }
 
 /// What is known about the request's future.
@@ -162,8 +165,14 @@ impl Body for CheckedStream {
                 return Poll::Ready(Some(frame));
             }
         }
-        if let Some(End::InDoubt(_)) = state.end {
-            ready!(state.poll_decision(cx))?;
+        if let Some(End::Failed) = state.end {
+            return Poll::Ready(None);
+        }
+        if let Some(End::InDoubt(_)) = state.end
+            && let Err(cut_off) = ready!(state.poll_decision(cx))
+        {
+            state.end = Some(End::Failed);
+            return Poll::Ready(Some(Err(cut_off.into())));
         }
         if let Some(End::InDoubt(Some(error))) = state.end.take() {
             return Poll::Ready(Some(Err(error)));
@@ -177,7 +186,7 @@ impl Body for CheckedStream {
         match state.end {
             None => state.source.is_end_stream(),
             Some(End::Complete) => state.arrived.is_empty(),
-            Some(End::InDoubt(_)) => false,
+            Some(End::InDoubt(_) | End::Failed) => false,
         }
     }
 

@@ -10,7 +10,7 @@ use http_body_util::BodyExt;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::coop::consume_budget;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::expect::Expectation;
@@ -90,7 +90,8 @@ impl Discarder {
             if let Some(responded) = responded {
                 tokio::select! {
                     () = &mut shutdown => return,
-                    _ = timeout(MAX_TIME, responded.cancelled()) => {}
+                    () = sleep(MAX_TIME) => return,
+                    () = responded.cancelled() => {}
                 }
             }
             // Poll the timers first. A fast body exhausts tokio's cooperative scheduling budget, so

@@ -101,6 +101,11 @@ impl ReadAhead {
     /// that is not slow.
     pub(crate) async fn read(&mut self, budget: &Arc<Semaphore>) {
         let (mut buffered, mut longest_frame) = (0, 0);
+        // A small body does not make the server's buffers grow. Without this cap, 2,000 tiny bodies
+        // would use up the budget.
+        let length = self.size.upper().and_then(|length| usize::try_from(length).ok());
+        let server_buffers =
+            |frame| server_buffers(frame).min(length.unwrap_or(usize::MAX).saturating_mul(4));
         self.reserve(server_buffers(longest_frame), budget).await;
         loop {
             self.is_reading = true;

@@ -171,3 +171,23 @@ async fn streams_that_read_body_if_excludes_all_succeed_on_one_connection() {
         assert_eq!(ends(replies.collect()).await, vec![format!("{} bytes", rows * bytes); calls]);
     }
 }
+
+#[tokio::test]
+async fn handler_that_skips_errors_reads_one_error_from_a_cut_off_body() {
+    for (wire, length) in [(Wire::Http1, Some(1000)), (QUIET_RESET, Some(1000)), (QUIET_RESET, None)] {
+        let (sender, mut counts) = tokio::sync::mpsc::unbounded_channel();
+        let handler = async move |body: Body| {
+            sender.send(0).unwrap();
+            let frames: Vec<_> = body.into_data_stream().take(100).collect().await;
+            sender.send(frames.iter().filter(|frame| frame.is_err()).count()).unwrap();
+        };
+        let locks = LockLayer::new(in_memory(), key("k")).on_disconnect(OnDisconnect::RunToEnd);
+        let (address, _server) =
+            serve(wire, Router::new().route("/", axum::routing::post(handler)).layer(locks)).await;
+        let mut client = Client::start(wire, address, length, NO_DEADLINE).await;
+        client.send(&[7; 400]);
+        counts.recv().await.expect("the handler starts");
+        client.leave();
+        assert_eq!(counts.recv().await, Some(1), "{wire:?} {length:?}");
+    }
+}
