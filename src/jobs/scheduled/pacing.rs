@@ -22,9 +22,15 @@ const PART_OF_WINDOW: f64 = 0.25;
 
 impl Job {
     /// Waits after the failure of try `number`, which started at `began`. The caller keeps the permit.
-    pub(super) async fn pause_after_failure(&mut self, followed: &Followed, number: u32, began: Moment) {
+    pub(super) async fn pause_after_failure(
+        &mut self,
+        followed: &Followed,
+        number: u32,
+        in_a_row: u32,
+        began: Moment,
+    ) {
         let mut failures = self.group.failures.subscribe();
-        let Some(earlier_failures) = failures.borrow().checked_sub(1) else { return };
+        let Some(earlier_failures) = in_a_row.min(*failures.borrow()).checked_sub(1) else { return };
         if !self.competes_to_run() {
             return;
         }

@@ -102,6 +102,9 @@ impl Job {
         } else {
             followed.later()
         };
+        // Count the failure before the next await. Runs that fail together must get different
+        // pauses, so that one permit returns soon and can show that the fault is over.
+        let in_a_row = (may_run && self.has_failed).then(|| self.group.run_failed());
         let locks = followed.provisional();
         locks.put_after_work(KEY, key);
         locks.put_after_work(MARK, mark);
@@ -109,8 +112,8 @@ impl Job {
         if status == Status::Succeeded && has_lost_mark {
             self.mark_again(followed).await;
         }
-        if may_run && self.has_failed {
-            self.pause_after_failure(followed, number, began).await;
+        if let Some(in_a_row) = in_a_row {
+            self.pause_after_failure(followed, number, in_a_row, began).await;
         }
         status
     }
@@ -221,9 +224,6 @@ impl Job {
         };
         counted.ended(outcome);
         self.has_failed = matches!(outcome, RunOutcome::Failed | RunOutcome::Panicked);
-        if self.has_failed {
-            self.group.run_failed();
-        }
         let (now, time_left) = (engine.clock.now(), self.time_left(&tick));
         let details = Details {
             try_number: Some(number),

@@ -108,11 +108,15 @@ impl JobGroup {
         self.failures.send_if_modified(|failures| std::mem::take(failures) > 0);
     }
 
-    pub(crate) fn run_failed(&self) {
+    /// Returns how many runs have failed in a row, including this one.
+    pub(crate) fn run_failed(&self) -> u32 {
+        let mut in_a_row = 0;
         self.failures.send_if_modified(|failures| {
             *failures = failures.saturating_add(1);
+            in_a_row = *failures;
             false
         });
+        in_a_row
     }
 
     /// Waits for a permit to send a few commands.

@@ -44,3 +44,11 @@ async fn drain_after_many_failures_ends_all_jobs_immediately() {
     assert!(fleet.first_tick.elapsed() < MINUTE + ms(200));
     assert!(fleet.tasks.iter().all(Running::has_ended));
 }
+
+#[tokio::test(start_paused = true)]
+async fn ten_runs_that_fail_together_do_not_delay_the_other_tenants() {
+    let fleet = Scenario { database_outage: secs(0)..ms(100), ..Scenario::default() }.start();
+    // All 100 runs need 20 s. Those that failed are retried later.
+    fleet.until(secs(30)).await;
+    assert!((10..20).contains(&fleet.never_succeeded()), "{}", fleet.never_succeeded());
+}
