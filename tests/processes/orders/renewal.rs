@@ -77,7 +77,7 @@ async fn check_reasons(redis: &RedisServer, url: &str) {
         shipping.end().await.refused(Refusal::LockLost);
         eventually(&format!("{reason} in a warning after {command:?}"), secs(10), async || {
             let warned = orders.log().at_least(Level::Warn);
-            let losses: Vec<_> = warned.iter().filter(|line| line.contains("lost")).collect();
+            let losses: Vec<_> = warned.iter().filter(|line| line.contains("lock lost")).collect();
             losses.len() == number + 1 && losses[number].contains(reason)
         })
         .await;

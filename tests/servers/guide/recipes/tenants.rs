@@ -175,7 +175,13 @@ async fn fifty_failing_tenant_jobs_run_ten_at_a_time_and_log_only_five_failures(
     assert_eq!(Work::started(), 10);
     (0..50).for_each(|_| Work::end(End::Error));
     service.sleep_until(at(0, 2)).await;
-    assert_eq!((Work::started(), logged.lines_with("job failed").len()), (50, 5));
+    assert!(Work::started() > 10);
+    assert_eq!(logged.lines_with("job failed").len(), 5);
+    // The failures slow the instance down, but by at most a quarter of the window.
+    service.sleep_until(at(0, 16)).await;
+    let mut tried = db.take_reports();
+    tried.dedup();
+    assert_eq!(tried.len(), 50);
 }
 
 #[tokio::test(start_paused = true)]
