@@ -212,7 +212,7 @@ fn only_import_cycle_is_between_the_engine_hold_and_claim_modules() {
 }
 
 #[test]
-fn cycle_through_a_re_export_is_found() {
+fn import_check_detects_a_cycle_through_a_re_export() {
     let files = [
         ("x/mod.rs", "pub use self::a::A;"),
         ("x/a.rs", "use crate::x::b::c::{C, D};"),

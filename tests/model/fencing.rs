@@ -147,7 +147,7 @@ impl Model for Fencing {
 const GROW: &str = "each holder has a greater number than the holders before it";
 
 #[test]
-fn fencing_tokens_grow_in_all_states() {
+fn fencing_tokens_increase_in_every_reachable_state_of_the_model() {
     check_all("fencing", Fencing { without: None });
 }
 

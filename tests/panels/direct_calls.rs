@@ -33,13 +33,13 @@ async fn acquire_all(turn: &Turn, keys: Vec<LockKey>) -> Seen {
 }
 
 #[test]
-fn with_lock_on_a_held_key_shows_as_busy() {
+fn dashboard_counts_with_lock_on_a_held_key_as_busy() {
     let service = Service::of(async |turn| with_lock(&turn, turn.busy_keys(1, 10)).await);
     service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn with_lock_in_an_outage_shows_as_failed() {
+fn dashboard_counts_with_lock_during_an_outage_as_failed() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
         with_lock(&turn, turn.keys(1)).await
@@ -49,7 +49,7 @@ fn with_lock_in_an_outage_shows_as_failed() {
 
 /// The description of the tile *Lock busy* states this limit.
 #[test]
-fn try_with_lock_on_a_held_key_shows_as_skipped() {
+fn dashboard_counts_try_with_lock_on_a_held_key_as_skipped() {
     let service = Service::of(async |turn| try_with_lock(&turn, turn.busy_keys(1, 10)).await);
     service
         .clients_saw(10, Skipped)
@@ -60,7 +60,7 @@ fn try_with_lock_on_a_held_key_shows_as_skipped() {
 }
 
 #[test]
-fn try_with_lock_in_an_outage_shows_as_failed() {
+fn dashboard_counts_try_with_lock_during_an_outage_as_failed() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
         try_with_lock(&turn, turn.keys(1)).await
@@ -69,13 +69,13 @@ fn try_with_lock_in_an_outage_shows_as_failed() {
 }
 
 #[test]
-fn acquire_on_a_held_key_shows_as_busy() {
+fn dashboard_counts_acquire_on_a_held_key_as_busy() {
     let service = Service::of(async |turn| acquire(&turn, turn.busy_keys(1, 10)).await);
     service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn acquire_in_an_outage_shows_as_failed() {
+fn dashboard_counts_acquire_during_an_outage_as_failed() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
         acquire(&turn, turn.keys(1)).await
@@ -84,13 +84,13 @@ fn acquire_in_an_outage_shows_as_failed() {
 }
 
 #[test]
-fn acquire_all_on_a_held_key_shows_as_busy() {
+fn dashboard_counts_acquire_all_on_a_held_key_as_busy() {
     let service = Service::of(async |turn| acquire_all(&turn, turn.busy_keys(4, 10)).await);
     service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn acquire_all_in_an_outage_shows_as_failed() {
+fn dashboard_counts_acquire_all_during_an_outage_as_failed() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
         acquire_all(&turn, turn.keys(4)).await
@@ -99,14 +99,14 @@ fn acquire_all_in_an_outage_shows_as_failed() {
 }
 
 #[test]
-fn dropped_acquire_all_shows_as_busy() {
+fn dashboard_counts_a_cancelled_acquire_all_as_busy() {
     let service =
         Service::of(async |turn| give_up_after(ms(300), acquire_all(&turn, turn.busy_keys(4, 10))).await);
     service.clients_saw(10, GaveUp).requests().latency().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn failures_of_a_layer_and_of_with_lock_with_one_name_add_up() {
+fn dashboard_sums_failures_of_a_layer_and_of_direct_calls_with_the_same_lock_name() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
         if turn.is_one_in(2) { turn.post(turn.keys(4)).await } else { with_lock(&turn, turn.keys(1)).await }

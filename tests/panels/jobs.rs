@@ -57,14 +57,14 @@ fn start_background_work(turn: &Turn, name: &'static str) {
 }
 
 #[test]
-fn callers_that_time_out_during_a_slow_fill_show_as_busy() {
+fn dashboard_counts_callers_that_time_out_during_a_slow_cache_fill_as_busy() {
     let cache = Cache::default();
     let service = Service::of(async move |turn| cache.read(&turn, secs(59), secs(1)).await);
     service.clients_saw(95, Busy).requests().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn callers_that_leave_during_a_slow_fill_show_as_busy() {
+fn dashboard_counts_callers_cancelled_during_a_slow_cache_fill_as_busy() {
     let cache = Cache::default();
     let service = Service::of(async move |turn| {
         let patience = if turn.number.is_multiple_of(20) { secs(60) } else { ms(300) };
@@ -74,7 +74,7 @@ fn callers_that_leave_during_a_slow_fill_show_as_busy() {
 }
 
 #[test]
-fn callers_that_time_out_while_another_process_fills_count_once() {
+fn dashboard_counts_a_caller_once_if_it_times_out_while_another_process_fills_the_cache() {
     let cache = Cache::default();
     let service = Service::of(async move |turn| {
         if turn.number.is_multiple_of(20) {
@@ -86,14 +86,14 @@ fn callers_that_time_out_while_another_process_fills_count_once() {
 }
 
 #[test]
-fn callers_that_wait_for_a_fill_are_requests_and_cache_hits_are_not() {
+fn dashboard_counts_callers_waiting_for_a_cache_fill_as_requests_but_not_cache_hits() {
     let cache = Cache::default();
     let service = Service::of(async move |turn| cache.read(&turn, secs(28), secs(40)).await);
     service.clients_saw(45, Skipped).requests().assert_with_alerts(&[]);
 }
 
 #[test]
-fn run_once_that_is_skipped_does_not_show_as_busy() {
+fn dashboard_does_not_count_a_skipped_run_once_job_as_busy() {
     let service = Service::of(async |turn| {
         let key = key(&format!("report:{}", turn.number / 10));
         let ran = turn.locker.run_once(&key, secs(40), async |_| Ok::<_, Infallible>(Served)).await;
@@ -103,7 +103,7 @@ fn run_once_that_is_skipped_does_not_show_as_busy() {
 }
 
 #[test]
-fn schedules_and_leaders_do_not_dilute_refused_requests() {
+fn scheduled_jobs_and_leaders_do_not_lower_the_dashboards_share_of_refused_requests() {
     let service = Service::of(async |turn| {
         if turn.number == 0 {
             start_background_work(&turn, "bills");
@@ -114,7 +114,7 @@ fn schedules_and_leaders_do_not_dilute_refused_requests() {
 }
 
 #[test]
-fn failing_with_lock_pages_even_if_a_leader_has_its_name() {
+fn failing_lock_calls_fire_the_error_budget_alert_even_if_a_leader_shares_their_lock_name() {
     // The alert needs more than ten failures.
     let service = Service::default().process("a", Version::Current, 0..35, async |turn| {
         if turn.number == 0 {
@@ -126,7 +126,7 @@ fn failing_with_lock_pages_even_if_a_leader_has_its_name() {
 }
 
 #[test]
-fn worker_shows_its_acquisitions_and_availability_but_no_requests() {
+fn dashboard_shows_acquisitions_and_availability_but_no_requests_for_a_background_worker() {
     let service = Service::of(async |turn| {
         if turn.number == 0 {
             start_background_work(&turn, "bills");

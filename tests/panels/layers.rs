@@ -18,7 +18,7 @@ use crate::simulation::{Service, Version};
 const EIGHT: NonZeroU8 = NonZeroU8::new(8).unwrap();
 
 #[test]
-fn one_key_with_10_percent_refused_warns() {
+fn refusing_10_percent_of_single_key_requests_fires_the_requests_refused_alert() {
     let service = Service::of(async |turn| {
         let key = turn.busy_keys(1, 10).remove(0);
         let layer =
@@ -29,13 +29,13 @@ fn one_key_with_10_percent_refused_warns() {
 }
 
 #[test]
-fn four_keys_with_10_percent_refused_warn() {
+fn refusing_10_percent_of_four_key_requests_fires_the_requests_refused_alert() {
     let service = Service::of(async |turn| turn.post(turn.busy_keys(4, 10)).await);
     service.clients_saw(10, Busy).requests().latency().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn four_keys_with_2_percent_failed_page() {
+fn failing_2_percent_of_four_key_requests_fires_the_error_budget_alert() {
     // The alert needs more than ten failures.
     let service = Service::default()
         .process("a", Version::Current, 0..35, async |turn| turn.post(turn.unreachable_keys(4, 50)).await);
@@ -43,7 +43,7 @@ fn four_keys_with_2_percent_failed_page() {
 }
 
 #[test]
-fn waits_for_four_keys_show_as_their_sum() {
+fn dashboard_latency_of_a_four_key_request_is_the_sum_of_its_four_waits() {
     let service = Service::of(async |turn| {
         let keys = turn.keys(4);
         let rivals: Vec<_> = keys.iter().map(|key| turn.store.rival_takes(key)).collect();
@@ -59,7 +59,7 @@ fn waits_for_four_keys_show_as_their_sum() {
 }
 
 #[test]
-fn full_semaphore_shows_as_busy() {
+fn dashboard_counts_requests_refused_by_a_full_semaphore_as_busy() {
     let service = Service::of(async |turn| {
         let keys = turn.keys(1);
         if turn.is_one_in(10) {
@@ -73,7 +73,7 @@ fn full_semaphore_shows_as_busy() {
 }
 
 #[test]
-fn one_refused_import_among_99_readers_does_not_warn() {
+fn one_refused_request_for_a_whole_semaphore_among_100_requests_fires_no_alert() {
     let service = Service::of(async |turn| {
         let tenant = turn.keys(1).remove(0).at_most(EIGHT);
         if !turn.is_one_in(100) {
@@ -88,7 +88,7 @@ fn one_refused_import_among_99_readers_does_not_warn() {
 }
 
 #[test]
-fn full_queue_shows_as_busy() {
+fn dashboard_counts_requests_refused_by_a_full_wait_queue_as_busy() {
     let service = Service::of(async |turn| {
         let settings = turn.locker.settings().to_builder().max_waiters(1).max_wait(secs(20));
         let key = key(&format!("order:{}", turn.number / 10));
@@ -101,13 +101,13 @@ fn full_queue_shows_as_busy() {
 }
 
 #[test]
-fn clients_that_leave_while_waiting_show_as_busy() {
+fn dashboard_counts_clients_that_disconnect_while_waiting_as_busy() {
     let service = Service::of(async |turn| give_up_after(ms(300), turn.post(turn.busy_keys(4, 10))).await);
     service.clients_saw(10, GaveUp).requests().latency().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn proceed_in_an_outage_shows_as_unlocked_instead_of_failed() {
+fn dashboard_counts_fail_open_requests_during_an_outage_as_unlocked_instead_of_failed() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
         let layer = turn.layer(turn.keys(4)).on_store_error(OnStoreError::Proceed);
@@ -117,7 +117,7 @@ fn proceed_in_an_outage_shows_as_unlocked_instead_of_failed() {
 }
 
 #[test]
-fn lost_lock_among_four_shows_as_one_failed_request() {
+fn dashboard_counts_a_request_that_loses_one_of_four_locks_as_one_failure() {
     let service = Service::of(async |turn| {
         let keys = turn.keys(4);
         let delete = async {
@@ -132,7 +132,7 @@ fn lost_lock_among_four_shows_as_one_failed_request() {
 }
 
 #[test]
-fn unlocked_method_shows_as_its_share_of_requests() {
+fn dashboard_shows_the_share_of_requests_whose_http_method_bypasses_the_lock() {
     let service = Service::of(async |turn| {
         let locked = if turn.is_one_in(4) { Method::PUT } else { Method::POST };
         post(handler(Duration::ZERO).layer(turn.layer(turn.keys(4)).methods([locked]))).await
@@ -141,7 +141,7 @@ fn unlocked_method_shows_as_its_share_of_requests() {
 }
 
 #[test]
-fn route_with_six_keys_that_stops_locking_pages() {
+fn alert_fires_if_all_requests_of_a_six_key_route_start_to_bypass_the_lock() {
     let service = Service::default().process("a", Version::Current, 0..24, async |turn| {
         let locked = if turn.minute() < 12 { Method::POST } else { Method::PUT };
         post(handler(Duration::ZERO).layer(turn.layer(turn.keys(6)).methods([locked]))).await
@@ -153,7 +153,7 @@ fn route_with_six_keys_that_stops_locking_pages() {
 }
 
 #[test]
-fn nested_layers_with_one_key_count_a_request_once() {
+fn dashboard_counts_a_request_through_nested_layers_with_the_same_key_once() {
     let service = Service::of(async |turn| {
         let layer = turn.layer(turn.busy_keys(1, 10));
         post(handler(Duration::ZERO).layer::<_, Infallible>(layer.clone()).layer(layer)).await
@@ -163,7 +163,7 @@ fn nested_layers_with_one_key_count_a_request_once() {
 
 /// The description of the tile *Requests* states this limit.
 #[test]
-fn nested_layers_with_different_keys_count_a_request_once_for_each_name() {
+fn dashboard_counts_a_request_through_nested_layers_with_different_keys_once_per_lock_name() {
     let service = Service::of(async |turn| {
         let inner = turn.layer(turn.busy_keys(2, 10));
         let outer = turn.layer(vec![key(&format!("cart:{}", turn.number))]).name("carts");
@@ -179,7 +179,7 @@ fn nested_layers_with_different_keys_count_a_request_once_for_each_name() {
 }
 
 #[test]
-fn handlers_that_outlive_their_clients_show_by_outcome() {
+fn dashboard_shows_successes_and_failures_of_handlers_that_continue_after_a_disconnect() {
     let service = Service::of(async |turn| {
         let status = if turn.is_one_in(10) { StatusCode::BAD_GATEWAY } else { StatusCode::OK };
         let slow = any(async move || {

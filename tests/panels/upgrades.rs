@@ -18,14 +18,14 @@ async fn one_in_a_hundred_fails(turn: Turn) -> Seen {
 }
 
 #[test]
-fn old_instance_alone_shows_its_refusals() {
+fn dashboard_shows_refused_requests_of_an_instance_on_an_older_version() {
     let service =
         Service::default().process("a", Old, 0..13, async |turn| turn.post(turn.busy_keys(1, 10)).await);
     service.clients_saw(10, Busy).requests().assert_with_alerts(&["RequestsRefused"]);
 }
 
 #[test]
-fn requests_of_old_and_new_instances_add_up() {
+fn dashboard_sums_requests_of_instances_on_old_and_new_versions() {
     let service = Service::default().process("a", Old, 0..13, one_in_ten_fails).process(
         "b",
         Current,
@@ -36,7 +36,7 @@ fn requests_of_old_and_new_instances_add_up() {
 }
 
 #[test]
-fn long_windows_keep_the_errors_of_a_replaced_instance() {
+fn long_range_panels_still_count_errors_of_an_instance_replaced_by_a_newer_version() {
     let service = Service::default().process("a", Old, 0..10, one_in_a_hundred_fails).process(
         "b",
         Current,
@@ -47,7 +47,7 @@ fn long_windows_keep_the_errors_of_a_replaced_instance() {
 }
 
 #[test]
-fn long_windows_keep_the_errors_of_an_instance_upgraded_in_place() {
+fn long_range_panels_still_count_errors_from_before_an_in_place_upgrade() {
     let service = Service::default().process("a", Old, 0..10, one_in_a_hundred_fails).process(
         "a",
         Current,
@@ -58,7 +58,7 @@ fn long_windows_keep_the_errors_of_an_instance_upgraded_in_place() {
 }
 
 #[test]
-fn outage_after_a_rollback_pages() {
+fn outage_after_a_version_rollback_fires_the_error_budget_alert() {
     let service =
         Service::default().process("a", Current, 0..6, healthy).process("a", Old, 6..17, one_in_ten_fails);
     service.clients_saw(10, Unavailable).requests().assert_with_alerts(&["ErrorBudgetBurn"]);

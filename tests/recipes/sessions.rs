@@ -121,7 +121,7 @@ fn session_recipe_matches_the_code_in_the_guide() {
 }
 
 #[tokio::test]
-async fn all_updates_survive_with_a_session_layer_inside_the_lock() {
+async fn no_concurrent_session_update_is_lost_with_a_session_layer_inside_the_lock() {
     assert_eq!(items_after_race(recipe, sessions()).await, REQUESTS);
     assert_eq!(items_after_race(recipe, sessions().with_always_save(true)).await, REQUESTS);
 }

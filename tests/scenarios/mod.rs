@@ -5,5 +5,5 @@ pub(crate) mod fairness;
 pub(crate) mod panicking_recorder;
 pub(crate) mod random;
 pub(crate) mod release_with_limit;
-pub(crate) mod take_back;
+pub(crate) mod revoke;
 pub(crate) mod time_of_arrival;

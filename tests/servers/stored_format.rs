@@ -153,7 +153,7 @@ async fn fencing_token_is_the_greater_of_the_time_in_microseconds_and_the_counte
 
 /// Format 2.
 #[tokio::test]
-async fn queue_has_a_header_and_a_line_for_each_waiting_process() {
+async fn wait_queue_is_stored_as_a_header_and_one_line_per_waiting_process() {
     let redis = RedisServer::start().await;
     for (key, name) in
         [("a", "shop:queue:{shop:a}"), ("{a}", "shop:queue:shop:{a}:"), ("a}", "shop:queue:{16798}shop:a}}")]
@@ -198,7 +198,7 @@ fn one_tick() -> (Schedule, u64) {
 }
 
 #[tokio::test]
-async fn scheduled_job_locks_its_name_and_tick_keys_and_then_marks_the_tick_finished() {
+async fn scheduled_job_locks_a_job_key_and_a_per_run_key_and_then_marks_the_run_finished() {
     let redis = RedisServer::start().await;
     let (schedule, tick) = one_tick();
     let (running, mark) = ("shop:job::bills%3Aeu".to_owned(), format!("shop:job::bills%3Aeu:{tick}"));
@@ -249,7 +249,7 @@ async fn scheduled_job_waits_for_the_job_lock_and_skips_a_tick_finished_elsewher
 }
 
 #[tokio::test]
-async fn job_state_is_stored_in_redis_as_the_label_of_a_finished_token() {
+async fn job_state_is_stored_in_redis_in_the_label_part_of_a_lock_value() {
     for (key, head) in
         [(LockKey::of_job("bills:eu"), "shop:job::bills%3Aeu"), (order(), "shop:job:::order:42")]
     {
@@ -300,7 +300,7 @@ async fn job_resumes_the_stored_try_count_and_skips_a_tick_older_than_the_last_s
 }
 
 #[tokio::test]
-async fn acquire_all_locks_place_0_only_while_it_waits_for_several_semaphore_places() {
+async fn acquire_all_holds_an_auxiliary_lock_only_while_it_waits_for_a_whole_semaphore() {
     let redis = RedisServer::start().await;
     for (key, gate) in [
         ("a", "shop:place:0:{shop:a}"),

@@ -113,7 +113,7 @@ async fn call_waits_no_longer_than_its_deadline() {
 }
 
 #[tokio::test]
-async fn health_check_reaches_the_server_without_an_account() {
+async fn health_check_without_an_account_id_bypasses_the_lock() {
     let service = Service::start();
     let mut client = Grpc::new(Channel::from_shared(service.1.clone()).unwrap().connect().await.unwrap());
     client.ready().await.unwrap();
@@ -124,7 +124,7 @@ async fn health_check_reaches_the_server_without_an_account() {
 }
 
 #[tokio::test]
-async fn call_without_an_account_is_an_invalid_argument() {
+async fn call_without_an_account_id_fails_with_invalid_argument() {
     let service = Service::start();
     let status = service.client().await.debit(DebitRequest { amount: 1 }).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
@@ -138,7 +138,7 @@ struct Padded {
 }
 
 #[tokio::test]
-async fn message_of_4_mib_is_accepted_as_without_the_layer() {
+async fn grpc_message_of_4_mib_is_accepted_through_the_lock_layer() {
     let service = Service::start();
     let mut client = Grpc::new(Channel::from_shared(service.1.clone()).unwrap().connect().await.unwrap());
     client.ready().await.unwrap();

@@ -87,7 +87,7 @@ async fn open_telemetry_gets_counters_and_buckets_and_a_second_recorder_is_refus
 }
 
 #[test]
-fn guide_contains_each_recipe() {
+fn metrics_recipes_match_the_code_in_the_guide() {
     for recipe in [
         include_str!("../src/first_metrics.rs"),
         include_str!("../src/own_builder.rs"),

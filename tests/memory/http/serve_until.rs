@@ -90,7 +90,7 @@ async fn open_stream_is_cut_off_at_the_drain_timeout_and_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn server_that_fails_by_itself_is_drained_and_its_error_returned() {
+async fn server_error_drains_the_locks_and_is_returned_to_the_caller() {
     let store = ScriptedStore::new();
     let (locker, key) = (locker(store.clone(), LockSettings::builder()), key("k"));
     let work = locker.with_lock(&key, |_| sleep(secs(5)));

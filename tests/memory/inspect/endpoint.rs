@@ -133,7 +133,7 @@ async fn keys_are_hashed_and_tokens_shortened_by_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_keeps_the_oldest_entries_and_sets_truncated() {
+async fn inspect_endpoint_over_its_entry_limit_lists_the_oldest_and_sets_the_truncated_flag() {
     let store = ScriptedStore::new();
     let locker = orders(&store);
     let mut guards = Vec::new();
@@ -156,7 +156,7 @@ async fn limit_keeps_the_oldest_entries_and_sets_truncated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn page_of_several_lockers_contains_each_lock_once() {
+async fn inspect_endpoint_for_several_lockers_lists_each_lock_once() {
     let stores = [ScriptedStore::new(), ScriptedStore::new()];
     let [one, other] = stores.each_ref().map(orders);
     let _first = one.acquire(&key("a")).await.unwrap();
@@ -175,7 +175,7 @@ async fn page_of_several_lockers_contains_each_lock_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn inspection_sends_no_command() {
+async fn inspect_endpoint_sends_no_store_command() {
     let store = ScriptedStore::new();
     let locker = orders(&store);
     let _guard = locker.acquire(&key("a")).await.unwrap();
@@ -193,7 +193,7 @@ fn check_refused(answer: &Answer) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_get_and_head_are_answered() {
+async fn inspect_endpoint_accepts_only_get_and_head_requests() {
     let service = InspectService::new(orders(&ScriptedStore::new()));
     let page = send(&service, request(Method::GET, "/")).await;
     assert_eq!(page.headers["content-type"], "application/json");

@@ -57,7 +57,7 @@ async fn holder_query_reports_whether_this_process_holds_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_release_stops_the_work_immediately() {
+async fn forced_release_stops_the_holders_work_immediately() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let work = Running::start({
@@ -117,7 +117,7 @@ async fn inspection_hides_a_lock_until_its_acquisition_is_complete() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn prefixed_key_from_a_guard_works_for_holder_and_force_release() {
+async fn holder_query_and_force_release_accept_an_already_prefixed_key() {
     let locker = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick()).build().unwrap();
     let export = key("export").at_most(NonZeroU8::new(2).unwrap());
     let guards = [key("k"), export.clone(), export].map(async |key| locker.acquire(&key).await.unwrap());
@@ -174,7 +174,7 @@ async fn forced_release_wakes_the_next_waiter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_release_with_another_token_changes_nothing() {
+async fn forced_release_with_the_wrong_token_does_not_release_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -227,7 +227,7 @@ async fn forced_release_that_fails_or_is_dropped_is_counted_as_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn forced_releases_are_registered_at_zero_for_each_outcome() {
+async fn forced_release_counter_starts_at_zero_for_each_outcome() {
     let recorded = Recorded::start();
     let locker = locker(ScriptedStore::new(), quick());
     locker.register_metrics();

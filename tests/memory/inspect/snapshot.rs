@@ -19,7 +19,7 @@ use tower_redis_lock::{KeeperMode, LockKey, LockLayer, LockSettings, Locker, Mem
 use super::{HELD, RELEASING, held, is_empty, waiting};
 
 #[tokio::test(start_paused = true)]
-async fn held_entry_contains_all_details_of_the_lock() {
+async fn inspection_of_a_held_lock_reports_all_its_details() {
     let store = ScriptedStore::new();
     let locker = prefixed_locker_builder(store.clone(), "shop:", quick()).name("orders").build().unwrap();
     let refunds = locker.with_name("refunds");
@@ -52,7 +52,7 @@ async fn held_entry_contains_all_details_of_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn remaining_time_of_a_held_entry_ends_with_max_hold() {
+async fn reported_remaining_time_of_a_held_lock_is_capped_by_max_hold() {
     let locker = locker(ScriptedStore::new(), quick().max_hold(secs(1)));
     let guard = locker.acquire(&key("k")).await.unwrap();
     sleep(ms(300)).await;
@@ -61,7 +61,7 @@ async fn remaining_time_of_a_held_entry_ends_with_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn show_keys_shows_plain_keys() {
+async fn inspection_shows_unhashed_keys_if_show_keys_is_set() {
     let builder = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick());
     let locker = builder.show_keys(KeyDisplay::Plain).build().unwrap();
     let _guard = locker.acquire(&key("42")).await.unwrap();
@@ -318,7 +318,7 @@ async fn inspections_under_load_show_one_holder_for_each_key_and_block_no_reques
 }
 
 #[tokio::test(start_paused = true)]
-async fn hot_keys_are_the_keys_with_contention() {
+async fn hot_keys_lists_only_keys_that_were_contended_in_the_last_ten_minutes() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = prefixed_locker_builder(store.clone(), "shop:", quick().max_wait(secs(60))).name("orders");
     let locker = locker.build().unwrap();

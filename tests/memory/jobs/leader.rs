@@ -84,7 +84,7 @@ async fn leader_that_loses_its_lock_stops_and_leads_again_when_the_lock_is_free(
 }
 
 #[tokio::test(start_paused = true)]
-async fn successor_starts_when_the_lock_expires() {
+async fn standby_becomes_leader_when_the_old_leaders_lock_expires() {
     let store = ScriptedStore::new();
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     guard.held().hold_at_least(ms(2100));
@@ -113,7 +113,7 @@ async fn standby_waits_through_a_store_outage_and_then_becomes_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn error_panic_and_cancellation_release_the_lock() {
+async fn leader_lock_is_released_if_the_work_fails_panics_or_is_cancelled() {
     let (store, logged, k) = (ScriptedStore::new(), Logged::start(), key("k"));
     let locker = locker(store.clone(), quick());
     assert_eq!(locker.run_as_leader(&k, async |_| Err::<(), _>("broken")).await, Some(Err("broken")));
@@ -157,7 +157,7 @@ async fn leader_gauge_is_exported_to_a_recorder_installed_after_the_election() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_with_a_limit_of_two_elects_two_leaders() {
+async fn semaphore_key_with_a_limit_of_two_elects_two_leaders() {
     let locker = locker(ScriptedStore::new(), quick());
     let start = || Instance::of(locker.clone(), key("k").at_most(NonZeroU8::new(2).unwrap()));
     let [a, b, c] = [start().await, start().await, start().await];

@@ -258,7 +258,7 @@ async fn job_does_not_run_again_if_its_process_was_paused_until_its_lock_had_exp
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_renewal_does_not_shorten_hold_at_least() {
+async fn late_renewal_does_not_shorten_the_minimum_hold_time() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     store.next(Op::Renew, [Act::Slow(ms(900))]);
@@ -272,7 +272,7 @@ async fn late_renewal_does_not_shorten_hold_at_least() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unusable_store_is_an_error_and_not_a_skipped_run() {
+async fn run_once_returns_an_error_instead_of_skipping_the_job_if_the_store_fails() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
@@ -305,7 +305,7 @@ async fn job_whose_lock_is_lost_is_stopped_and_reported() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_of_the_same_process_waits_until_hold_at_least_has_passed() {
+async fn local_waiter_gets_a_released_lock_only_after_its_minimum_hold_time() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -326,7 +326,7 @@ async fn waiter_of_the_same_process_waits_until_hold_at_least_has_passed() {
 
 /// Without a watch, the handler does not notice it.
 #[tokio::test(start_paused = true)]
-async fn hold_at_least_does_not_recreate_a_deleted_lock() {
+async fn setting_a_minimum_hold_time_does_not_recreate_a_deleted_lock() {
     let store = ScriptedStore::new();
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     store.delete(&key("k"));

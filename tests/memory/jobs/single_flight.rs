@@ -159,7 +159,7 @@ async fn caller_that_is_no_longer_polled_does_not_block_the_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_ends_waiting_and_lets_the_fill_finish() {
+async fn shutdown_refuses_waiting_callers_and_lets_the_running_cache_fill_finish() {
     let ([a], cache) = (instances(&ScriptedStore::new()), Cache::default());
     let waiter = sleep(ms(1)).then(|()| cache.get(&a));
     let (filler, waiter, report) =
@@ -169,7 +169,7 @@ async fn shutdown_ends_waiting_and_lets_the_fill_finish() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn misses_fail_without_a_fill_while_the_store_is_down() {
+async fn cache_miss_returns_an_error_without_filling_the_cache_while_the_store_is_down() {
     let (store, cache) = (ScriptedStore::new(), Cache::default());
     let [a] = instances(&store);
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Timeout));
@@ -184,7 +184,7 @@ async fn misses_fail_without_a_fill_while_the_store_is_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fill_that_stores_nothing_is_logged() {
+async fn cache_fill_that_stores_no_value_is_logged() {
     let ([a], cache, logged) = (instances(&ScriptedStore::new()), Cache::default(), Logged::start());
     let (first, second) = join!(cache.get_or(&a, async { Ok(1) }), cache.get_or(&a, async { Ok(2) }));
     assert_eq!((first.unwrap(), second.unwrap()), (Ok(1), Ok(2)));

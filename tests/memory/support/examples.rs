@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use test_support::examples::check_is_current;
 
 #[test]
-fn program_is_current_only_if_it_is_newer_than_all_of_its_sources() {
+fn example_binary_counts_as_up_to_date_only_if_it_is_newer_than_all_its_sources() {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("example {}", uuid::Uuid::new_v4()));
     fs::create_dir_all(&folder).unwrap();
     let [program, first, last] = ["orders", "main.rs", "lib.rs"].map(|name| folder.join(name));

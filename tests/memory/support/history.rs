@@ -73,7 +73,7 @@ fn history_check_allows_an_overlap_only_until_a_data_loss_is_noticed() {
 }
 
 #[test]
-fn overlap_lasts_from_the_second_start_to_the_first_end() {
+fn overlap_of_two_holds_is_measured_from_the_second_start_to_the_first_end() {
     let (long, short) = (holding("k", 0, 100, 1), holding("k", 10, 20, 2));
     let overlap = Violation::Overlap(long, short.clone());
     assert_eq!(overlap.time(), (10, 20));

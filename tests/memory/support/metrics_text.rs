@@ -11,7 +11,7 @@ big_bucket{le="+Inf"} +Inf
 "#;
 
 #[test]
-fn values_are_found_by_name_and_labels() {
+fn metric_values_are_looked_up_by_name_and_labels() {
     let metrics = Metrics::parse(TEXT);
     assert_eq!(metrics.value("plain", &[]), 7.0);
     assert_eq!(metrics.value("a_total", &[("outcome", "acquired")]), 3.0);

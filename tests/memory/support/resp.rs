@@ -1,7 +1,7 @@
 use test_support::resp::{command_name, frame_len, words};
 
 #[test]
-fn a_value_is_complete_only_with_its_last_byte() {
+fn resp_value_is_incomplete_until_its_last_byte_arrives() {
     let values: [&[u8]; 9] = [
         b"+OK\r\n",
         b"$-1\r\n",
@@ -29,7 +29,7 @@ fn command_name_is_the_first_word_in_upper_case() {
 }
 
 #[test]
-fn words_of_a_command_are_parsed() {
+fn resp_command_is_parsed_into_its_arguments() {
     let command = b"*3\r\n$3\r\nSET\r\n$4\r\na\r\nb\r\n$0\r\n\r\n";
     assert_eq!(words(command), [&b"SET"[..], b"a\r\nb", b""]);
 }

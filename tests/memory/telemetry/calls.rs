@@ -29,7 +29,7 @@ async fn call(locker: &Locker, method: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_method_counts_once_if_its_key_is_free_or_busy_the_store_fails_or_it_is_dropped() {
+async fn each_lock_method_increments_the_call_metric_once_for_any_outcome() {
     let skipping = ["try_with_lock", "run_once"];
     for method in
         ["acquire", "try_acquire", "with_lock", "single_flight", "keys", "places"].iter().chain(&skipping)
@@ -61,7 +61,7 @@ async fn call_with_four_keys_is_timed_as_a_whole_and_counts_four_acquisitions() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn callers_that_give_up_during_a_slow_fill_count_as_cancelled() {
+async fn callers_dropped_during_a_slow_cache_fill_are_counted_as_cancelled() {
     let (recorded, k) = (Recorded::start(), key("k"));
     let locker = locker(ScriptedStore::new(), quick().max_wait(secs(9)));
     let fly = |_| locker.single_flight(&k, async || Ok(None), |_| pending::<Result<(), ()>>());
@@ -70,7 +70,7 @@ async fn callers_that_give_up_during_a_slow_fill_count_as_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn schedules_and_leaders_are_not_calls() {
+async fn scheduled_jobs_and_leader_election_do_not_increment_the_call_metric() {
     let (recorded, k) = (Recorded::start(), key("k"));
     let locker = locker(ScriptedStore::new(), quick());
     tokio::select! {

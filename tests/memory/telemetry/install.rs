@@ -80,7 +80,7 @@ fn install_all_fails_if_a_metrics_0_24_recorder_exists_and_sets_no_0_25_recorder
 }
 
 #[test]
-fn install_alone_sets_no_global_recorder_for_metrics_0_25() {
+fn prometheus_install_sets_no_global_recorder_for_version_0_25_of_the_metrics_crate() {
     if !is_alone() {
         return;
     }

@@ -180,7 +180,7 @@ fn catalogue_contains_all_metric_names_of_the_crate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn registration_creates_exactly_the_series_of_the_catalogue() {
+async fn register_metrics_creates_exactly_the_series_in_the_metric_catalogue() {
     let recorder = Box::leak(Box::new(DebuggingRecorder::new()));
     let _recording = set_default_local_recorder(recorder);
     orders(&ScriptedStore::new()).register_metrics();
@@ -223,7 +223,7 @@ async fn every_series_exists_from_the_first_acquisition_without_registration() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn registering_again_changes_nothing() {
+async fn registering_metrics_again_does_not_change_their_values() {
     let recorded = Recorded::start();
     let locker = orders(&ScriptedStore::new());
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -237,7 +237,7 @@ async fn registering_again_changes_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn named_locker_has_its_series_before_its_first_acquisition() {
+async fn named_locker_exports_its_metric_series_before_its_first_acquisition() {
     let locker = orders(&ScriptedStore::new());
     let named = |name| locker.with_name(name).with_settings(quick().ttl(secs(7)).build().unwrap());
     let _before = named("before");
@@ -278,7 +278,7 @@ async fn settings_are_exported_as_gauges() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn recorder_can_be_missing_installed_late_or_replaced() {
+async fn metrics_reach_a_recorder_that_is_installed_late_or_replaces_another() {
     let locker = orders(&ScriptedStore::new());
     let held = locker.acquire(&key("before")).await.unwrap();
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
@@ -390,7 +390,7 @@ async fn prometheus_recommended_naming_option_changes_no_metric_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn oldest_hold_is_the_age_of_the_longest_held_lock_of_all_lockers_with_that_name() {
+async fn oldest_hold_gauge_reports_the_longest_held_lock_across_lockers_with_the_same_name() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let [hanging, busy] = [orders(&store), orders(&store)];
     let age = || recorded.sum(OLDEST_HOLD, &[]);

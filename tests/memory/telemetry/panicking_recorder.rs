@@ -13,7 +13,7 @@ use tower_redis_lock::store::MemoryStore;
 use crate::scenarios::panicking_recorder::{PanickingRecorder, check_lock_is_released};
 
 #[tokio::test]
-async fn lock_is_released_whichever_call_of_the_recorder_panics() {
+async fn lock_is_released_even_if_any_metrics_recorder_call_panics() {
     check_lock_is_released(MemoryStore::new, async |store| store.is_empty()).await;
 }
 

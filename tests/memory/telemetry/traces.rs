@@ -188,7 +188,7 @@ async fn release_that_fails_in_the_background_is_logged_in_the_span_of_the_reque
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_that_is_handed_over_is_held_in_the_span_of_the_request_that_gets_it() {
+async fn handed_over_lock_is_traced_in_the_span_of_the_receiving_request() {
     let (store, traced) = (ScriptedStore::new(), Traced::start(LevelFilter::DEBUG));
     let locker = patient(&orders(&store));
     let guard = locker.acquire(&key("k")).instrument(info_span!("first")).await.unwrap();

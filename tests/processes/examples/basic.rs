@@ -11,7 +11,7 @@ use super::command;
 const README: &str = include_str!("../../../README.md");
 
 #[test]
-fn program_of_the_readme_equals_the_example() {
+fn readme_code_matches_the_basic_example() {
     let (_header, example) = include_str!("../../../examples/basic.rs").split_once("\n\n").unwrap();
     let program = README.split("```").find_map(|block| block.strip_prefix("rust,no_run\n"));
     assert_eq!(program, Some(example));

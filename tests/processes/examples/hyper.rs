@@ -6,7 +6,7 @@ use test_support::process::Process;
 use super::command;
 
 #[tokio::test]
-async fn second_transfer_of_an_account_gets_409_and_another_account_is_free() {
+async fn concurrent_transfer_gets_409_for_the_same_account_but_not_for_another_account() {
     let mut server = Process::start(&mut command("hyper"), "build it with: cargo build --examples");
     let address = eventually_some("the example to listen", secs(60), async || {
         server.stdout.find("listening on ")?.split_once("http://")?.1.parse().ok()

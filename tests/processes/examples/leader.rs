@@ -36,7 +36,7 @@ async fn leader_among(processes: &[Process]) -> usize {
 }
 
 #[tokio::test]
-async fn successor_does_not_wait_for_the_ttl_after_sigterm() {
+async fn standby_becomes_leader_without_waiting_for_the_ttl_after_the_leader_gets_sigterm() {
     let redis = RedisServer::start().await;
     let mut processes: Vec<_> = (0..3).map(|_| start(&redis.url(), "10m")).collect();
     while !processes.is_empty() {

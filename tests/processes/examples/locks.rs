@@ -21,7 +21,7 @@ pub(super) fn locks(redis: &RedisServer, arguments: &[&str]) -> Command {
 }
 
 #[tokio::test]
-async fn listed_locks_can_be_shown_by_their_key() {
+async fn show_command_accepts_the_keys_printed_by_the_list_command() {
     let redis = RedisServer::start().await;
     let locker = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop");
     let locker = locker.owner(OwnerLabel::new("shop-1").unwrap()).build().unwrap();
@@ -68,7 +68,7 @@ async fn listed_locks_can_be_shown_by_their_key() {
 }
 
 #[tokio::test]
-async fn token_that_show_prints_releases_the_lock() {
+async fn release_command_frees_a_lock_with_the_token_printed_by_the_show_command() {
     let redis = RedisServer::start().await;
     for value in ["a'b", r#"{"owner": "db\\1"}"#, "é"] {
         let () = redis.command(&["SET", "shop:order:42", value]).await;
@@ -80,7 +80,7 @@ async fn token_that_show_prints_releases_the_lock() {
 }
 
 #[tokio::test]
-async fn release_with_another_token_fails() {
+async fn release_command_fails_with_the_wrong_token() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:order:42", "token"]).await;
     let mut release = locks(&redis, &["release", "order:42", "other", "--yes"]);
@@ -154,7 +154,7 @@ async fn cli_strips_the_prefix_from_a_key_argument_unless_the_unstripped_key_exi
 }
 
 #[tokio::test]
-async fn control_characters_in_keys_of_an_instance_are_escaped() {
+async fn cli_escapes_control_characters_in_keys_reported_by_an_instance() {
     let redis = RedisServer::start().await;
     let locker = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop");
     let locker = locker.name("n\u{9b}").show_keys(KeyDisplay::Plain).build().unwrap();
@@ -173,7 +173,7 @@ async fn control_characters_in_keys_of_an_instance_are_escaped() {
 }
 
 #[tokio::test]
-async fn doctor_blames_the_disk_after_a_failed_snapshot() {
+async fn doctor_command_blames_the_disk_after_a_failed_redis_snapshot() {
     let redis = RedisServer::start_with(&["--save", "3600 1", "--dbfilename", "blocked"]).await;
     let (_, folder): (String, String) = redis.command(&["CONFIG", "GET", "dir"]).await;
     std::fs::create_dir(format!("{folder}/blocked")).unwrap();

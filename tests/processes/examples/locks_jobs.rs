@@ -90,7 +90,7 @@ async fn show(redis: &RedisServer, text: &str) -> String {
 }
 
 #[tokio::test]
-async fn each_job_of_a_service_has_one_row_with_its_state() {
+async fn jobs_command_prints_one_row_per_job_with_its_state() {
     let redis = RedisServer::start().await;
     let ((daily, tick), locker) = (due_now(), instance(&redis, "shop-1"));
     let leaving = instance(&redis, "shop-2");

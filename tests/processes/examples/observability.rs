@@ -3,7 +3,7 @@ use std::process::Command;
 
 /// Cargo refuses to build if a package, test or benchmark that a manifest names is missing.
 #[test]
-fn image_of_the_demo_stack_copies_all_files_that_cargo_needs() {
+fn demo_dockerfile_copies_all_files_that_cargo_needs() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let context = std::env::temp_dir().join(format!("tower-redis-lock-{}", uuid::Uuid::new_v4()));
     std::fs::create_dir(&context).unwrap();

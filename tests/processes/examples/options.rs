@@ -54,13 +54,13 @@ async fn env_options_accept_upper_case_trailing_newlines_and_empty_values() {
 }
 
 #[tokio::test]
-async fn empty_redis_url_does_not_lead_to_locks_in_memory() {
+async fn empty_redis_url_does_not_fall_back_to_the_in_memory_store() {
     let error = failure(command("orders").env("REDIS_URL", "")).await;
     assert!(error.contains("Redis URL is empty"), "{error}");
 }
 
 #[tokio::test]
-async fn unusable_tls_option_is_named_with_its_file_and_the_cause() {
+async fn error_for_an_invalid_tls_option_names_the_option_the_file_and_the_cause() {
     let files = Certificates::new();
     let [certificate, key, missing] = ["client.pem", "client.key", "missing"].map(|name| files.path(name));
     for (options, words) in [
@@ -100,7 +100,7 @@ async fn orders_example_uses_one_pem_bundle_for_both_lock_and_cache_connections(
 }
 
 #[tokio::test]
-async fn address_to_listen_on_can_have_a_host_name() {
+async fn listen_address_option_accepts_a_host_name() {
     let mut leader = command("leader");
     leader.args(["--listen", "localhost:0"]);
     for (mut example, line) in [(command("orders"), "listening on http://127.0.0.1:"), (leader, "leading")] {

@@ -51,7 +51,7 @@ async fn private_key_passed_instead_of_a_path_is_not_shown_in_errors_or_help() {
 }
 
 #[tokio::test]
-async fn password_in_a_wrong_url_is_in_no_error_and_no_help() {
+async fn password_in_an_invalid_url_is_not_shown_in_errors_or_help() {
     for (example, arguments) in
         [("leader", &[][..]), ("worker", &[]), ("stampede", &[])].into_iter().chain(WITH_TLS)
     {

@@ -85,7 +85,7 @@ async fn missed_tick_runs_once_although_instances_are_added_and_redis_loses_its_
 }
 
 #[tokio::test]
-async fn rolling_restart_interrupts_and_repeats_no_run() {
+async fn rolling_restart_neither_interrupts_nor_repeats_a_job_run() {
     let redis = RedisServer::start().await;
     let mut workers = vec![start(&redis, "1s", "600ms"), start(&redis, "1s", "600ms")];
     for replaced in 0..4 {
@@ -144,7 +144,7 @@ fn ticks(workers: &[Process], period: u64) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn rolling_deployment_of_a_longer_period_repeats_no_tick() {
+async fn rolling_deployment_that_lengthens_the_job_period_repeats_no_run() {
     let redis = RedisServer::start().await;
     let mut old = vec![start(&redis, "1s", "10ms"), start(&redis, "1s", "10ms")];
     until_finished(&old, 2).await;
@@ -189,7 +189,7 @@ async fn crashing_job_kills_only_two_of_four_instances_and_both_crashes_are_logg
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn instance_whose_clock_is_a_year_ahead_for_a_run_does_not_stop_the_job() {
+async fn job_keeps_running_after_a_run_on_an_instance_whose_clock_is_a_year_ahead() {
     let redis = RedisServer::start().await;
     let clock = test_support::wall_clock::WallClock::new();
     clock.jump("+365d");

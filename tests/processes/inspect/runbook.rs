@@ -16,7 +16,7 @@ fn blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
 }
 
 #[tokio::test]
-async fn every_command_of_the_runbook_works_and_names_the_holder() {
+async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     let redis = RedisServer::start().await;
     let guide = include_str!("../../../guide/redis.md");
     let user = blocks(guide, "text").into_iter().find(|block| block.starts_with("ACL SETUSER")).unwrap();

@@ -76,7 +76,7 @@ async fn request_over_a_half_open_connection_gets_503_in_time() {
 }
 
 #[tokio::test]
-async fn request_to_a_silent_listener_gets_503_in_time() {
+async fn request_gets_503_in_time_if_redis_accepts_connections_but_never_replies() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let orders = Orders::at(&proxy.url()).max_wait("300ms").default_timeout().start().await;
@@ -108,7 +108,7 @@ async fn client_that_disconnects_while_waiting_causes_no_more_commands() {
 }
 
 #[tokio::test]
-async fn contention_outage_and_cancellation_have_different_outcomes() {
+async fn contention_outage_and_cancellation_are_counted_under_different_metric_labels() {
     let mut redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("3s").start().await;
     redis.rival_takes(&key_of("42")).await;
@@ -146,7 +146,7 @@ async fn waiting_request_gets_503_if_redis_is_killed() {
 }
 
 #[tokio::test]
-async fn request_without_max_wait_sends_one_attempt() {
+async fn non_waiting_request_sends_only_one_acquire_command() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("0s").start().await;
     redis.rival_takes(&key_of("42")).await;
@@ -159,7 +159,7 @@ async fn request_without_max_wait_sends_one_attempt() {
 }
 
 #[tokio::test]
-async fn waiters_send_their_attempts_at_different_times() {
+async fn waiters_retry_their_acquire_commands_at_different_times() {
     const WAITERS: usize = 200;
     let redis = RedisServer::start().await;
     let start = || Orders::on(&redis).ttl("5m").max_wait("55s").start();
@@ -251,7 +251,7 @@ async fn request_whose_first_reply_was_lost_gets_the_lock() {
 }
 
 #[tokio::test]
-async fn request_without_any_reply_gets_503_and_leaves_no_key() {
+async fn request_gets_503_and_leaves_no_key_if_the_replies_to_its_acquire_are_lost() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
         let proxy = Proxy::to(redis.addr()).await;

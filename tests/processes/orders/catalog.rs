@@ -43,32 +43,32 @@ async fn check_one_fill_for_each_id(
 }
 
 #[tokio::test]
-async fn thousand_requests_on_three_instances_share_one_fill() {
+async fn thousand_requests_on_three_instances_share_one_cache_fill() {
     let redis = RedisServer::start().await;
     check_one_fill_for_each_id(|| Orders::on(&redis), 3, 1, 1000).await;
     assert!((1..=10_000).contains(&redis.pttl("orders:cache:catalog:0").await));
 }
 
 #[tokio::test]
-async fn cache_works_in_memory() {
+async fn concurrent_requests_share_one_cache_fill_per_id_with_the_memory_store() {
     check_one_fill_for_each_id(Orders::in_memory, 1, 3, 30).await;
 }
 
 #[tokio::test]
-async fn cache_works_with_sentinel() {
+async fn concurrent_requests_share_one_cache_fill_per_id_with_sentinel() {
     let group = Sentinels::start().await;
     let url = format!("redis+sentinel://{}/m/2", group.hosts());
     check_one_fill_for_each_id(|| Orders::at(&url), 2, 3, 30).await;
 }
 
 #[tokio::test]
-async fn cache_works_in_a_cluster() {
+async fn concurrent_requests_share_one_cache_fill_per_id_in_a_cluster() {
     let cluster = Cluster::shared().await;
     check_one_fill_for_each_id(|| Orders::at(&cluster.url()), 2, 9, 36).await;
 }
 
 #[tokio::test]
-async fn cache_works_over_tls() {
+async fn concurrent_requests_share_one_cache_fill_per_id_over_tls() {
     let (certificates, port) = (Certificates::new(), free_port());
     let options = certificates.server_options(port, true);
     let _redis = RedisServer::start_with(&options.iter().map(String::as_str).collect::<Vec<_>>()).await;
@@ -82,7 +82,7 @@ async fn cache_works_over_tls() {
 }
 
 #[tokio::test]
-async fn waiting_request_takes_over_from_a_killed_instance() {
+async fn waiting_request_takes_over_the_cache_fill_of_a_killed_instance() {
     let redis = RedisServer::start().await;
     let start = || Orders::on(&redis).ttl("6s").max_wait("10s").start();
     let (mut a, b) = tokio::join!(start(), start());
@@ -107,7 +107,7 @@ async fn cache_answers_503_without_redis_and_recovers() {
 }
 
 #[tokio::test]
-async fn fill_that_takes_longer_than_any_client_waits_serves_later_clients() {
+async fn cache_fill_that_outlasts_all_waiting_clients_still_completes_for_later_clients() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).start().await;
     eventually("an answer", Duration::from_secs(20), async || {

@@ -220,12 +220,12 @@ fn say(line: &str) {
 }
 
 #[tokio::test]
-async fn random_faults_cause_no_overlap_and_no_leak() {
+async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock() {
     run(str::to_owned).await;
 }
 
 #[tokio::test]
-async fn random_faults_cause_no_overlap_and_no_leak_with_tls() {
+async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock_with_tls() {
     run(with_tls).await;
 }
 

@@ -203,7 +203,7 @@ async fn first_request_after_an_idle_time_or_a_restart_of_redis_gets_200() {
 }
 
 #[tokio::test]
-async fn requests_get_200_after_the_address_leads_to_another_server() {
+async fn requests_get_200_after_the_redis_address_is_pointed_at_a_new_server() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     let proxy = Proxy::to(old.addr()).await;
     let orders = Orders::at(&proxy.url()).start().await;

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 #[tokio::test]
-async fn process_with_an_endless_stream_a_stuck_handler_and_a_fill_ends_and_leaves_no_lock() {
+async fn shutdown_leaves_no_lock_despite_an_endless_stream_a_stuck_handler_and_a_cache_fill() {
     let redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).ttl("5m").option("--drain-limit", "1s").start().await;
     let mut client = TcpStream::connect(orders.addr).await.unwrap();
@@ -38,7 +38,7 @@ async fn process_with_an_endless_stream_a_stuck_handler_and_a_fill_ends_and_leav
 }
 
 #[tokio::test]
-async fn instances_are_replaced_under_load_without_an_overlap_or_a_refusal() {
+async fn rolling_deployment_under_load_causes_no_overlapping_holders_and_no_refused_request() {
     let redis = RedisServer::start().await;
     let start = || Orders::on(&redis).ttl("5m").max_wait("20s").start();
     let mut instances = [start().await, start().await, start().await];

@@ -72,7 +72,7 @@ async fn limit_of_three_is_reached_and_never_exceeded_by_200_clients_of_three_in
 }
 
 #[tokio::test]
-async fn places_of_a_killed_instance_are_used_again_after_their_ttl() {
+async fn semaphore_capacity_held_by_a_killed_instance_is_available_again_after_the_ttl() {
     let redis = RedisServer::start().await;
     let instance = async || Orders::on(&redis).ttl("3s").max_wait("30s").start().await;
     let (mut killed, other) = (instance().await, instance().await);

@@ -98,7 +98,7 @@ async fn deleted_lock_is_not_recreated_by_its_renewal() {
 
 #[tokio::test]
 #[cfg(target_os = "linux")]
-async fn jump_of_the_wall_clock_has_no_effect() {
+async fn wall_clock_jump_of_an_hour_neither_loses_the_lock_nor_distorts_the_hold_time() {
     const HOUR_US: i64 = 3_600_000_000;
     let check = async |jump, expected_us: i64| {
         let redis = RedisServer::start().await;
@@ -126,7 +126,7 @@ async fn jump_of_the_wall_clock_has_no_effect() {
 }
 
 #[tokio::test]
-async fn release_works_with_resp2_and_resp3() {
+async fn release_deletes_the_lock_key_with_resp2_and_resp3() {
     let redis = RedisServer::start().await;
     for protocol in ["resp2", "resp3"] {
         let url = format!("{}?protocol={protocol}", redis.url());

@@ -36,7 +36,7 @@ async fn two_instances_never_handle_one_order_at_the_same_time() {
 }
 
 #[tokio::test]
-async fn two_instances_never_handle_one_order_at_the_same_time_without_a_watch() {
+async fn two_instances_never_handle_one_order_concurrently_even_without_redis_notifications() {
     let redis = RedisServer::start().await;
     let url = redis.url_without_tracking().await;
     check_two_instances(&redis, &url).await;

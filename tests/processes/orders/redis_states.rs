@@ -14,7 +14,7 @@ async fn store_errors(orders: &RunningOrders, kind: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn flushed_scripts_fail_no_renewal_and_no_release() {
+async fn renewal_and_release_succeed_after_a_script_flush() {
     const REQUESTS: usize = 100;
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("6s").max_wait("30s").start().await;
@@ -180,7 +180,7 @@ async fn cluster_is_up(node: &RedisServer) {
 }
 
 #[tokio::test]
-async fn lock_and_counter_share_a_slot_for_ids_with_braces() {
+async fn lock_key_and_fencing_counter_share_a_cluster_slot_for_ids_with_braces() {
     let redis = RedisServer::start_with(&["--cluster-enabled", "yes"]).await;
     let () = redis.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await;
     cluster_is_up(&redis).await;
@@ -198,7 +198,7 @@ async fn lock_and_counter_share_a_slot_for_ids_with_braces() {
 }
 
 #[tokio::test]
-async fn locks_work_with_a_cluster_url_or_the_plain_url_of_one_node() {
+async fn locking_succeeds_with_a_cluster_url_or_the_plain_url_of_one_node() {
     let cluster = Cluster::shared().await;
     for url in [cluster.url(), cluster.nodes[0].url()] {
         let orders = Orders::at(&url).start().await;

@@ -50,13 +50,13 @@ async fn lock_survives_a_short_pause_of_redis() {
 }
 
 #[tokio::test]
-async fn each_kind_of_loss_has_its_own_reason() {
+async fn each_cause_of_a_lock_loss_is_reported_with_its_own_reason() {
     let redis = RedisServer::start().await;
     check_reasons(&redis, &redis.url()).await;
 }
 
 #[tokio::test]
-async fn renewal_reports_the_reason_of_a_loss_without_a_watch() {
+async fn renewal_reports_why_a_lock_was_lost_if_redis_notifications_are_unavailable() {
     let redis = RedisServer::start().await;
     let url = redis.url_without_tracking().await;
     check_reasons(&redis, &url).await;
@@ -195,7 +195,7 @@ async fn slow_replies_do_not_lose_the_lock() {
 }
 
 #[tokio::test]
-async fn request_gets_503_and_leaves_no_key_if_its_grant_arrives_too_late() {
+async fn request_gets_503_and_leaves_no_key_if_the_successful_acquire_reply_arrives_too_late() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let orders = Orders::at(&proxy.url()).max_wait("0s").default_timeout().start().await;

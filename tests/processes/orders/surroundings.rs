@@ -67,7 +67,7 @@ async fn fail_open_process_answers_409_for_a_held_lock_if_redis_recovered_while_
 /// Imitates a first name server that is silent: each lookup takes over 5 s.
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn service_starts_and_locks_with_a_slow_name_server() {
+async fn service_starts_and_acquires_locks_despite_slow_dns() {
     const SOURCE: &str = r#"
         #define _GNU_SOURCE
         #include <dlfcn.h>

@@ -50,7 +50,7 @@ fn guide_code_blocks_have_no_hidden_doctest_lines() {
 
 /// `client|tracking` and `evalsha` are optional.
 #[tokio::test]
-async fn check_fails_if_any_permission_of_the_guide_is_missing() {
+async fn startup_check_fails_if_any_documented_redis_permission_is_missing() {
     let redis = RedisServer::start().await;
     let rules = GUIDE.lines().find(|line| line.starts_with("ACL SETUSER")).unwrap();
     for missing in rules
@@ -107,7 +107,7 @@ async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {
 
 /// The example is compiled and called by a tonic client in its own package.
 #[test]
-fn tonic_lines_of_the_guide_are_those_of_the_example() {
+fn tonic_code_in_the_guide_matches_the_grpc_example() {
     let guide = include_str!("../../../guide/layers.md");
     let example = include_str!("../../../examples/grpc/src/main.rs");
     let block = guide.split("```rs\n").last().unwrap().split("```").next().unwrap();

@@ -66,7 +66,7 @@ fn three_in_berlin() -> Result<Schedule, Box<dyn std::error::Error>> {
 
 /// Paused time runs through the next 370 days, and so through both changes of summer time.
 #[tokio::test(start_paused = true)]
-async fn job_runs_at_three_in_berlin_on_each_day_of_a_year() {
+async fn daily_job_runs_at_3_am_berlin_time_on_each_day_of_a_year() {
     let (clock, (sender, mut ticks)) = (Clock::tokio(), tokio::sync::mpsc::unbounded_channel());
     let builder = Locker::builder(MemoryStore::with_clock(clock.clone()), "shop:").clock(clock);
     let locker = builder.keeper(KeeperMode::Task).build().unwrap();

@@ -23,7 +23,7 @@ fn forced(recorded: &Recorded, outcome: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn holder_says_whether_the_lock_is_held_in_this_process() {
+async fn holder_query_on_redis_reports_whether_this_process_holds_the_lock() {
     let redis = RedisServer::start().await;
     let (here, there) = (operator(&redis), operator(&redis));
     let guard = here.acquire(&key("order:42")).await.unwrap();

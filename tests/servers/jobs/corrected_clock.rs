@@ -100,7 +100,7 @@ async fn job_success_dated_in_the_future_does_not_hide_successes_after_the_clock
 }
 
 #[tokio::test]
-async fn tick_that_passes_before_the_job_notices_a_clock_correction_still_runs() {
+async fn run_that_becomes_due_before_the_job_notices_a_clock_correction_is_not_skipped() {
     if !can_set_clock() {
         return;
     }

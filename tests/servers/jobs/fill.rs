@@ -23,7 +23,7 @@ fn miss() -> impl Future<Output = Result<Option<u8>, &'static str>> {
 }
 
 #[tokio::test]
-async fn fill_runs_once_although_its_caller_is_dropped_and_shutdown_waits_for_it() {
+async fn cache_fill_runs_once_even_if_its_caller_is_dropped_and_shutdown_waits_for_it() {
     let redis = RedisServer::start().await;
     let (locker, cache, fills) =
         (waiting_locker(&redis.url(), secs(60)), Arc::new(OnceLock::new()), AtomicUsize::new(0));
@@ -61,7 +61,7 @@ async fn hanging_cache_fill_times_out_and_releases_its_lock_in_abort_and_notify_
 }
 
 #[tokio::test]
-async fn panic_of_a_fill_reaches_its_caller_and_frees_the_lock() {
+async fn panic_in_a_cache_fill_reaches_its_caller_and_releases_the_lock() {
     let redis = RedisServer::start().await;
     let locker = waiting_locker(&redis.url(), secs(60));
     let call = tokio::spawn(async move {

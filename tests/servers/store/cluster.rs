@@ -291,7 +291,7 @@ async fn watches(cluster: &Cluster) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn watch_closes_its_connections_to_nodes_without_watched_keys() {
+async fn notification_connections_to_cluster_nodes_without_watched_keys_are_closed() {
     let cluster = Cluster::without_replicas().await;
     let store = RedisStore::new(&cluster.url()).unwrap();
     let (sender, mut changes) = tokio::sync::mpsc::unbounded_channel();
@@ -386,7 +386,7 @@ async fn redis_url_of_one_node_finds_the_other_nodes() {
 }
 
 #[tokio::test]
-async fn locks_work_after_all_cluster_seed_nodes_are_replaced_one_by_one() {
+async fn locking_succeeds_after_all_cluster_seed_nodes_are_replaced_one_by_one() {
     let mut cluster = Cluster::with_replicas(&[]).await;
     let (old, new) = cluster.nodes.split_at_mut(3);
     let hosts: Vec<_> = old.iter().map(|node| node.addr().to_string()).collect();

@@ -48,7 +48,7 @@ async fn connections(redis: &RedisServer) -> usize {
 }
 
 #[test]
-fn store_works_after_a_runtime_ended_while_it_connected() {
+fn locking_succeeds_on_a_new_runtime_after_the_first_ended_while_connecting() {
     let helper = runtime();
     let mut redis = helper.block_on(RedisServer::start());
     let store = store_at(&redis.url());
@@ -61,7 +61,7 @@ fn store_works_after_a_runtime_ended_while_it_connected() {
 }
 
 #[test]
-fn store_works_on_a_second_runtime_while_the_first_is_stalled_in_connect() {
+fn locking_succeeds_on_a_second_runtime_while_the_first_is_stalled_in_connect() {
     let helper = runtime();
     let mut redis = helper.block_on(RedisServer::start());
     let store = store_at(&redis.url());
@@ -228,7 +228,7 @@ async fn until_lost(guard: &LockGuard) {
 }
 
 #[tokio::test]
-async fn connections_of_unanswered_attempts_are_closed_after_the_lock_was_lost() {
+async fn connections_with_unanswered_acquire_commands_are_closed_after_the_lock_is_lost() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let settings = ttl_and_wait(secs(30), secs(20)).command_timeout(ms(500));

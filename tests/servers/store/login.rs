@@ -58,7 +58,7 @@ async fn maxclients_refusal_is_a_connect_error_not_an_auth_error() {
 }
 
 #[tokio::test]
-async fn credentials_with_an_empty_username_use_the_default_user_and_not_that_of_the_url() {
+async fn credentials_with_an_empty_username_log_in_as_default_instead_of_the_user_in_the_url() {
     let redis = RedisServer::start_with(&["--requirepass", "secret"]).await;
     let url = format!("redis://app:other@{}/", redis.addr());
     let credentials = || async { Ok((String::new(), "secret".to_owned())) };

@@ -32,7 +32,7 @@ async fn check_works(url: &str) {
 
 /// Stricter than ElastiCache Serverless and Envoy.
 #[tokio::test]
-async fn locks_work_through_a_proxy_that_allows_only_set_eval_and_evalsha() {
+async fn locking_succeeds_through_a_proxy_that_allows_only_set_eval_and_evalsha() {
     for others in [Verdict::Refuse("ERR not available".to_owned()), Verdict::Close] {
         let redis = RedisServer::start().await;
         let url = front(&redis, move |words, _| match words {
@@ -46,14 +46,14 @@ async fn locks_work_through_a_proxy_that_allows_only_set_eval_and_evalsha() {
 }
 
 #[tokio::test]
-async fn locks_work_if_hello_is_never_answered() {
+async fn locking_succeeds_if_the_hello_command_is_never_answered() {
     let redis = RedisServer::start().await;
     let url = front(&redis, |words, _| if words[0] == "HELLO" { Verdict::Hang } else { Verdict::Pass });
     waiting_locker(&url, ms(0)).acquire(&key("k")).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
-async fn locks_work_behind_twemproxy() {
+async fn locking_succeeds_behind_twemproxy() {
     let (proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     check_works(&proxy.url).await;
     assert_eq!(logged.lines_with("hash tags"), [""; 0]);
@@ -61,7 +61,7 @@ async fn locks_work_behind_twemproxy() {
 }
 
 #[tokio::test]
-async fn check_warns_once_if_twemproxy_ignores_hash_tags() {
+async fn startup_check_warns_once_if_twemproxy_ignores_hash_tags() {
     let (proxy, logged) = (Twemproxy::start(false).await, Logged::start());
     let locker = waiting_locker(&proxy.url, ms(0));
     for _ in 0..3 {
@@ -73,7 +73,6 @@ async fn check_warns_once_if_twemproxy_ignores_hash_tags() {
     }
 }
 
-/// As Dragonfly.
 #[tokio::test]
 async fn lock_takeover_is_detected_through_a_proxy_that_answers_get_with_nil() {
     let redis = RedisServer::start().await;
@@ -205,7 +204,7 @@ async fn hash_value_with_a_ttl_at_the_lock_key_counts_as_a_held_lock() {
 }
 
 #[tokio::test]
-async fn locks_work_without_the_permission_for_evalsha() {
+async fn locking_succeeds_if_the_acl_forbids_evalsha() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-evalsha"]).await;
     check_works(&redis.url()).await;
@@ -230,7 +229,7 @@ async fn lock_can_be_released_after_the_idle_timeout_while_redis_is_at_maxclient
 }
 
 #[tokio::test]
-async fn locks_work_if_evalsha_fails_with_a_generic_unknown_command_error() {
+async fn locking_succeeds_if_evalsha_fails_with_a_generic_unknown_command_error() {
     let redis = RedisServer::start().await;
     check_works(&front(&redis, |words, _| match words {
         ["EVALSHA", ..] => Verdict::Refuse("ERR unknown command".to_owned()),

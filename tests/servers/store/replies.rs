@@ -152,7 +152,7 @@ async fn restarting() -> String {
 }
 
 #[tokio::test]
-async fn busy_error_on_the_retry_of_an_unanswered_command_is_marked_unresolved() {
+async fn busy_error_on_the_retry_of_an_unanswered_command_reports_an_unknown_outcome() {
     let (key, token) = (key("k"), OwnerToken::random());
     let (unanswered, owned) = (Unanswered::new(), Owned::new(&key, &token, LIMIT));
     let attempt = Attempt::new(&key, &token, secs(1), LIMIT, &unanswered);
@@ -192,7 +192,7 @@ async fn refusing_all_but_set() -> String {
 }
 
 #[tokio::test]
-async fn loading_error_after_a_successful_set_is_marked_unresolved() {
+async fn loading_error_after_a_successful_set_reports_an_unknown_outcome() {
     let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
     let store = RedisStore::new(&refusing_all_but_set().await).unwrap();
     let error = store.acquire(Attempt::new(&key, &token, secs(1), LIMIT, &unanswered)).await.unwrap_err();
@@ -226,7 +226,7 @@ async fn moving() -> String {
 }
 
 #[tokio::test]
-async fn redirects_after_an_unanswered_acquire_give_an_error_marked_unresolved() {
+async fn redirects_after_an_unanswered_acquire_give_an_error_with_an_unknown_outcome() {
     // The last try has little more than 100 ms, so on a busy machine it can end with a timeout.
     check_in_one_of_four_rounds(async || {
         let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
@@ -243,7 +243,7 @@ async fn redirects_after_an_unanswered_acquire_give_an_error_marked_unresolved()
 }
 
 #[tokio::test]
-async fn permission_error_after_an_unanswered_set_is_marked_unresolved() {
+async fn permission_error_after_an_unanswered_set_reports_an_unknown_outcome() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-evalsha", "-eval"]).await;
@@ -312,7 +312,7 @@ async fn damage(mut stream: tokio::net::TcpStream) -> std::io::Result<()> {
 }
 
 #[tokio::test]
-async fn damaged_replies_cause_no_grant_no_panic_and_no_delay_beyond_the_time_limit() {
+async fn corrupted_replies_never_grant_a_lock_panic_or_exceed_the_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis://{}/", listener.local_addr().unwrap());
     let _server = Running::start(async move {
@@ -347,7 +347,7 @@ async fn damaged_replies_cause_no_grant_no_panic_and_no_delay_beyond_the_time_li
 
 /// Otherwise, requests for such a key would delay all others on the same connection.
 #[tokio::test]
-async fn large_value_of_another_program_is_transferred_once() {
+async fn large_foreign_value_at_the_lock_key_is_downloaded_only_by_the_first_acquire() {
     const LENGTH: usize = 5_000_000;
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "k", &"x".repeat(LENGTH)]).await;

@@ -18,7 +18,7 @@ use tower_redis_lock::{LostReason, RedisStore};
 
 /// Three of the four sentinels in the URL answer.
 #[tokio::test]
-async fn locks_work_although_the_first_sentinel_is_silent() {
+async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     let group = Sentinels::start().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
@@ -210,7 +210,7 @@ async fn new_connections_use_the_last_known_master_while_no_sentinel_answers() {
 }
 
 #[tokio::test]
-async fn reconnects_are_counted_over_all_masters() {
+async fn reconnect_count_keeps_increasing_across_a_change_of_master() {
     let masters = Masters::start().await;
     masters.first.close_all();
     masters.acquire("a").await.unwrap();
@@ -269,7 +269,7 @@ async fn lock_that_was_not_replicated_is_reported_lost_when_its_master_was_kille
 
 /// Permissions as in the guide.
 #[tokio::test]
-async fn passwords_of_sentinels_and_servers_are_independent() {
+async fn sentinel_and_master_each_authenticate_with_their_own_password() {
     let redis = RedisServer::start().await;
     let rules = "on >right resetkeys ~shop:* ~fence:* -@all +set +get +del +pexpire +pttl +time +eval +evalsha \
         +client|tracking";
@@ -305,7 +305,7 @@ async fn passwords_of_sentinels_and_servers_are_independent() {
 }
 
 #[tokio::test]
-async fn database_in_the_url_is_that_of_the_master() {
+async fn database_number_in_a_sentinel_url_is_selected_on_the_master() {
     let redis = RedisServer::start().await;
     let sentinel = Sentinel::start(redis.addr(), &[]).await;
     let locker = redis_locker(
@@ -321,7 +321,7 @@ async fn database_in_the_url_is_that_of_the_master() {
 
 /// As behind NAT: clients cannot connect to the address that the sentinel gives.
 #[tokio::test]
-async fn unreachable_address_of_a_master_is_named_in_the_error_and_can_be_translated() {
+async fn unreachable_master_address_is_named_in_the_error_and_map_address_fixes_it() {
     let redis = RedisServer::start().await;
     let sentinel = Sentinel::start("127.0.0.1:1".parse().unwrap(), &[]).await;
     let url = format!("redis+sentinel://{}/m", sentinel.addr());

@@ -91,7 +91,7 @@ async fn startup_check_fails_if_a_proxy_sends_commands_to_random_servers() {
 }
 
 #[tokio::test]
-async fn check_passes_without_a_warning_if_two_proxies_lead_to_one_master() {
+async fn startup_check_passes_without_a_warning_if_two_proxies_lead_to_one_master() {
     let redis = RedisServer::start().await;
     let proxies = [balancer(&[redis.addr()]).await, balancer(&[redis.addr()]).await];
     let (address, _haproxy) =

@@ -29,7 +29,7 @@ tower_redis_lock::store_contract!(make_store);
 
 /// The certificate of the server is for `localhost`, and the server requires a client certificate.
 #[tokio::test]
-async fn builder_sets_certificates_and_expected_server_name() {
+async fn tls_connection_uses_the_certificates_and_server_name_set_on_the_builder() {
     let (certificates, port) = (Certificates::new(), free_port());
     let options = certificates.server_options(port, true);
     let options: Vec<_> = options.iter().map(String::as_str).collect();
@@ -56,7 +56,7 @@ async fn builder_sets_certificates_and_expected_server_name() {
 
 /// As a server that restarts, or a load balancer without a server.
 #[tokio::test]
-async fn connection_that_is_closed_during_the_handshake_is_no_certificate_error() {
+async fn connection_closed_during_the_tls_handshake_is_not_reported_as_a_certificate_error() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("rediss://{}/", listener.local_addr().unwrap());
     let _server = Running::start(async move {
@@ -97,7 +97,7 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
 
 /// The only node of a cluster does not know its own host.
 #[tokio::test]
-async fn cluster_is_found_over_tls() {
+async fn cluster_nodes_are_discovered_over_tls() {
     let (certificates, port) = (Certificates::new(), free_port());
     let mut options = certificates.server_options(port, false);
     options.extend(["--cluster-enabled", "yes", "--tls-cluster", "yes"].map(str::to_owned));

@@ -30,7 +30,7 @@ async fn insecure_url_connects_with_one_warning() {
 }
 
 #[tokio::test]
-async fn error_of_a_handshake_names_the_likely_cause() {
+async fn tls_handshake_error_names_the_likely_cause() {
     let redis = RedisServer::start_over(true, &[]).await;
     let (plain, tls) = (redis.addr().port(), redis.announced().port());
     for (url, advice) in [

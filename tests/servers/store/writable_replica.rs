@@ -45,7 +45,7 @@ async fn writable_replica_named_by_sentinel_is_refused_until_it_is_promoted() {
 }
 
 #[tokio::test]
-async fn direct_url_of_a_writable_replica_works_and_logs_one_warning() {
+async fn direct_url_of_a_writable_replica_is_accepted_with_one_warning() {
     let (server, logged) = (writable().await, Logged::start());
     let store = || RedisStore::new(&server.url()).unwrap();
     store().probe("p:").await.unwrap();

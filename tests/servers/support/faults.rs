@@ -39,7 +39,7 @@ async fn proxy_without_faults_forwards_everything() {
 }
 
 #[tokio::test]
-async fn frozen_proxy_delivers_after_it_was_resumed() {
+async fn frozen_test_proxy_delivers_pending_data_after_it_is_resumed() {
     let (redis, proxy, mut connection) = behind_a_proxy().await;
     proxy.freeze();
     assert!(is_unanswered(&mut connection, "k").await);
@@ -100,7 +100,7 @@ async fn proxy_with_a_new_target_keeps_old_connections() {
 }
 
 #[tokio::test]
-async fn closed_proxy_ends_and_refuses_connections() {
+async fn closed_test_proxy_drops_open_connections_and_refuses_new_ones() {
     let (_redis, proxy, mut connection) = behind_a_proxy().await;
     proxy.refuse();
     proxy.close_all();

@@ -17,7 +17,7 @@ use tower_redis_lock::LockLayer;
 use super::{BrokenOff, is_locked, next, respond, sent_body, trailers};
 
 #[tokio::test(start_paused = true)]
-async fn complete_body_releases_the_lock_before_the_response() {
+async fn lock_is_released_before_responding_if_the_response_body_is_already_complete() {
     async fn check<B>(body: B, size: u64, text: &str)
     where
         B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -46,7 +46,7 @@ async fn complete_body_releases_the_lock_before_the_response() {
 
 /// Servers and outer layers derive headers from the size, for example content-length.
 #[tokio::test(start_paused = true)]
-async fn complete_body_of_unknown_size_does_not_report_a_size() {
+async fn fully_buffered_response_body_of_unknown_size_reports_no_exact_size() {
     for (text, knows_its_end) in [("", true), ("one", true), ("one", false)] {
         let store = ScriptedStore::new();
         let (sender, mut body) = sent_body();

@@ -32,7 +32,7 @@ async fn serve_body(store: &ScriptedStore, body: SentBody) -> (SendRequest<TestB
 }
 
 #[tokio::test(start_paused = true)]
-async fn content_length_is_that_of_the_inner_body() {
+async fn lock_layer_preserves_the_content_length_of_the_response() {
     let store = ScriptedStore::new();
     let (sender, mut body) = sent_body();
     body.size = Some(6);
@@ -96,7 +96,7 @@ async fn streamed_body_for_a_head_request_does_not_run_without_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_during_a_stream_aborts_the_response() {
+async fn lock_loss_during_a_streamed_response_aborts_the_response() {
     let store = ScriptedStore::new();
     let (sender, body) = sent_body();
     let (mut client, _connection) = serve_body(&store, body).await;

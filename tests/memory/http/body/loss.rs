@@ -56,7 +56,7 @@ async fn body_frames_are_not_sent_after_a_lock_loss() {
 
 /// The handler ignores the error of a fencing token, so it returns although its lock is lost.
 #[tokio::test(start_paused = true)]
-async fn body_after_a_lock_loss_is_sent_only_with_notify_or_as_an_error_of_known_size() {
+async fn lock_loss_suppresses_the_body_except_in_notify_mode_or_for_a_fixed_size_500() {
     for (on_lost, status, size, is_sent) in [
         (OnLost::Abort, 200, None, false),
         (OnLost::Abort, 200, Some(4), false),

@@ -25,7 +25,7 @@ async fn serve(app: Router) -> (SocketAddr, Running<io::Result<()>>) {
 }
 
 #[tokio::test]
-async fn body_that_fails_is_never_a_complete_response() {
+async fn client_sees_an_incomplete_response_if_the_response_body_fails() {
     for chunks in 0..4 {
         let body = move || async move {
             let good = (0..chunks).map(|_| Ok(Bytes::from_static(b"part of a file")));
@@ -63,7 +63,7 @@ async fn chunked_response_that_is_complete_immediately_reaches_the_client() {
 
 /// The release takes longer than the client needs for its next request.
 #[tokio::test]
-async fn client_with_the_complete_response_finds_the_lock_free() {
+async fn lock_is_already_free_when_the_client_has_received_the_whole_response() {
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::Slow(ms(10)));
     let chunks =
@@ -110,7 +110,7 @@ async fn body_longer_than_its_content_length_is_cut_off() {
 }
 
 #[tokio::test]
-async fn body_shorter_than_its_content_length_is_never_a_complete_response() {
+async fn client_sees_an_incomplete_response_if_the_body_is_shorter_than_its_content_length() {
     for chunks in 0..4 {
         let body = move || async move {
             let chunks = (0..chunks).map(|_| Ok::<_, Infallible>(Bytes::from_static(b"abcd")));
@@ -137,7 +137,7 @@ impl Drop for Work {
 /// HTTP/2 servers read a body to its end, even after the last byte of its content-length. HTTP/1
 /// servers drop it there.
 #[tokio::test]
-async fn code_after_the_last_body_byte_never_runs_after_the_lock_is_released() {
+async fn response_stream_code_after_its_last_byte_never_runs_without_the_lock() {
     for end in [ms(0), ms(50)] {
         for version in [Version::H1, Version::H2] {
             let store = ScriptedStore::new();

@@ -88,7 +88,7 @@ async fn respond_after_a_loss(on_lost: OnLost) -> (bool, Result<Bytes, BoxError>
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_of_known_size_is_not_polled_after_a_loss() {
+async fn response_body_of_known_size_is_not_polled_after_a_lock_loss() {
     let (has_run, body) = respond_after_a_loss(OnLost::Abort).await;
     assert!(!has_run, "the work of the body has run without the lock");
     // The client gets an error of the body, or a rejection instead of it.

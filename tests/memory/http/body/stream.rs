@@ -49,7 +49,7 @@ async fn stream_holds_the_lock_until_its_last_frame() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn last_frame_is_sent_after_the_release() {
+async fn lock_is_released_before_the_last_response_frame_is_sent() {
     let store = ScriptedStore::new();
     store.next(Op::Release, [Act::Slow(ms(200))]);
     let (sender, mut body) = sent_body();
@@ -85,7 +85,7 @@ async fn unanswered_release_delays_the_end_of_a_stream_by_at_most_command_timeou
 }
 
 #[tokio::test(start_paused = true)]
-async fn frames_trailers_and_size_hint_are_those_of_the_inner_body() {
+async fn lock_layer_preserves_response_frames_trailers_and_size_hint() {
     let store = ScriptedStore::new();
     let (sender, mut body) = sent_body();
     body.size = Some(12);
@@ -200,7 +200,7 @@ async fn body_that_panics_releases_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hold_until_the_response_head_releases_the_lock_before_the_body() {
+async fn lock_is_released_before_the_body_is_sent_if_configured_to_hold_only_until_the_headers() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let (sender, body) = sent_body();
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path).hold_until(HoldUntil::ResponseHead);

@@ -101,7 +101,7 @@ async fn check_needs(
 }
 
 #[test]
-fn examples_of_the_guide_are_in_this_file_and_have_at_most_ten_lines() {
+fn key_function_examples_match_the_guide_and_have_at_most_ten_lines() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
     // The first block has the imports.
     let blocks: Vec<_> = include_str!("../../../../guide/keys.md").split("```rust").skip(2).collect();
@@ -113,7 +113,7 @@ fn examples_of_the_guide_are_in_this_file_and_have_at_most_ten_lines() {
 }
 
 #[test]
-fn guide_names_the_type_of_a_layer_with_a_key_function() {
+fn guide_states_the_correct_return_type_of_lock_layer_from_fn() {
     let _: LockLayer<FromFn<axum::body::Body>> =
         LockLayer::from_fn(Locker::new(ScriptedStore::new(), "shop:").unwrap(), async || lock_key!("order"));
     assert!(include_str!("../../../../guide/keys.md").contains("`LockLayer<FromFn<axum::body::Body>>`"));

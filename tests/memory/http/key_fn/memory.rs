@@ -161,8 +161,8 @@ fn shop(locks: LockLayer<FromFn<Body>>) -> Router {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_with_10_001_long_keys_gets_400_and_one_with_100_fits_in_10_mib() {
-    if !is_capped("request_with_10_001_long_keys_gets_400_and_one_with_100_fits_in_10_mib", 10) {
+async fn request_with_10_001_long_keys_gets_400_and_one_with_100_uses_under_10_mib_of_memory() {
+    if !is_capped("request_with_10_001_long_keys_gets_400_and_one_with_100_uses_under_10_mib_of_memory", 10) {
         return;
     }
     let app = shop(LockLayer::from_fn(new_locker(), async |Json(body): Json<Order>| {
@@ -201,8 +201,9 @@ async fn collected_or_repeated_long_keys_get_400_after_16_mib() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn joining_after_3_mb_of_long_keys_works_only_for_earlier_or_closure_built_keys() {
-    if !is_capped("joining_after_3_mb_of_long_keys_works_only_for_earlier_or_closure_built_keys", 10) {
+async fn joining_a_long_key_fails_if_it_was_built_outside_the_closure_after_3_mb_of_other_keys() {
+    if !is_capped("joining_a_long_key_fails_if_it_was_built_outside_the_closure_after_3_mb_of_other_keys", 10)
+    {
         return;
     }
     let part = "w".repeat(100_000);

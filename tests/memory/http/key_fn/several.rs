@@ -171,7 +171,7 @@ async fn multi_key_request_counts_against_the_concurrency_limit_of_each_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_runs_unlocked_for_an_excluded_method_fail_open_or_keys_unlocked() {
+async fn handler_runs_without_locks_for_an_excluded_method_fail_open_or_a_key_function_opt_out() {
     let (store, recorded, locks) = setup();
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
     assert_eq!(send(&app(locks.clone()), json("/", BOTH)).await.status, 503);

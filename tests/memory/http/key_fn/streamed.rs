@@ -20,7 +20,7 @@ use super::User;
 use super::uploads::{KIB, MIB, app, frames, setup, slow, status};
 
 #[tokio::test(start_paused = true)]
-async fn three_uploads_of_45_mib_pass_an_outer_limit_of_50_mib() {
+async fn three_concurrent_45_mib_uploads_get_200_with_a_body_limit_of_50_mib() {
     async fn count(_lock: HeldLock, request: Request) -> StatusCode {
         let lengths = request.into_body().into_data_stream().map(|bytes| bytes.unwrap().len());
         assert_eq!(lengths.fold(0, async |sum, length| sum + length).await, 45 * MIB);
@@ -42,7 +42,7 @@ async fn three_uploads_of_45_mib_pass_an_outer_limit_of_50_mib() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_handler_gets_all_bytes_in_order_and_their_length() {
+async fn slow_handler_receives_the_whole_request_body_in_order_and_its_length() {
     let echo = async |body: Body| {
         let length = body.size_hint().exact();
         sleep(secs(60)).await;
@@ -57,7 +57,7 @@ async fn slow_handler_gets_all_bytes_in_order_and_their_length() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streamed_body_gets_413_or_408_at_its_limits_and_frees_the_lock() {
+async fn oversized_or_slow_streamed_upload_gets_413_or_408_and_releases_the_lock() {
     let (recorded, (store, locks)) = (Recorded::start(), setup());
     let locks = locks.max_buffered(15).body_limit(100 * KIB);
     let logged = Logged::start();

@@ -100,7 +100,7 @@ async fn body_at_the_configured_limit_gets_200_and_one_byte_more_gets_413() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn broken_body_gets_400_and_one_above_an_outer_limit_413() {
+async fn broken_request_body_gets_400_and_one_over_an_outer_layers_size_limit_gets_413() {
     let (store, locks) = setup();
     let broken = Body::from_stream(stream::iter([Ok("a"), Err(io::Error::other("reset"))]));
     assert_eq!(status(&app(locks.clone()), broken).await, 400);
@@ -147,7 +147,7 @@ async fn bodies_beyond_max_buffered_get_503_unless_they_are_small() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn service_without_axum_gets_the_same_bytes_and_trailers() {
+async fn non_axum_service_receives_the_request_body_and_trailers_unchanged() {
     let locks =
         LockLayer::from_body_fn(locker(ScriptedStore::new(), quick()), async |_, body| LockKey::new(body));
     let echo = locks.layer(service_fn(async |request: Request<RequestBody>| {
@@ -167,7 +167,7 @@ async fn service_without_axum_gets_the_same_bytes_and_trailers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn warning_of_a_413_names_the_limit_that_applied() {
+async fn warning_for_a_413_response_names_the_exceeded_body_limit() {
     let locks = || setup_with_body().1;
     let inner = post(async |_: Bytes| ()).layer(DefaultBodyLimit::max(55_000_000)).route_layer(setup().1);
     let large = || Body::from(vec![0; 5 * MIB]);

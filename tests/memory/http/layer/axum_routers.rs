@@ -189,7 +189,7 @@ async fn request_body_reaches_the_handler_unchanged() {
 
 /// The tenant comes first in the path, and the handler parses numbers.
 #[tokio::test(start_paused = true)]
-async fn typed_parameter_locks_all_spellings_of_one_number() {
+async fn different_spellings_of_a_numeric_path_parameter_share_one_lock() {
     let store = ScriptedStore::new();
     let per_order = RouteKey::new("{tenant}:order:{id}").unwrap().typed::<u64>("id").unwrap();
     let locks = LockLayer::new(locker(store.clone(), quick()), per_order);
@@ -208,7 +208,7 @@ async fn typed_parameter_locks_all_spellings_of_one_number() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_without_the_parameter_of_the_key_gets_500_and_a_log_line() {
+async fn route_that_lacks_the_path_parameter_for_the_lock_key_gets_500_and_is_logged() {
     let (store, logged) = (ScriptedStore::new(), Logged::start());
     let runs = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&runs);
@@ -259,7 +259,7 @@ async fn handler_that_needs_a_lock_does_not_run_without_one() {
 
 /// The store fails after the tenant was locked.
 #[tokio::test(start_paused = true)]
-async fn handler_that_needs_the_inner_lock_does_not_run_with_the_outer_one_alone() {
+async fn handler_that_requires_the_inner_lock_gets_503_if_only_the_outer_lock_was_acquired() {
     let store = ScriptedStore::new();
     let orders = layer(&store).on_store_error(OnStoreError::Proceed);
     let tenants = LockLayer::new(locker(ScriptedStore::new(), quick()), |_: &Parts| key("tenant"));
@@ -291,7 +291,7 @@ async fn handler_does_not_get_the_outer_lock_if_the_inner_layer_does_not_lock_th
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_errors_of_a_handler_become_the_responses_of_the_layer() {
+async fn handler_that_returns_a_lock_error_answers_409_if_held_and_400_for_an_invalid_key() {
     async fn refund(State(locker): State<Locker>, order: String) -> Result<&'static str, Rejection> {
         let guard = locker.acquire(&LockKey::from_parts(["order", &order])?).await?;
         guard.release().await?;

@@ -59,7 +59,7 @@ async fn request_beyond_the_limit_gets_429_and_other_keys_are_not_limited() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn streamed_response_counts_until_its_body_has_ended() {
+async fn streamed_response_counts_toward_the_concurrency_limit_until_its_body_ends() {
     let (store, gate) = (ScriptedStore::new(), Gate::new());
     let layer = LockLayer::new(locker(store, quick()), by_path).at_most(TWO);
     let rest = gate.clone();
@@ -82,7 +82,7 @@ async fn streamed_response_counts_until_its_body_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_inside_two_layers_with_the_same_key_uses_one_place() {
+async fn request_through_two_layers_with_the_same_key_counts_once_toward_the_concurrency_limit() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path).at_most(TWO);
     let service =

@@ -130,7 +130,7 @@ async fn spawned_work_that_outlives_its_request_lock_logs_a_hint_to_call_keep() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_releases_its_own_lock_is_not_logged() {
+async fn work_that_releases_its_own_lock_logs_no_misuse_warning() {
     let traced = Traced::start(LevelFilter::INFO);
     let store = ScriptedStore::new();
     store.next(Op::Release, [Act::LateReply(ms(5))]);
@@ -161,7 +161,7 @@ async fn work_that_releases_its_own_lock_is_not_logged() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquiring_more_places_of_a_held_semaphore_logs_no_warning() {
+async fn acquiring_a_semaphore_again_while_holding_it_logs_no_warning() {
     let traced = Traced::start(LevelFilter::WARN);
     let locker = locker(ScriptedStore::new(), quick());
     let three = key("export").at_most(NonZeroU8::new(3).unwrap());

@@ -61,7 +61,7 @@ async fn key_used_by_the_outer_and_inner_of_three_layers_is_acquired_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn exclusive_layer_inside_a_limit_for_the_same_key_runs_one_request_at_a_time() {
+async fn exclusive_layer_inside_a_semaphore_layer_with_the_same_key_runs_one_request_at_a_time() {
     const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
     let store = ScriptedStore::with_watch();
     let layer = LockLayer::new(locker(store.clone(), quick().max_wait(secs(10))), by_tenant);
@@ -143,7 +143,7 @@ async fn losing_any_nested_lock_stops_the_handler_even_in_run_to_end_mode() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_that_continues_without_its_client_keeps_the_outer_lock_too() {
+async fn handler_that_continues_after_a_disconnect_also_keeps_the_outer_layers_lock() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let gate = Gate::new();

@@ -19,7 +19,7 @@ use tower::{BoxError, Layer, Service, service_fn};
 use tower_redis_lock::{HeldLock, LockLayer, LockedBody};
 
 #[tokio::test(start_paused = true)]
-async fn plain_hyper_serves_through_the_layer() {
+async fn lock_layer_serves_requests_on_hyper_without_axum() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path);
     let service = layer.layer(service_fn(|request: Request<Incoming>| async move {
@@ -51,7 +51,7 @@ async fn boxed(_: Request<Incoming>) -> Result<Response<BoxBody<Bytes, BoxError>
 }
 
 #[tokio::test(start_paused = true)]
-async fn boxed_body_with_a_boxed_error_is_served() {
+async fn boxed_response_body_with_a_boxed_error_type_reaches_the_client() {
     let layer = LockLayer::new(locker(ScriptedStore::new(), quick()), by_path);
     let service = layer.layer(service_fn(boxed));
     let (mut client, _connection) = connect(service).await;
@@ -96,7 +96,7 @@ async fn refused_head_request_over_http2_gets_a_response_without_a_body() {
 
 /// A panic on the task of the connection would end all its requests.
 #[tokio::test(start_paused = true)]
-async fn panic_in_a_closure_of_the_layer_fails_one_request_of_an_http2_connection() {
+async fn panic_in_a_layer_callback_fails_only_its_own_request_on_an_http2_connection() {
     let panics = |head: &Parts, place: &str| assert_ne!(head.uri.path(), place, "intended");
     let store = ScriptedStore::new();
     store.rival_takes(&key("/rejection"));

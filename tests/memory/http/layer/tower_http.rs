@@ -39,7 +39,7 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cors_trace_and_timeout_layers_work_outside_and_inside_the_lock_layer() {
+async fn timeout_layers_around_the_lock_layer_give_504_for_a_slow_handler_or_a_long_wait() {
     let store = ScriptedStore::new();
     let layers = ServiceBuilder::new()
         .layer(TraceLayer::new_for_http())
@@ -62,7 +62,7 @@ async fn cors_trace_and_timeout_layers_work_outside_and_inside_the_lock_layer() 
 
 /// The inner router gets another path than the client has sent.
 #[tokio::test(start_paused = true)]
-async fn path_with_a_trailing_slash_that_is_trimmed_is_locked() {
+async fn request_is_still_locked_after_middleware_trims_its_trailing_slash() {
     let store = ScriptedStore::new();
     let settings = quick();
     let layer = LockLayer::new(locker(store.clone(), settings), RouteKey::new("order:{id}").unwrap());

@@ -91,7 +91,7 @@ async fn retry_after_is_1_s_in_a_process_that_has_held_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejection_is_in_the_extensions_of_the_response() {
+async fn refused_response_carries_the_rejection_in_its_extensions() {
     let answer = answer_of(held, quick(), post(PATH)).await;
     assert!(matches!(answer.rejection, Some(Rejection::Contended { retry_after }) if retry_after == secs(1)));
     let answer = answer_of(down, quick(), post(PATH)).await;
@@ -120,7 +120,7 @@ async fn on_rejection_replaces_the_response_and_keeps_the_rejection_in_the_exten
 }
 
 #[tokio::test(start_paused = true)]
-async fn grpc_clients_get_a_grpc_status() {
+async fn refused_grpc_request_gets_a_grpc_status() {
     for content_type in [
         "application/grpc",
         "application/grpc+json",
@@ -143,7 +143,7 @@ async fn grpc_clients_get_a_grpc_status() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn grpc_status_of_the_application_gets_the_content_type_of_the_request() {
+async fn custom_grpc_rejection_uses_the_content_type_of_the_request() {
     let status = async |_, _| {
         Err::<tower_redis_lock::LockKey, _>(Rejection::TooManyKeys.to_grpc_response().map(TestBody::new))
     };
@@ -153,7 +153,7 @@ async fn grpc_status_of_the_application_gets_the_content_type_of_the_request() {
 }
 
 #[test]
-fn problem_json_sets_work_may_be_done_only_after_an_interruption_or_lock_loss() {
+fn error_body_flags_possible_partial_work_only_after_an_interruption_or_lock_loss() {
     let kind = StoreErrorKind::Connect;
     let lost = Rejection::LockLost(tower_redis_lock::LostReason::Expired);
     let [before, after, lost] = [Rejection::StoreUnavailable { kind }, Rejection::Interrupted { kind }, lost]

@@ -26,7 +26,7 @@ async fn send_with(mode: ReleaseMode, locker: &Locker, key: &LockKey) -> StatusC
 }
 
 #[tokio::test(start_paused = true)]
-async fn response_takes_one_round_trip_and_shutdown_waits_for_the_release() {
+async fn response_does_not_wait_for_the_background_release_but_shutdown_does() {
     let store = ScriptedStore::distant(ms(10));
     let (locker, start) = (locker(store.clone(), quick()), Instant::now());
     assert_eq!((send(&locker, &key("k")).await, start.elapsed()), (StatusCode::OK, ms(20)));
@@ -55,7 +55,7 @@ async fn next_request_gets_200_while_the_previous_background_release_is_in_fligh
 }
 
 #[tokio::test(start_paused = true)]
-async fn failed_release_is_counted_and_repeated() {
+async fn failed_background_release_is_counted_in_metrics_and_retried() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect); 3]);
     let locker = locker(store.clone(), quick());
@@ -290,7 +290,7 @@ async fn two_local_clients_of_one_key_pause_for_other_processes_about_twice_a_se
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_that_was_not_permitted_is_repeated_when_the_permission_returns() {
+async fn release_denied_by_permissions_is_retried_once_the_permission_is_restored() {
     for mode in MODES {
         let store = ScriptedStore::new();
         store.always(Op::Release, Act::Fail(StoreErrorKind::NoPermission));

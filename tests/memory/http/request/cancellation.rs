@@ -183,7 +183,7 @@ async fn panic_of_the_handler_releases_the_lock_and_is_propagated() {
 
 // A layer inside the lock that catches the panic sends the response.
 #[tokio::test(start_paused = true)]
-async fn response_after_a_caught_panic_releases_the_lock_first() {
+async fn lock_is_released_before_the_response_to_a_caught_handler_panic() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let handler = service_fn(|_: Request<TestBody>| async {
         let work = std::panic::AssertUnwindSafe(async { panic!("caught") });
@@ -223,7 +223,7 @@ async fn outer_timeout_cancels_a_waiting_or_running_request_and_leaves_no_lock()
 }
 
 #[tokio::test(start_paused = true)]
-async fn time_limit_inside_the_lock_excludes_waiting_and_releases_the_lock() {
+async fn timeout_layer_inside_the_lock_layer_excludes_the_lock_wait_and_releases_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let rival = store.rival_takes(&key("/k"));
     let service = ServiceBuilder::new()

@@ -41,7 +41,7 @@ async fn request(layer: &LockLayer, path: &str, patience: u64) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_detached_handler_is_counted_by_outcome_and_a_failure_is_logged_in_its_span() {
+async fn handler_outcomes_after_a_disconnect_are_counted_and_failures_logged_in_the_request_span() {
     for (path, outcome) in [
         ("/http/200", "succeeded"),
         ("/http/303", "succeeded"),
@@ -67,14 +67,14 @@ async fn each_detached_handler_is_counted_by_outcome_and_a_failure_is_logged_in_
 }
 
 #[tokio::test(start_paused = true)]
-async fn failure_that_a_client_receives_is_not_counted_or_logged() {
+async fn handler_failure_is_not_counted_or_logged_if_the_client_is_still_connected() {
     let (recorded, log) = (Recorded::start(), Logged::start());
     request(&layer(ScriptedStore::new()), "/http/500", 9).await;
     assert_eq!((recorded.sum(DETACHED, &[]), log.lines_with(WARNING).len()), (0.0, 0));
 }
 
 #[tokio::test(start_paused = true)]
-async fn twenty_failures_without_a_lock_are_all_counted_and_five_are_logged() {
+async fn twenty_fail_open_handlers_failing_after_a_disconnect_are_counted_but_only_five_logged() {
     let (store, recorded, log) = (ScriptedStore::new(), Recorded::start(), Logged::start());
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
     let layer = layer(store);

@@ -67,7 +67,7 @@ async fn handler_stops_on_disconnect_by_default() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn detached_handler_holds_its_lock_until_it_ends() {
+async fn handler_that_continues_after_a_disconnect_holds_its_lock_until_it_ends() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let ends = Arc::default();
     let service = service(to_the_end(locker(store.clone(), quick())), &gate, &ends);
@@ -109,7 +109,7 @@ async fn middleware_inside_the_layer_keeps_its_own_lock_after_a_disconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_to_end_changes_nothing_while_the_client_is_connected() {
+async fn run_to_end_mode_behaves_like_the_default_while_the_client_is_connected() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let ends = Arc::default();
     let service = service(to_the_end(locker(store.clone(), quick())), &gate, &ends);
@@ -133,7 +133,7 @@ async fn fail_open_handler_in_run_to_end_mode_continues_after_a_disconnect() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_waits_for_a_detached_handler_that_has_lost_its_lock() {
+async fn shutdown_waits_for_a_handler_that_continues_after_a_disconnect_and_a_lock_loss() {
     for is_lost_before in [true, false] {
         let (store, gate, ends) = (ScriptedStore::new(), Gate::new(), Arc::default());
         let locker = locker(store.clone(), quick().on_lost(OnLost::Notify));
@@ -149,7 +149,7 @@ async fn shutdown_waits_for_a_detached_handler_that_has_lost_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_counts_a_detached_handler_with_its_lock_as_one_unfinished_lock() {
+async fn shutdown_reports_one_unfinished_lock_for_a_handler_still_running_after_a_disconnect() {
     let (gate, ends) = (Gate::new(), Arc::default());
     let locker = locker(ScriptedStore::new(), quick());
     let request = Running::start(service(to_the_end(locker.clone()), &gate, &ends).oneshot(post("/k")));
@@ -196,7 +196,7 @@ async fn client_that_disconnects_while_waiting_does_not_start_the_handler() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn detached_handler_stops_on_lock_loss_except_in_notify_mode() {
+async fn handler_that_continues_after_a_disconnect_stops_on_lock_loss_except_in_notify_mode() {
     for (on_lost, expected_ends) in [(OnLost::Abort, 0), (OnLost::Notify, 1)] {
         let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
         let ends = Arc::default();
@@ -261,7 +261,7 @@ async fn handler_whose_lock_is_lost_during_call_does_not_run_in_the_background()
 }
 
 #[tokio::test(start_paused = true)]
-async fn detached_handler_that_panics_releases_the_lock() {
+async fn handler_that_panics_after_a_disconnect_releases_the_lock() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let inside = gate.clone();
     let handler = service_fn(move |_: Request<TestBody>| {
@@ -282,7 +282,7 @@ async fn detached_handler_that_panics_releases_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn task_with_a_kept_lock_holds_it_after_the_response() {
+async fn guard_from_keep_lets_a_spawned_task_hold_the_lock_after_the_response() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let inside = gate.clone();
     let service = LockLayer::new(locker(store.clone(), quick()), by_path).layer(service_fn(
@@ -306,7 +306,7 @@ async fn task_with_a_kept_lock_holds_it_after_the_response() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keep_returns_none_after_a_loss_or_release() {
+async fn held_lock_keep_returns_none_after_the_lock_is_lost_or_released() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let guard = locker.acquire(&key("/k")).await.unwrap();
@@ -332,7 +332,7 @@ async fn keep_returns_none_after_a_loss_or_release() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_requests_get_503_while_1000_handlers_run_without_a_client() {
+async fn new_requests_get_503_while_1000_handlers_still_run_for_disconnected_clients() {
     let (store, gate, ends) = (ScriptedStore::new(), Gate::new(), Arc::default());
     let service = service(to_the_end(locker(store, quick())), &gate, &ends);
     let requests: Vec<_> = (0..1000)

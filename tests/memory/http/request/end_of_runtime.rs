@@ -71,7 +71,7 @@ fn send(app: Router) -> impl Future + Send + 'static {
 }
 
 #[test]
-fn lock_of_an_unfinished_handler_stays_whenever_its_client_leaves() {
+fn runtime_shutdown_does_not_release_the_lock_of_an_unfinished_run_to_end_handler() {
     for round in 0..60 {
         let runtime = if round % 2 == 0 { one_thread() } else { Runtime::new().unwrap() };
         let process = Process::new(runtime, OnLost::Abort, 300);
@@ -87,7 +87,7 @@ fn lock_of_an_unfinished_handler_stays_whenever_its_client_leaves() {
 }
 
 #[test]
-fn lock_that_stays_is_logged_leaves_the_gauge_and_expires() {
+fn lock_left_unreleased_at_runtime_shutdown_is_logged_no_longer_counted_as_held_and_expires() {
     let (recorded, log) = (Recorded::start(), Logged::start());
     let process = Process::new(one_thread(), OnLost::Abort, 2);
     process.begin(send(process.app(OnDisconnect::RunToEnd))).abort();
@@ -104,7 +104,7 @@ fn lock_that_stays_is_logged_leaves_the_gauge_and_expires() {
 }
 
 #[test]
-fn locks_of_outer_layers_inner_layers_and_the_handler_all_stay() {
+fn runtime_shutdown_releases_none_of_the_nested_locks_of_an_unfinished_handler() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let (locker, commit) = (process.locker.clone(), process.commit.clone());
     let handler = async move || locker.with_lock(&key("own"), |_| commit.pass()).await.unwrap();
@@ -118,7 +118,7 @@ fn locks_of_outer_layers_inner_layers_and_the_handler_all_stay() {
 }
 
 #[test]
-fn lock_stays_after_a_blocking_task_of_the_unfinished_handler_ends() {
+fn lock_of_an_unfinished_handler_is_not_released_when_its_blocking_task_ends() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let commit = process.commit.clone();
     let handler = async move |lock: HeldLock| {
@@ -136,7 +136,7 @@ fn lock_stays_after_a_blocking_task_of_the_unfinished_handler_ends() {
 }
 
 #[test]
-fn after_a_drain_only_the_lock_of_work_that_was_not_stopped_stays() {
+fn runtime_shutdown_after_a_drain_leaves_a_lock_only_if_its_handler_was_still_running() {
     for (on_lost, left) in [(OnLost::Abort, 0), (OnLost::Notify, 1)] {
         let process = Process::new(one_thread(), on_lost, 300);
         process.begin(send(process.app(OnDisconnect::RunToEnd))).abort();
@@ -146,7 +146,7 @@ fn after_a_drain_only_the_lock_of_work_that_was_not_stopped_stays() {
 }
 
 #[test]
-fn locks_of_finished_handlers_and_of_handlers_with_stop_are_released() {
+fn runtime_shutdown_leaves_no_lock_of_a_finished_or_cancellable_handler() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     process.begin(send(process.app(OnDisconnect::RunToEnd))).abort();
     process.commit.open_for(1);
@@ -156,7 +156,7 @@ fn locks_of_finished_handlers_and_of_handlers_with_stop_are_released() {
 }
 
 #[test]
-fn lock_of_a_request_that_is_dropped_outside_a_runtime_stays() {
+fn run_to_end_request_dropped_outside_a_runtime_does_not_release_its_lock() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let mut request = Box::pin(send(process.app(OnDisconnect::RunToEnd)));
     process.runtime.block_on(async {
@@ -170,7 +170,7 @@ fn lock_of_a_request_that_is_dropped_outside_a_runtime_stays() {
 }
 
 #[test]
-fn lock_of_an_unfinished_fill_of_single_flight_to_end_stays() {
+fn runtime_shutdown_does_not_release_the_lock_of_an_unfinished_background_cache_fill() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let (locker, commit) = (process.locker.clone(), process.commit.clone());
     let fill = |_| async move {

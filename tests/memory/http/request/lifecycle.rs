@@ -213,7 +213,7 @@ fn layer_keeps_the_error_type_of_the_inner_service() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn options_requests_and_methods_that_were_not_chosen_do_not_lock() {
+async fn http_options_and_methods_not_configured_for_locking_bypass_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.rival_takes(&key("/k"));
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path);
@@ -239,7 +239,7 @@ async fn options_requests_and_methods_that_were_not_chosen_do_not_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn skipped_requests_pass_and_requests_without_a_key_are_refused() {
+async fn request_runs_unlocked_if_its_key_is_none_and_gets_400_if_its_key_is_empty() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let nothing = LockLayer::new(locker.clone(), |_: &Parts| None::<LockKey>);
@@ -468,7 +468,7 @@ async fn layers_that_lock_two_keys_in_opposite_orders_do_not_deadlock_beyond_max
 }
 
 #[tokio::test]
-async fn panic_in_a_closure_of_the_application_fails_only_that_request() {
+async fn panic_in_an_application_callback_fails_only_that_request() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let marked = |parts: &Parts, what: &str| parts.headers.get("x-panic").is_some_and(|value| value == what);
     let extractor = move |parts: &Parts| {
@@ -606,7 +606,7 @@ async fn wrong_type_or_moved_error_gets_503_even_in_fail_open_mode() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn head_request_is_locked_if_get_is() {
+async fn head_request_is_locked_if_get_requests_are_configured_for_locking() {
     let store = ScriptedStore::new();
     store.rival_takes(&key("/k"));
     let layer = LockLayer::new(locker(store, quick()), by_path).methods([Method::GET]);

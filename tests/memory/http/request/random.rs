@@ -227,7 +227,7 @@ async fn half_closed(mut stream: DuplexStream, request: http::Request<Body>) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn random_requests_on_a_random_store_never_run_without_their_lock() {
+async fn random_requests_with_random_store_faults_never_run_without_their_lock() {
     let mut runs = 0;
     for seed in 0..SEEDS {
         let mut rng = Rng::with_seed(seed);

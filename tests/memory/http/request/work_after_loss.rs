@@ -50,7 +50,7 @@ async fn check_no_second_payment(settings: LockSettingsBuilder, lose: impl Async
 }
 
 #[tokio::test(start_paused = true)]
-async fn running_payment_stays_locked_if_its_client_disconnects_after_a_drain_timeout() {
+async fn running_handler_keeps_its_lock_if_its_client_disconnects_after_a_drain_timeout() {
     check_no_second_payment(LockSettings::builder(), async |locker| {
         assert_ne!(locker.drain(ms(100)).await.unfinished(), 0);
     })
@@ -58,7 +58,7 @@ async fn running_payment_stays_locked_if_its_client_disconnects_after_a_drain_ti
 }
 
 #[tokio::test(start_paused = true)]
-async fn running_payment_stays_locked_if_its_client_disconnects_after_max_hold() {
+async fn running_handler_keeps_its_lock_if_its_client_disconnects_after_max_hold() {
     check_no_second_payment(LockSettings::builder().max_hold(secs(1)), async |_| sleep(secs(2)).await).await;
 }
 
@@ -84,7 +84,7 @@ where
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_releases_a_stalled_stream_that_is_past_its_max_hold() {
+async fn drain_releases_the_lock_of_a_stalled_response_stream_that_exceeded_max_hold() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(secs(1)));
     let service = LockLayer::new(locker.clone(), by_path).layer(endless_stream());
@@ -95,7 +95,7 @@ async fn drain_releases_a_stalled_stream_that_is_past_its_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_releases_a_stalled_stream_that_passes_its_max_hold_during_the_drain() {
+async fn drain_releases_the_lock_of_a_stalled_response_stream_that_exceeds_max_hold_meanwhile() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(ms(500)));
     let service = LockLayer::new(locker.clone(), by_path).layer(endless_stream());

@@ -50,7 +50,7 @@ async fn early_refusals() -> Vec<(Router, u16)> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_kind_of_refusal_reads_the_body_to_its_end() {
+async fn request_body_is_read_to_its_end_for_every_kind_of_refusal() {
     let of_head = |locker| LockLayer::from_fn(locker, async || key("k"));
     let mut refusals = early_refusals().await;
     refusals.extend([
@@ -94,7 +94,7 @@ async fn upload_that_does_not_fit_into_max_buffered_is_discarded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_of_a_handler_that_loses_its_lock_is_discarded() {
+async fn unread_request_body_is_discarded_if_the_handler_loses_its_lock() {
     for policy in [OnDisconnect::Stop, OnDisconnect::RunToEnd] {
         let locks = LockLayer::new(locker(ScriptedStore::new(), quick().max_hold(secs(5))), key("k"));
         let slow = Router::new().route("/", post(async |_body: Body| sleep(secs(60)).await));
@@ -164,7 +164,7 @@ async fn stream_of_a_refused_grpc_call_is_dropped_immediately() {
 }
 
 #[test]
-fn refusal_without_a_runtime_drops_the_body() {
+fn request_refused_outside_a_tokio_runtime_has_its_body_dropped() {
     let locker = Locker::new(ScriptedStore::new(), "p:").unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(locker.drain(secs(9)));
     let uploads = Uploads::default();

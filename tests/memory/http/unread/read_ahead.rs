@@ -62,7 +62,7 @@ fn random_body(seed: u64) -> Body {
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_sees_the_same_frames_trailers_errors_and_sizes_after_a_wait() {
+async fn request_body_reaches_the_handler_unchanged_after_waiting_for_the_lock() {
     for seed in 0..200 {
         let waited = after_wait(random_body(seed)).await;
         assert_eq!(observe(waited).await, observe(random_body(seed)).await, "seed {seed}");
@@ -72,7 +72,7 @@ async fn handler_sees_the_same_frames_trailers_errors_and_sizes_after_a_wait() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_of_20_mib_is_read_ahead_up_to_8_mib_and_arrives_whole() {
+async fn waiting_request_buffers_8_mib_of_a_20_mib_body_and_the_handler_receives_all_of_it() {
     let uploads = Uploads::default();
     let body = after_wait(RequestBody::new(uploads.body(20 * MIB))).await;
     assert!((7 * MIB..=8 * MIB).contains(&uploads.bytes_read()), "{}", uploads.bytes_read());
@@ -80,7 +80,7 @@ async fn body_of_20_mib_is_read_ahead_up_to_8_mib_and_arrives_whole() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_of_another_type_stays_unread() {
+async fn request_body_of_an_unsupported_type_is_not_buffered_while_waiting_for_the_lock() {
     let uploads = Uploads::default();
     let _body = after_wait(uploads.body(MIB).boxed_unsync()).await;
     assert_eq!((uploads.bytes_read(), uploads.open()), (0, 1));
@@ -96,7 +96,7 @@ async fn read_ahead_copies_tiny_frames_and_counts_their_overhead_toward_its_limi
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_above_an_outer_limit_gets_413_after_a_wait() {
+async fn body_over_an_outer_layers_size_limit_still_gets_413_after_waiting_for_the_lock() {
     let body = after_wait(Body::new(Limited::new(Uploads::default().body(MIB), 100 * KIB))).await;
     assert_eq!(status(&app(), upload(body)).await, 413);
 }

@@ -45,7 +45,7 @@ async fn job_that_crashes_its_process_is_retried_promptly_once_and_then_with_del
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_deadline_gauge_after_a_restart_still_refers_to_the_first_crashed_tick() {
+async fn job_deadline_gauge_does_not_advance_past_a_crashed_run_after_a_restart() {
     let service = Service::at(2 * HOUR);
     for day in [Duration::ZERO, DAY] {
         service.until(day + 2 * HOUR).await;

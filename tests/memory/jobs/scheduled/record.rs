@@ -6,7 +6,7 @@ use tower_redis_lock::telemetry::names::JOB_LAST_SUCCESS;
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn finished_tick_does_not_rerun_after_the_start_window_is_extended() {
+async fn finished_run_is_not_repeated_after_the_allowed_start_delay_is_increased() {
     let service = Service::at(HOUR);
     let old = service.start(&nightly(), succeeds);
     service.until(10 * HOUR).await;
@@ -17,7 +17,7 @@ async fn finished_tick_does_not_rerun_after_the_start_window_is_extended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lengthening_the_job_period_runs_no_tick_older_than_the_last_success() {
+async fn lengthening_the_job_period_starts_no_run_scheduled_before_the_last_success() {
     for period in [HOUR, DAY, 7 * DAY] {
         let service = Service::at(26 * MINUTE);
         let old = service.start(&every(5 * MINUTE), succeeds);
@@ -31,7 +31,7 @@ async fn lengthening_the_job_period_runs_no_tick_older_than_the_last_success() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn finished_tick_does_not_rerun_after_six_days_without_any_instance() {
+async fn finished_run_is_not_repeated_after_all_instances_were_down_for_six_days() {
     let service = Service::at(Duration::ZERO);
     let old = service.start(&every(MINUTE), succeeds);
     service.until(secs(1)).await;
@@ -43,7 +43,7 @@ async fn finished_tick_does_not_rerun_after_six_days_without_any_instance() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn record_of_a_removed_job_expires() {
+async fn stored_state_of_a_job_that_is_no_longer_scheduled_expires() {
     let service = Service::at(2 * HOUR);
     let instance = service.start(&nightly(), succeeds);
     sleep(MINUTE).await;
@@ -53,7 +53,7 @@ async fn record_of_a_removed_job_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn success_from_a_clock_that_is_a_year_ahead_is_ignored_and_logged() {
+async fn job_success_dated_a_year_in_the_future_is_ignored_and_logged() {
     let service = Service::at(secs(30));
     let ahead = Clock::tokio_at(at(365 * DAY));
     let wrong = service.start_with(ahead, &LockKey::of_job("bills"), &every(MINUTE), succeeds);
@@ -97,7 +97,7 @@ async fn success_during_an_outage_is_recorded_afterwards() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ticks_earlier_than_not_before_neither_run_nor_count_as_missed() {
+async fn runs_scheduled_earlier_than_not_before_are_skipped_and_not_counted_as_missed() {
     let service = Service::at(2 * HOUR + MINUTE);
     let _instance = service.start(&nightly().not_before(at(DAY + 3 * HOUR)), succeeds);
     service.until(2 * DAY).await;

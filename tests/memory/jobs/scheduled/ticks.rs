@@ -69,7 +69,7 @@ fn every(period: Duration, first: Duration) -> Schedule {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_tick_runs_once_and_in_time_on_three_instances() {
+async fn each_scheduled_run_happens_once_and_on_time_across_three_instances() {
     let (store, runs, recorded) = (ScriptedStore::distant(ms(1)), Runs::default(), Recorded::start());
     let schedule = Schedule::every(secs(5)).unwrap();
     // Begin between two ticks, whatever the time is. Just before one, the first run would delay the second.
@@ -206,7 +206,7 @@ async fn faulty_schedule_is_logged_and_neither_spins_nor_ends_the_job() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_ends_after_its_final_tick_and_sets_its_deadline_gauge_to_infinity() {
+async fn job_ends_after_its_last_scheduled_run_and_sets_its_deadline_gauge_to_infinity() {
     let (store, runs, recorded) = (ScriptedStore::new(), Runs::default(), Recorded::start());
     let only = SystemTime::now() + HOUR;
     let schedule = Schedule::from_fn(move |after| Some(only).filter(|only| *only > after));

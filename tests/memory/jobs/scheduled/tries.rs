@@ -125,7 +125,7 @@ async fn job_with_max_tries_1_never_repeats_a_tick_if_one_clock_is_ahead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_max_tries_1_moves_to_another_instance_for_the_ticks_after_a_failure() {
+async fn job_without_retries_moves_to_another_instance_for_the_runs_after_a_failure() {
     let (service, schedule) = (Service::at(Duration::ZERO), every(secs(10)).max_tries(1));
     let _broken = service.start(&schedule, fails);
     let healthy = service.start(&schedule, succeeds);

@@ -77,7 +77,7 @@ async fn no_job_or_leader_starts_after_the_shutdown_signal_and_the_job_runs_else
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_a_zero_start_window_still_runs_every_tick_on_a_slow_store() {
+async fn job_that_allows_no_start_delay_still_misses_no_run_on_a_slow_store() {
     let service = Service::at(secs(30));
     let instance = service.start(&every(MINUTE).start_within(Duration::ZERO), succeeds);
     instance.store_does(Act::Distant(ms(100)));

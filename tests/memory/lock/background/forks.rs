@@ -22,7 +22,7 @@ fn in_a_fork(work: impl FnOnce() -> String) {
 
 /// The tests enable the feature `fast-rng` of `uuid`, as an application can.
 #[test]
-fn forked_workers_make_different_tokens() {
+fn forked_processes_generate_different_lock_tokens() {
     let Some(output) = output_of_this_test() else {
         let _seeds_a_generator = (OwnerToken::random(), uuid::Uuid::new_v4());
         return (0..3).for_each(|_| in_a_fork(|| format!("token {}", OwnerToken::random().as_str())));

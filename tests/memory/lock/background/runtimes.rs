@@ -35,7 +35,7 @@ fn acquire_long(locker: &Locker, runtime: &Runtime) -> LockGuard {
 }
 
 #[test]
-fn guard_dropped_on_a_thread_without_runtime_releases() {
+fn guard_dropped_on_a_thread_without_a_runtime_releases_its_lock() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Thread);
     let guard = acquire_long(&locker, &one_thread());
@@ -44,7 +44,7 @@ fn guard_dropped_on_a_thread_without_runtime_releases() {
 }
 
 #[tokio::test]
-async fn guard_dropped_on_a_thread_without_runtime_releases_in_task_mode() {
+async fn guard_dropped_outside_a_runtime_releases_its_lock_without_a_background_thread() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Task).with_settings(LockSettings::default());
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -53,7 +53,7 @@ async fn guard_dropped_on_a_thread_without_runtime_releases_in_task_mode() {
 }
 
 #[test]
-fn guard_dropped_after_its_runtime_releases() {
+fn guard_dropped_after_its_runtime_ended_releases_its_lock() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Thread);
     let runtime = one_thread();
@@ -65,7 +65,7 @@ fn guard_dropped_after_its_runtime_releases() {
 }
 
 #[test]
-fn guard_dropped_after_its_runtime_does_not_panic_in_task_mode() {
+fn guard_dropped_after_its_runtime_ended_does_not_panic_without_a_background_thread() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Task);
     let runtime = one_thread();
@@ -84,7 +84,7 @@ fn guard_dropped_after_its_runtime_does_not_panic_in_task_mode() {
 }
 
 #[test]
-fn shutdown_releases_a_lock_whose_guard_was_dropped_after_its_runtime_in_task_mode() {
+fn shutdown_releases_a_lock_dropped_after_its_runtime_ended_without_a_background_thread() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Task);
     let runtime = one_thread();
@@ -96,7 +96,7 @@ fn shutdown_releases_a_lock_whose_guard_was_dropped_after_its_runtime_in_task_mo
 }
 
 #[test]
-fn task_mode_lock_dropped_after_its_runtime_ended_can_be_acquired_on_a_new_runtime() {
+fn new_runtime_acquires_a_lock_dropped_after_its_runtime_ended_without_a_background_thread() {
     let locker = locker_with_keeper(&MemoryStore::new(), KeeperMode::Task);
     let runtime = one_thread();
     let guard = acquire_long(&locker, &runtime);
@@ -106,7 +106,7 @@ fn task_mode_lock_dropped_after_its_runtime_ended_can_be_acquired_on_a_new_runti
 }
 
 #[test]
-fn task_mode_release_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
+fn release_task_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
     let store = ScriptedStore::over(MemoryStore::new());
     store.next(Op::Release, [Act::Hang]);
     let locker = Locker::builder(store.clone(), "").keeper(KeeperMode::Task).build().unwrap();
@@ -120,7 +120,7 @@ fn task_mode_release_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() 
 }
 
 #[test]
-fn task_mode_cleanup_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
+fn cleanup_task_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
     let store = ScriptedStore::over(MemoryStore::new());
     store.next(Op::Acquire, [Act::LoseReply]);
     store.next(Op::CleanUp, [Act::Hang]);
@@ -137,7 +137,7 @@ fn task_mode_cleanup_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() 
 }
 
 #[test]
-fn guard_in_a_task_releases_when_the_runtime_is_dropped() {
+fn guard_owned_by_a_task_releases_its_lock_when_the_runtime_is_dropped() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Thread).with_settings(LockSettings::default());
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
@@ -154,7 +154,7 @@ fn guard_in_a_task_releases_when_the_runtime_is_dropped() {
 }
 
 #[test]
-fn guard_works_after_the_last_locker_was_dropped() {
+fn lock_is_still_renewed_and_released_after_the_last_locker_was_dropped() {
     let store = MemoryStore::new();
     let runtime = one_thread();
     let guard = {
@@ -277,7 +277,7 @@ const NO_THREADS: &str = "TEST_WITHOUT_THREADS";
 
 /// The system refuses threads with a stack of this size. With one test at a time, the test harness starts no thread.
 #[test]
-fn locker_without_a_background_thread_is_an_error() {
+fn building_a_locker_fails_if_its_background_thread_cannot_be_spawned() {
     if std::env::var_os(NO_THREADS).is_some() {
         let error = one_thread().block_on(async { Locker::new(MemoryStore::new(), "").unwrap_err() });
         assert_eq!(error.field(), "background thread");

@@ -30,17 +30,17 @@ async fn check_noticed_at_once(lose: impl FnOnce(&ScriptedStore), expected: Lost
 }
 
 #[tokio::test(start_paused = true)]
-async fn watched_lock_that_is_taken_over_is_lost_immediately() {
+async fn key_notification_reports_a_lock_takeover_to_the_holder_immediately() {
     check_noticed_at_once(|store| drop(store.take_over(&key("k"))), LostReason::TakenOver).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn watched_lock_that_is_deleted_is_lost_immediately() {
+async fn key_notification_reports_a_deleted_lock_to_the_holder_immediately() {
     check_noticed_at_once(|store| store.delete(&key("k")), LostReason::Deleted).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn thousand_locks_acquired_together_are_all_watched() {
+async fn thousand_locks_acquired_together_all_get_key_change_notifications() {
     let store = ScriptedStore::with_watch();
     let locker = locker(store.clone(), quick());
     let keys: Vec<_> = (0..1_000).map(|index| key(&format!("k{index}"))).collect();
@@ -54,7 +54,7 @@ async fn thousand_locks_acquired_together_are_all_watched() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_held_for_a_short_time_is_not_watched() {
+async fn briefly_held_lock_does_not_subscribe_to_key_change_notifications() {
     let store = ScriptedStore::with_watch();
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     sleep(ms(200)).await;
@@ -101,7 +101,7 @@ async fn burst_of_flush_notifications_causes_a_bounded_number_of_lock_reads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_stays_watched_after_renewals() {
+async fn lock_still_gets_key_change_notifications_after_renewals() {
     let store = ScriptedStore::with_watch();
     let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
     sleep(secs(20)).await;
@@ -172,7 +172,7 @@ async fn key_watch_reconnects_and_detects_a_lock_deleted_while_it_was_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn losses_are_noticed_within_a_second_after_a_long_outage() {
+async fn lock_losses_are_detected_within_a_second_after_a_long_outage() {
     for _ in 0..10 {
         let store = ScriptedStore::with_watch();
         let guard = locker(store.clone(), quick().ttl(secs(900))).acquire(&key("k")).await.unwrap();
@@ -188,7 +188,7 @@ async fn losses_are_noticed_within_a_second_after_a_long_outage() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watch_is_closed_when_nothing_was_watched_for_a_minute() {
+async fn notification_connection_is_closed_after_a_minute_without_watched_keys() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick());
     for (pause, watches) in [(secs(50), 1), (secs(70), 1), (secs(1), 2)] {
@@ -271,7 +271,7 @@ async fn key_watch_whose_reads_keep_failing_retries_at_a_limited_rate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watch_up_gauge_stays_unset_while_no_key_read_succeeds() {
+async fn notification_health_gauge_is_not_set_while_all_key_reads_fail() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     store.panic_at_looks();
     let _held = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();

@@ -36,7 +36,7 @@ async fn acquisition_dropped_after_any_poll_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn second_attempt_dropped_after_any_poll_leaves_no_lock() {
+async fn acquire_retry_cancelled_after_any_poll_leaves_no_lock() {
     for act in SLOW {
         for polls in 1..=8 {
             let what = format!("{act:?} dropped after {polls} polls");
@@ -99,7 +99,7 @@ async fn cleanup_of_a_cancelled_acquisition_does_not_release_another_owners_lock
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_dropped_after_any_poll_is_finished_once() {
+async fn release_cancelled_after_any_poll_still_releases_the_lock_exactly_once() {
     for act in SLOW {
         for polls in 1..=5 {
             let what = format!("{act:?} dropped after {polls} polls");
@@ -158,7 +158,7 @@ async fn dropped_fencing_token_call_can_be_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_wait_for_a_loss_has_no_effect() {
+async fn cancelling_a_wait_for_lock_loss_leaves_the_lock_held() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let guard = locker(store.clone(), quick()).acquire(&key("/k")).await.unwrap();
     for _ in 0..100 {

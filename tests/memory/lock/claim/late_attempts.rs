@@ -39,7 +39,7 @@ async fn cleanup_of_a_lost_acquire_command_stops_retrying_after_the_ttl() {
 /// The cleanup removes the token of the second attempt first, which does not show that the first
 /// one has arrived.
 #[tokio::test(start_paused = true)]
-async fn acquire_command_that_arrives_after_its_lost_lock_was_cleaned_up_leaves_no_lock() {
+async fn delayed_acquire_command_that_arrives_after_lock_loss_and_cleanup_leaves_no_lock() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(secs(1)));
     store.next(Op::Acquire, [Act::HoldBack]);

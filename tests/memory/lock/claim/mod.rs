@@ -2,5 +2,5 @@
 
 mod dropped_acquisitions;
 mod late_attempts;
-mod take_back;
+mod revoke;
 mod unseen_grants;

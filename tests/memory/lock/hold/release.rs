@@ -14,7 +14,7 @@ use tower_redis_lock::telemetry::names::CLEANUPS;
 use tower_redis_lock::{LockError, LockGuard, Locker, LostReason};
 
 #[tokio::test(start_paused = true)]
-async fn dropped_guard_releases_once() {
+async fn dropped_guard_releases_its_lock_exactly_once() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     drop(locker.acquire(&key("k")).await.unwrap());
@@ -128,7 +128,7 @@ async fn lock_whose_release_always_fails_expires() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_confirmed_after_the_deadline_is_counted_as_late() {
+async fn release_confirmed_after_the_lease_expired_is_counted_as_late() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Renew, Act::Hang);
     store.next(Op::Release, [Act::LateReply(secs(1))]);
@@ -249,7 +249,7 @@ async fn lock_past_max_hold_is_released_only_when_its_guard_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_that_is_not_permitted_is_sent_once() {
+async fn release_that_fails_with_a_permission_error_is_sent_only_once() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Release, Act::Fail(StoreErrorKind::NoPermission));
     let locker = locker(store.clone(), quick());
@@ -263,7 +263,7 @@ async fn release_that_is_not_permitted_is_sent_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_with_an_unexpected_answer_is_repeated() {
+async fn release_is_retried_after_an_unexpected_reply() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(30)).max_wait(secs(10)));
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Protocol)]);
@@ -316,7 +316,7 @@ async fn dropped_guards_are_released_promptly_while_another_cluster_node_is_dead
 }
 
 #[tokio::test(start_paused = true)]
-async fn release_whose_future_is_kept_but_not_polled_continues_before_the_lock_expires() {
+async fn release_whose_future_is_no_longer_polled_still_completes_before_the_lock_expires() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(30)));
     let limited = key("limited").at_most(2.try_into().unwrap());
@@ -331,7 +331,7 @@ async fn release_whose_future_is_kept_but_not_polled_continues_before_the_lock_e
 
 /// As during a password rotation.
 #[tokio::test(start_paused = true)]
-async fn release_is_repeated_after_a_refused_login() {
+async fn release_is_retried_after_an_authentication_error() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(30)));
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Auth); 3]);

@@ -114,7 +114,7 @@ async fn lock_that_cannot_be_renewed_is_lost_exactly_at_its_deadline() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deadline_counts_from_the_last_confirmed_renewal() {
+async fn lease_expiry_is_measured_from_the_last_confirmed_renewal() {
     let store = ScriptedStore::new();
     let (_locker, guard) = held(&store, quick()).await;
     sleep(ms(4500)).await;
@@ -127,7 +127,7 @@ async fn deadline_counts_from_the_last_confirmed_renewal() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn deadline_counts_from_the_start_of_a_renewal() {
+async fn lease_expiry_is_measured_from_sending_the_renewal_not_from_its_reply() {
     let store = ScriptedStore::new();
     store.next(Op::Renew, [Act::LateReply(ms(1200))]);
     store.always(Op::Renew, Act::Hang);
@@ -231,7 +231,7 @@ async fn lock_without_renewal_is_lost_after_its_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_noticed_by_many_tasks_is_counted_once() {
+async fn lock_loss_noticed_by_many_tasks_is_counted_once_in_metrics() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Renew, Act::Hang);
     let (_locker, guard) = held(&store, quick()).await;
@@ -267,7 +267,7 @@ async fn released_lock_never_reports_a_loss() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fencing_token_of_a_holder_is_constant_and_that_of_the_next_one_is_greater() {
+async fn fencing_token_is_constant_for_one_holder_and_greater_for_the_next_holder() {
     let store = ScriptedStore::new();
     let (locker, guard) = held(&store, quick()).await;
     let first = guard.held().fencing_token().await.unwrap();
@@ -367,7 +367,7 @@ async fn work_is_not_polled_after_a_pause_longer_than_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn renewal_that_panics_is_repeated_no_more_often_than_one_that_fails() {
+async fn panicking_renewal_is_retried_no_more_often_than_a_failing_renewal() {
     let renewals_until_loss = async |act| {
         let store = ScriptedStore::new();
         store.always(Op::Renew, act);

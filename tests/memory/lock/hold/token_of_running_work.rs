@@ -24,7 +24,7 @@ async fn check_stays_with<T>(store: &ScriptedStore, last_share: T) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_past_max_hold_stays_in_the_store_until_its_guard_is_dropped() {
+async fn lock_past_max_hold_is_not_deleted_until_its_guard_is_dropped() {
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let store = ScriptedStore::new();
         let guard = losing_locker(&store, on_lost).acquire(&key("k")).await.unwrap();
@@ -34,7 +34,7 @@ async fn lock_past_max_hold_stays_in_the_store_until_its_guard_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calling_keep_after_max_hold_keeps_the_lock_in_the_store() {
+async fn extra_guard_taken_after_max_hold_keeps_the_lock_in_the_store() {
     let store = ScriptedStore::new();
     let (locker, key) = (losing_locker(&store, OnLost::Notify), key("k"));
     let work = locker.with_lock(&key, async |held| {
@@ -46,7 +46,7 @@ async fn calling_keep_after_max_hold_keeps_the_lock_in_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn calling_keep_after_a_drain_timeout_keeps_the_lock_in_the_store() {
+async fn extra_guard_taken_after_a_drain_timeout_keeps_the_lock_in_the_store() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().on_lost(OnLost::Notify));
     let guard = locker.acquire(&key("k")).await.unwrap();
@@ -58,7 +58,7 @@ async fn calling_keep_after_a_drain_timeout_keeps_the_lock_in_the_store() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn detached_cache_fill_past_max_hold_stays_locked_until_it_ends() {
+async fn background_cache_fill_that_exceeds_max_hold_keeps_its_lock_until_it_ends() {
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let (store, gate, alive) = (ScriptedStore::new(), Gate::new(), Arc::new(()));
         let (locker, own_gate, running) =

@@ -56,7 +56,7 @@ async fn lockers_with_different_prefixes_do_not_share_locks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn held_lock_without_max_wait_is_refused_after_one_attempt() {
+async fn acquiring_a_held_lock_without_waiting_fails_after_one_attempt() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.rival_takes(&key("k"));
     for locker in [locker(store.clone(), waiting(0)), locker(store.clone(), waiting(9000).max_attempts(1))] {
@@ -224,7 +224,7 @@ async fn permanent_error_is_returned_immediately() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_store_fails_within_max_wait_and_one_command_timeout() {
+async fn acquire_on_an_unresponsive_store_fails_within_max_wait_plus_one_command_timeout() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Hang);
     let settings = waiting(1000).command_timeout(ms(400));
@@ -260,7 +260,7 @@ async fn lock_that_may_have_been_granted_is_cleaned_up_after_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn refused_acquisition_needs_no_cleanup() {
+async fn refused_acquisition_sends_no_cleanup_command() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Fail(StoreErrorKind::OutOfMemory)]);
     locker(store.clone(), waiting(0)).acquire(&key("k")).await.unwrap_err();
@@ -300,7 +300,7 @@ async fn lock_granted_with_a_slow_reply_has_a_shorter_lease_and_is_renewed_immed
 }
 
 #[tokio::test(start_paused = true)]
-async fn grant_that_arrives_after_its_deadline_is_not_used() {
+async fn successful_acquire_reply_is_ignored_if_it_arrives_after_the_lease_expired() {
     let ttl = LockSettings::builder().ttl(secs(1));
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(ms(995))]);

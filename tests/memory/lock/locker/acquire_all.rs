@@ -62,7 +62,7 @@ async fn calls_with_keys_in_opposite_orders_do_not_deadlock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_keys_share_one_max_wait_and_none_stays_locked_after_it() {
+async fn acquire_all_times_out_after_one_shared_max_wait_and_leaves_no_key_locked() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(1)).retry(ms(10), ms(10)));
     let rivals = ["a", "b", "c"].map(|name| (name, store.rival_takes(&key(name))));
@@ -128,7 +128,7 @@ async fn work_stops_when_one_of_the_locks_is_lost_and_the_others_are_released() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_that_is_lost_while_another_is_waited_for_fails_the_call() {
+async fn acquire_all_fails_if_it_loses_one_lock_while_waiting_for_another() {
     let store = ScriptedStore::new();
     let rival = store.rival_takes(&key("b"));
     let waiter = Running::start({
@@ -160,7 +160,7 @@ async fn acquire_all_leaks_no_lock_if_the_reply_for_its_second_key_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn key_listed_both_with_and_without_a_limit_is_locked_exclusively() {
+async fn key_listed_both_as_a_semaphore_and_as_a_plain_lock_is_locked_exclusively() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let limited = key("k").at_most(std::num::NonZeroU8::new(3).unwrap());

@@ -21,7 +21,7 @@ async fn sees_outage(locker: &Locker, name: &str, patience: u64) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hung_store_is_down_within_3_s_although_its_only_caller_gave_up() {
+async fn hung_store_is_detected_as_down_within_3_s_even_if_its_only_caller_was_cancelled() {
     for patience in [1, 100, 300, 490] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());
         all_commands(&store, Act::Hang);
@@ -38,7 +38,7 @@ async fn hung_store_is_down_within_3_s_although_its_only_caller_gave_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_store_with_impatient_callers_a_busy_key_and_process_pauses_is_never_down() {
+async fn slow_store_is_not_marked_down_by_cancelled_callers_contention_or_process_pauses() {
     for seed in 0..20 {
         let (store, mut random) = (ScriptedStore::new(), fastrand::Rng::with_seed(seed));
         store.rival_takes(&key("0"));

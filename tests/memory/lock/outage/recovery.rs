@@ -17,7 +17,7 @@ fn is_outage<T>(result: &Result<T, AcquireError>) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_failed_once_is_usable_a_second_later() {
+async fn acquire_succeeds_one_second_after_a_single_store_timeout() {
     for elapsed in (1000..1200).step_by(10) {
         let store = ScriptedStore::new();
         store.next(Op::Acquire, [Act::Hang]);
@@ -107,7 +107,7 @@ async fn missing_release_permission_refuses_new_locks_without_counting_as_an_out
 
 /// Their cleanups repeat their commands until the store answers.
 #[tokio::test(start_paused = true)]
-async fn locking_works_1_s_after_an_outage_despite_thousands_of_cancelled_requests() {
+async fn acquire_succeeds_1_s_after_an_outage_despite_thousands_of_cancelled_requests() {
     let store = ScriptedStore::new();
     for op in [Op::Acquire, Op::Release, Op::CleanUp] {
         store.always(op, Act::Hang);

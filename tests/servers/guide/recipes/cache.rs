@@ -140,7 +140,7 @@ async fn cache_recovers_after_its_master_has_stopped_answering() {
 }
 
 #[tokio::test]
-async fn drain_waits_for_the_fill_of_a_request_that_was_dropped() {
+async fn drain_waits_for_the_cache_fill_of_a_cancelled_request() {
     let redis = RedisServer::start().await;
     let (here, elsewhere) = (instance(&redis).await, instance(&redis).await);
     let dropped = request(&here);

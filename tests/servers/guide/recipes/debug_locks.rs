@@ -7,7 +7,7 @@ use tower_redis_lock::{Locker, MemoryStore, lock_key};
 use super::{Server, check_recipe};
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn debug_endpoint_recipe_matches_the_code_in_the_guide() {
     let page = include_str!("../../../../guide/troubleshooting.md").replace("```rs", "```rust");
     check_recipe(&page, "InspectService", include_str!("debug_locks.rs"));
 }

@@ -26,7 +26,7 @@ async fn error_message_distinguishes_a_held_lock_from_a_store_outage() {
 }
 
 #[test]
-fn message_of_each_error_has_its_cause_but_no_address() {
+fn error_messages_include_the_cause_but_not_the_redis_address() {
     let store = StoreError::new(StoreErrorKind::Timeout, "no answer from 10.0.0.7");
     for (error, message) in [
         (LockError::from(store), "lock store did not confirm the command (timeout)"),

@@ -50,7 +50,7 @@ async fn nightly_job_deployed_30_minutes_late_runs_immediately_and_retries_until
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_always_fails_gets_ten_tries() {
+async fn nightly_job_that_always_fails_is_tried_ten_times() {
     let (service, db) = (Service::starting_at(at(1, 0)), Pool::default());
     for _ in 0..2 {
         start_bills(&service.instance(), db.clone()).unwrap();
@@ -109,7 +109,7 @@ async fn job_rescheduled_from_midnight_skips_today_if_deployed_before_todays_run
 }
 
 #[tokio::test(start_paused = true)]
-async fn renamed_job_reruns_its_last_tick_unless_not_before_is_set() {
+async fn renamed_job_repeats_its_last_run_unless_not_before_is_set() {
     let runs = async |name, new| runs_around(daily_at(2), at(2, 30), (name, new)).await;
     assert_eq!(runs("bills", daily_at(2)).await, [at(2, 0), at(26, 0)]);
     assert_eq!(runs("invoices", daily_at(2)).await, [at(2, 0), at(2, 0), at(26, 0)]);

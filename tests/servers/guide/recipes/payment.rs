@@ -67,12 +67,12 @@ async fn instance(redis: &RedisServer) -> (Locker, Server) {
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn payment_recipe_matches_the_code_in_the_guide() {
     check_recipe(LAYERS, "fn payments", include_str!("payment.rs"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_to_a_hanging_provider_ends_and_frees_the_lock_with_or_without_a_client() {
+async fn hanging_payment_call_times_out_and_releases_the_lock_even_after_a_disconnect() {
     let locks = payments(Service::starting_at(at(0, 0)).instance()).unwrap();
     let app = Router::new().route("/orders/{id}/pay", post(charge).route_layer(locks));
     let status_within = async |patience| {

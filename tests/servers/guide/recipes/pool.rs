@@ -8,13 +8,13 @@ use tower_redis_lock::{Locker, RedisStore, lock_key};
 use super::check_recipe;
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn connection_pool_recipe_matches_the_code_in_the_guide() {
     let page = include_str!("../../../../guide/redis.md").replace("```rs", "```rust");
     check_recipe(&page, "bb8::Pool", include_str!("pool.rs"));
 }
 
 #[tokio::test]
-async fn stores_from_the_url_and_from_the_pool_lock_while_the_pool_is_exhausted()
+async fn locking_succeeds_while_the_applications_redis_connection_pool_is_exhausted()
 -> Result<(), tower::BoxError> {
     let redis = RedisServer::start().await;
     let url = &*redis.url();

@@ -78,12 +78,12 @@ async fn handlers_of_40_clients_that_leave(stack: fn(Router, LockLayer) -> Route
 }
 
 #[test]
-fn recipe_is_that_of_the_guide() {
+fn middleware_stack_recipe_matches_the_code_in_the_guide() {
     check_recipe(LAYERS, "fn protect", include_str!("stack.rs"));
 }
 
 #[tokio::test]
-async fn after_clients_leave_running_handlers_finish_in_their_spans_and_waiting_ones_never_start() {
+async fn disconnect_lets_running_handlers_finish_in_their_spans_and_cancels_queued_requests() {
     let log = Logged::start_at(tracing::Level::DEBUG);
     assert_eq!(handlers_of_40_clients_that_leave(protect).await, LIMIT);
     let shipped = log.lines_with("order shipped");
@@ -92,7 +92,7 @@ async fn after_clients_leave_running_handlers_finish_in_their_spans_and_waiting_
 }
 
 #[tokio::test]
-async fn with_separate_route_layers_waiting_handlers_start_after_their_clients_have_left() {
+async fn queued_handlers_start_despite_a_disconnect_if_the_concurrency_limit_is_a_separate_layer() {
     let separate = |routes: Router, locks: LockLayer| {
         let limited = routes.route_layer(GlobalConcurrencyLimitLayer::new(LIMIT));
         limited.route_layer(locks.on_disconnect(OnDisconnect::RunToEnd))
@@ -101,7 +101,7 @@ async fn with_separate_route_layers_waiting_handlers_start_after_their_clients_h
 }
 
 #[tokio::test]
-async fn load_shed_before_the_limit_refuses_a_request_while_a_handler_runs_without_its_client() {
+async fn load_shed_answers_429_while_a_disconnected_clients_handler_fills_the_concurrency_limit() {
     let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
     let stack = ServiceBuilder::new()
         .layer(locks(&locker).on_disconnect(OnDisconnect::RunToEnd))

@@ -54,7 +54,7 @@ fn stream_recipe_matches_the_code_in_the_guide() {
 }
 
 #[tokio::test]
-async fn client_that_stays_gets_all_events_and_its_usage_is_recorded() {
+async fn connected_client_receives_all_stream_events_and_its_usage_is_recorded() {
     let redis = RedisServer::start().await;
     let response = start_chat(patient_locker(&redis.url())).await;
     for end in [End::Success, End::Success, End::Error, End::Success] {
@@ -82,7 +82,7 @@ async fn usage_is_recorded_under_the_lock_after_a_disconnect() {
 }
 
 #[tokio::test]
-async fn usage_is_recorded_after_a_lost_lock() {
+async fn stream_usage_is_still_recorded_after_the_lock_is_lost() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     let _response = start_chat(locker.clone()).await;

@@ -119,7 +119,7 @@ async fn each_tenant_gets_one_report_a_day_from_its_creation_until_its_removal()
 }
 
 #[tokio::test(start_paused = true)]
-async fn aborted_run_is_repeated_by_an_instance_that_still_has_the_job() {
+async fn run_aborted_by_removing_its_job_on_one_instance_is_retried_on_another() {
     let (service, db) = (Service::starting_at(at(0, 10)), Pool::default());
     let mut instances = [(); 2].map(|()| (service.instance(), Jobs::new()));
     db.tenants.lock().insert(7, at(0, 0));
@@ -185,7 +185,7 @@ async fn fifty_failing_tenant_jobs_run_ten_at_a_time_and_log_only_five_failures(
 }
 
 #[tokio::test(start_paused = true)]
-async fn ten_hanging_tenants_cost_the_other_90_no_report() {
+async fn ten_hanging_tenant_jobs_do_not_make_the_other_90_miss_a_run() {
     let (service, db) = (Service::starting_at(at(0, 0)), Pool { hangs_below: 10, ..Pool::default() });
     db.tenants.lock().extend((0..100).map(|id| (id, at(0, 0))));
     let _reports = Running::start(run_reports(service.instance(), db.clone()));

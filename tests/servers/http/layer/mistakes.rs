@@ -4,7 +4,7 @@ use test_support::redis_server::RedisServer;
 use tower_redis_lock::{Locker, RedisStore};
 
 #[tokio::test]
-async fn error_of_a_missing_permission_names_the_prefix() {
+async fn redis_permission_error_names_the_key_prefix() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "locks", "on", ">secret", "~shop:*", "+@all"]).await;
     let store = RedisStore::new(&redis.url().replace("redis://", "redis://locks:secret@")).unwrap();

@@ -193,7 +193,7 @@ async fn differences(upload: Upload, locker: &Locker) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn layer_changes_only_what_the_guide_says_for_any_protocol_body_and_disconnect() {
+async fn requests_behave_the_same_with_and_without_the_lock_layer_except_as_documented() {
     // Enables spans on all threads.
     drop(subscribe(tracing_subscriber::registry()));
     let redis = RedisServer::start().await;
@@ -215,7 +215,7 @@ async fn layer_changes_only_what_the_guide_says_for_any_protocol_body_and_discon
 }
 
 #[test]
-fn guide_states_each_intended_difference() {
+fn guide_documents_each_intended_behaviour_change_caused_by_the_lock_layer() {
     for (words, _) in INTENDED {
         assert!(include_str!("../../../../guide/layers.md").contains(words), "{words}");
     }

@@ -61,7 +61,7 @@ fn opaque() -> RequestBodyTimeoutLayer {
 }
 
 #[tokio::test]
-async fn complete_body_stays_complete_if_the_handler_reads_it_after_a_reset() {
+async fn handler_can_read_a_fully_sent_request_body_after_the_client_resets_the_stream() {
     for wire in [QUIET_RESET, Wire::Http2Reset(Reason::CANCEL), Wire::Grpc] {
         for (length, is_opaque) in [(None, false), (Some(400), false), (Some(400), wire != Wire::Grpc)] {
             let (app, router) = to_the_end(wire, in_memory(), Keys::Extractor);
@@ -76,7 +76,7 @@ async fn complete_body_stays_complete_if_the_handler_reads_it_after_a_reset() {
 }
 
 #[tokio::test]
-async fn complete_body_behind_an_opaque_layer_ends_normally_while_its_client_stays() {
+async fn handler_reads_a_complete_upload_without_error_if_an_outer_layer_wraps_the_body() {
     for wire in [QUIET_RESET, Wire::Grpc] {
         for keys in [Keys::Extractor, Keys::Function] {
             let (app, router) = to_the_end(wire, in_memory(), keys);
@@ -89,7 +89,7 @@ async fn complete_body_behind_an_opaque_layer_ends_normally_while_its_client_sta
 }
 
 #[tokio::test]
-async fn cut_off_body_is_not_committed_behind_other_layers_or_without_a_lock() {
+async fn truncated_upload_is_never_read_as_complete_behind_other_layers_or_without_a_lock() {
     let outer_layers: [fn(Router) -> Router; 4] = [
         |router| router,
         |router| router.layer(opaque()),
@@ -127,7 +127,7 @@ async fn cut_off_body_is_not_committed_behind_other_layers_or_without_a_lock() {
 
 /// A tonic client that gets an error drops its sender, which ends the stream normally.
 #[tokio::test]
-async fn grpc_stream_that_ends_after_its_deadline_is_not_committed() {
+async fn grpc_request_stream_that_ends_after_its_deadline_gives_the_handler_a_read_error() {
     for reads_late in [false, true] {
         let (app, router) = to_the_end(Wire::Grpc, in_memory(), Keys::FunctionWithoutBody);
         let (mut client, _server) = begin(&app, router, Wire::Grpc, None, "100m").await;
@@ -142,7 +142,7 @@ async fn grpc_stream_that_ends_after_its_deadline_is_not_committed() {
 }
 
 #[tokio::test]
-async fn grpc_body_error_of_an_outer_layer_keeps_its_status() {
+async fn grpc_status_of_a_request_body_error_from_an_outer_layer_reaches_the_client() {
     let (app, router) = to_the_end(Wire::Grpc, in_memory(), Keys::Extractor);
     let limit = |body| {
         let limited = http_body_util::Limited::new(body, 100);
@@ -155,7 +155,7 @@ async fn grpc_body_error_of_an_outer_layer_keeps_its_status() {
 }
 
 #[tokio::test]
-async fn streams_that_read_body_if_excludes_all_succeed_on_one_connection() {
+async fn concurrent_grpc_uploads_on_one_connection_succeed_if_the_key_function_skips_the_body() {
     let redis = RedisServer::start().await;
     let locker = waiting_locker(&redis.url(), secs(20));
     for (calls, rows, bytes) in [(6, 30, 10_000), (6, 500, 10)] {
@@ -173,7 +173,7 @@ async fn streams_that_read_body_if_excludes_all_succeed_on_one_connection() {
 }
 
 #[tokio::test]
-async fn handler_that_skips_errors_reads_one_error_from_a_cut_off_body() {
+async fn truncated_request_body_yields_exactly_one_error_if_the_handler_keeps_reading() {
     for (wire, length) in [(Wire::Http1, Some(1000)), (QUIET_RESET, Some(1000)), (QUIET_RESET, None)] {
         let (sender, mut counts) = tokio::sync::mpsc::unbounded_channel();
         let handler = async move |body: Body| {

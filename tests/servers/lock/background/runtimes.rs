@@ -25,7 +25,7 @@ async fn lock_granted_while_the_runtime_is_blocked_is_reacquired_with_a_fresh_tt
 /// A runtime drops its tasks in no fixed order. Slow destructors widen the time in which it has
 /// closed its connection, but has not ended yet.
 #[tokio::test]
-async fn short_runtimes_on_four_threads_cause_no_failover_delay() {
+async fn short_lived_runtimes_on_four_threads_are_not_mistaken_for_a_failover() {
     struct SlowDrop;
     impl Drop for SlowDrop {
         fn drop(&mut self) {

@@ -54,7 +54,7 @@ async fn acquire_command_delayed_by_2_s_of_packet_loss_leaves_no_lock() {
 }
 
 #[tokio::test]
-async fn failed_attempt_that_arrives_after_its_connection_was_closed_leaves_no_lock() {
+async fn failed_acquire_command_that_reaches_redis_after_its_connection_closed_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let locker = warm_locker(&proxy).await;

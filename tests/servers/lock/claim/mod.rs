@@ -1,5 +1,5 @@
 //! An acquisition that does not end with a guard leaves no lock.
 
 mod late_attempts;
-mod take_back;
+mod revoke;
 mod unseen_grants;

@@ -105,7 +105,7 @@ async fn lock_that_was_handed_over_has_the_label_of_its_new_holder() {
 }
 
 #[tokio::test]
-async fn loss_of_a_labelled_lock_is_noticed_by_the_watch() {
+async fn redis_notification_detects_the_loss_of_a_lock_with_an_owner_label() {
     let redis = RedisServer::start().await;
     let monitor = redis.monitor().await;
     let locker = instance(&redis, "orders-a");

@@ -52,7 +52,7 @@ async fn hung_redis_is_detected_although_every_client_gives_up_before_the_comman
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn first_20_requests_to_a_dead_redis_all_proceed() {
+async fn first_20_fail_open_requests_all_run_unlocked_if_redis_is_down() {
     let url = format!("redis://127.0.0.1:{}", free_port());
     let round = async |round: u64| {
         sleep(ms(20 * round)).await;
@@ -64,7 +64,7 @@ async fn first_20_requests_to_a_dead_redis_all_proceed() {
 }
 
 #[tokio::test]
-async fn impatient_clients_a_blocked_runtime_and_a_busy_key_are_no_outage() {
+async fn cancelled_requests_a_blocked_runtime_and_contention_are_not_mistaken_for_an_outage() {
     let redis = RedisServer::start().await;
     redis.rival_takes("p:busy").await;
     let app = app(tolerant_locker(&redis.url(), "p:"));

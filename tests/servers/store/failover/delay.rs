@@ -95,7 +95,7 @@ async fn each_instance_delays_new_locks_after_failover_even_if_haproxy_keeps_the
 
 /// The `command_timeout` is 2 s, so the request is not sent again before its connection is closed.
 #[tokio::test]
-async fn connection_that_hangs_for_1_s_and_then_closes_triggers_the_failover_delay() {
+async fn connection_that_hangs_for_1_s_and_then_closes_is_treated_as_a_failover() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
@@ -146,7 +146,7 @@ async fn closed_auxiliary_connection_does_not_delay_new_locks_but_a_later_failov
 }
 
 #[tokio::test]
-async fn idle_timeout_during_a_process_freeze_does_not_trigger_the_failover_delay() {
+async fn idle_timeout_during_a_process_freeze_is_not_treated_as_a_failover() {
     let (redis, recorded) = (RedisServer::start_with(&["--timeout", "1"]).await, Recorded::start());
     let locker = instance_on_this_thread(&redis.url());
     for _ in 0..2 {
@@ -160,7 +160,7 @@ async fn idle_timeout_during_a_process_freeze_does_not_trigger_the_failover_dela
 
 /// Imitates Envoy, which says 0 to each connection, and proxies that count on their own.
 #[tokio::test]
-async fn constant_or_decreasing_client_ids_from_a_proxy_do_not_trigger_the_failover_delay() {
+async fn constant_or_decreasing_client_ids_from_a_proxy_are_not_treated_as_a_failover() {
     let ids: [fn(usize) -> usize; 2] = [|_| 0, |number| 1000 - number];
     for id in ids {
         let (redis, recorded) = (RedisServer::start().await, Recorded::start());

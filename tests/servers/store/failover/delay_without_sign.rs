@@ -195,7 +195,7 @@ fn is_delayed_on(runtime: &tokio::runtime::Runtime, locker: &Locker, name: &str)
 }
 
 #[tokio::test]
-async fn new_connection_triggers_the_failover_delay_once_if_an_older_connection_hangs() {
+async fn new_connection_is_treated_as_a_failover_once_if_an_older_connection_hangs() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
@@ -213,7 +213,7 @@ async fn new_connection_triggers_the_failover_delay_once_if_an_older_connection_
 }
 
 #[tokio::test]
-async fn idle_or_short_lived_runtimes_do_not_trigger_the_failover_delay() {
+async fn idle_or_short_lived_runtimes_are_not_treated_as_a_failover() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "p:");
     let delays = tokio::task::spawn_blocking(move || {

@@ -37,7 +37,7 @@ async fn start_after_switch(mut random: fastrand::Rng) -> u128 {
 }
 
 #[tokio::test]
-async fn closing_all_connections_of_a_lock_holder_triggers_the_failover_delay() {
+async fn closing_all_connections_of_a_lock_holder_is_treated_as_a_failover() {
     let mut starts = Vec::new();
     for round in 0..2 * u64::from(load_factor()) {
         let runs = (0..4).map(|run| start_after_switch(fastrand::Rng::with_seed(round * 4 + run)));

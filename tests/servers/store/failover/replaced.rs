@@ -84,7 +84,7 @@ async fn request_cancelled_during_the_failover_delay_releases_its_lock() {
 }
 
 #[tokio::test]
-async fn failed_connection_triggers_the_failover_delay_even_without_a_client_id_reset() {
+async fn failed_connection_is_treated_as_a_failover_even_if_redis_client_ids_were_not_reset() {
     let (mut redis, logged) = (RedisServer::start().await, Logged::start());
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
@@ -98,7 +98,7 @@ async fn failed_connection_triggers_the_failover_delay_even_without_a_client_id_
 
 /// The old master becomes a replica, and keeps its connections.
 #[tokio::test]
-async fn read_only_error_triggers_the_failover_delay_even_without_a_client_id_reset() {
+async fn read_only_error_is_treated_as_a_failover_even_if_redis_client_ids_were_not_reset() {
     let ((old, new), logged) = (tokio::join!(RedisServer::start(), RedisServer::start()), Logged::start());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;

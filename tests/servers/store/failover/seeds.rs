@@ -55,7 +55,7 @@ async fn restart_of_a_cluster_seed_node_delays_new_locks_even_if_another_master_
 }
 
 #[tokio::test]
-async fn first_redirect_from_a_healthy_seed_node_does_not_trigger_the_failover_delay() {
+async fn first_redirect_from_a_healthy_seed_node_is_not_treated_as_a_failover() {
     let recorded = Recorded::start();
     let cluster = Cluster::without_replicas().await;
     let locker = seeded_instance(&cluster).await;

@@ -130,7 +130,7 @@ fn record(redis: &mut Connection, files: &[&str], source: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn each_branch_of_each_script_does_the_same_on_lua_5_4_as_in_redis() {
+async fn every_script_branch_gives_the_same_result_on_lua_5_4_as_in_redis() {
     let server = RedisServer::start().await;
     let mut redis = redis::Client::open(server.url()).unwrap().get_connection().unwrap();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/store/redis");

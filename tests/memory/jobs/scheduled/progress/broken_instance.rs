@@ -16,22 +16,22 @@ fn reports(fails_after: Duration) -> Scenario {
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_that_fails_immediately_costs_no_report() {
+async fn every_job_succeeds_even_if_one_instance_fails_all_its_runs_immediately() {
     reports(secs(0)).start().check_none_lost_in(0..2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_that_fails_immediately_costs_no_report_in_a_window_of_an_hour() {
+async fn every_job_succeeds_within_an_hour_even_if_one_instance_fails_all_its_runs_immediately() {
     Scenario { window: HOUR, ..reports(secs(0)) }.start().check_none_lost_in(0..2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_that_fails_after_100_ms_costs_no_report() {
+async fn every_job_succeeds_even_if_one_instance_fails_all_its_runs_after_100_ms() {
     reports(ms(100)).start().check_none_lost_in(0..2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_that_fails_immediately_costs_at_most_a_third_of_the_reports_with_one_try() {
+async fn at_most_a_third_of_the_jobs_fail_with_one_broken_instance_and_no_retries() {
     let fleet = Scenario { max_tries: Some(1), window: HOUR, ..reports(secs(0)) }.start();
     let (lost, due) = (fleet.lost_in(0).await.len(), fleet.scenario.healthy);
     assert!(lost <= due / 3, "{lost} of {due} were lost");

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn jobs_whose_keys_pass_between_workers_all_run_within_four_holds() {
+async fn jobs_with_constantly_contended_keys_all_run_within_four_times_the_lock_hold_time() {
     for (busy, hold) in [(60, secs(20)), (size(100, 1000), secs(6)), (20, 2 * MINUTE)] {
         let scenario =
             Scenario { healthy: busy, busy, hold, limit: None, window: 4 * hold, ..Scenario::default() };
@@ -12,7 +12,7 @@ async fn jobs_whose_keys_pass_between_workers_all_run_within_four_holds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_with_a_limit_whose_keys_pass_between_workers_all_run() {
+async fn jobs_with_constantly_contended_keys_all_run_under_a_concurrency_limit() {
     for (busy, limit) in [(60, Some(10)), (12, Some(1))] {
         let scenario = Scenario { healthy: busy, busy, limit, window: 10 * MINUTE, ..Scenario::default() };
         scenario.start().check_none_lost_in(0..1).await;
@@ -20,7 +20,7 @@ async fn jobs_with_a_limit_whose_keys_pass_between_workers_all_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_with_a_busy_key_gets_its_turn_on_an_instance_that_is_always_at_its_limit() {
+async fn job_with_a_contended_key_is_not_starved_on_an_instance_at_its_concurrency_limit() {
     let (period, window) = (4 * MINUTE, 4 * MINUTE);
     let fleet = Scenario {
         healthy: 40,
@@ -37,7 +37,7 @@ async fn job_with_a_busy_key_gets_its_turn_on_an_instance_that_is_always_at_its_
 }
 
 #[tokio::test(start_paused = true)]
-async fn jobs_with_busy_keys_do_not_delay_those_with_free_keys() {
+async fn jobs_with_contended_keys_do_not_delay_jobs_with_free_keys() {
     let fleet =
         Scenario { healthy: 70, busy: 20, hold: secs(6), limit: Some(2), ..Scenario::default() }.start();
     // All 70 runs need 70 s.
@@ -46,7 +46,7 @@ async fn jobs_with_busy_keys_do_not_delay_those_with_free_keys() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_that_stay_held_cause_few_commands_and_do_not_delay_a_job_whose_key_changes_hands() {
+async fn hundred_jobs_blocked_on_held_keys_send_few_commands_and_do_not_delay_another_job() {
     let mut fleet = Scenario { healthy: 101, hold: ms(200), limit: None, ..Scenario::default() }.start();
     let rival = locker_builder(fleet.store.clone(), LockSettings::builder()).build().unwrap();
     let mut guards = Vec::new();

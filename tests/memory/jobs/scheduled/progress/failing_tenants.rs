@@ -8,27 +8,27 @@ fn tight(limit: u32) -> Scenario {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ten_hanging_tenants_cost_the_other_90_no_report_with_max_hold() {
+async fn ten_hanging_jobs_do_not_make_the_other_90_miss_a_run_if_max_hold_is_set() {
     let scenario = Scenario { healthy: 90, hanging: 10, max_hold: Some(2 * MINUTE), ..Scenario::default() };
     scenario.start().check_none_lost_in(0..3).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn three_failing_tenants_cost_the_others_no_report() {
+async fn three_failing_jobs_do_not_make_healthy_jobs_miss_a_run() {
     for limit in [1, 5] {
         Scenario { failing: 3, period: MINUTE, ..tight(limit) }.start().check_none_lost_in(0..3).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn many_failing_tenants_cost_the_others_no_report() {
+async fn many_failing_jobs_do_not_make_healthy_jobs_miss_a_run() {
     for (limit, failing) in [(3, 30), (1, size(150, 900))] {
         Scenario { failing, ..tight(limit) }.start().check_none_lost_in(0..2).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn database_outage_for_a_quarter_of_the_window_costs_no_report() {
+async fn every_job_succeeds_in_time_despite_a_10_s_database_outage() {
     for (limit, begins) in [(1, secs(0)), (5, secs(0)), (5, secs(9))] {
         let database_outage = begins..begins + secs(10);
         Scenario { database_outage, ..tight(limit) }.start().check_none_lost_in(0..2).await;

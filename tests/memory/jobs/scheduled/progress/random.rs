@@ -15,7 +15,7 @@ const SCARCE_TICKS: u32 = 5;
 const REPEATEDLY: usize = 4;
 
 #[test]
-fn healthy_tenants_all_succeed_with_twice_the_capacity_and_none_starves_with_less() {
+fn healthy_jobs_miss_no_run_with_spare_capacity_and_none_starves_under_overload() {
     let first = number_from("PROGRESS_SEED").unwrap_or(0);
     let count = number_from("PROGRESS_SEEDS").unwrap_or(24 * u64::from(load_factor()));
     let mut failures = Vec::new();

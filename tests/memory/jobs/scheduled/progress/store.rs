@@ -7,7 +7,7 @@ fn without_limit(healthy: usize, work: Duration) -> Scenario {
 }
 
 #[tokio::test(start_paused = true)]
-async fn empty_restart_a_second_after_the_last_run_repeats_none() {
+async fn no_job_reruns_if_the_store_loses_its_data_a_second_after_the_last_run() {
     for (work, limit) in [(secs(2), None), (ms(100), None), (secs(12), None), (secs(2), Some(20))] {
         let fleet = Scenario { limit, ..without_limit(size(80, 300), work) }.start();
         while fleet.never_succeeded() > 0 {
@@ -22,7 +22,7 @@ async fn empty_restart_a_second_after_the_last_run_repeats_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn instance_sends_under_three_commands_a_second_for_each_long_run_elsewhere() {
+async fn standby_sends_under_three_commands_a_second_per_job_running_on_another_instance() {
     let fleet = without_limit(100, HOUR).start();
     fleet.until(secs(5)).await;
     let before = fleet.store.commands();
@@ -45,7 +45,7 @@ fn distant() -> Scenario {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_is_70_ms_away_runs_all_of_120_jobs_a_second() {
+async fn no_run_is_missed_at_120_jobs_a_second_with_70_ms_store_latency() {
     distant().start().check_none_lost_in(0..4).await;
 }
 
@@ -56,14 +56,14 @@ fn overloaded() -> Scenario {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_is_too_slow_for_all_jobs_leaves_out_other_jobs_at_each_tick() {
+async fn no_job_is_starved_if_the_store_is_too_slow_to_run_every_job_each_period() {
     let fleet = overloaded().start();
     fleet.until(8 * fleet.scenario.period).await;
     assert_eq!(fleet.never_succeeded(), 0, "of {} runs", fleet.successes().iter().sum::<usize>());
 }
 
 #[tokio::test(start_paused = true)]
-async fn ticks_that_are_missed_on_a_slow_store_are_logged_with_that_cause() {
+async fn log_blames_the_slow_store_for_the_scheduled_runs_missed_because_of_it() {
     let (logged, mut fleet) = (Logged::start(), overloaded().start());
     fleet.until(4 * fleet.scenario.period).await;
     // With less load, even the jobs that have waited for several ticks get to report them.

@@ -308,7 +308,7 @@ async fn semaphore_places_can_be_inspected_and_force_released_by_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn place_is_renewed_while_its_work_runs() {
+async fn semaphore_place_is_renewed_while_its_work_runs() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().ttl(secs(1)).max_wait(secs(200)));
     let start = Instant::now();

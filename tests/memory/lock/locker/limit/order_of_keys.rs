@@ -29,7 +29,7 @@ async fn call(locker: &Locker, keys: &[LockKey]) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_for_a_semaphore_and_one_of_its_places_does_not_deadlock_with_a_call_for_all() {
+async fn acquiring_any_plus_a_specific_semaphore_place_does_not_deadlock_with_acquiring_all() {
     for (name, after) in
         ["bookings", "uploads"].into_iter().flat_map(|name| (0..8).map(move |after| (name, after)))
     {

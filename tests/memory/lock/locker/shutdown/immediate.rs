@@ -105,7 +105,7 @@ async fn shutdown_returns_at_its_limit_with_the_number_of_unfinished_locks() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_shutdown_still_refuses_acquisitions() {
+async fn acquisitions_are_still_refused_after_the_shutdown_future_is_dropped() {
     let locker = locker(ScriptedStore::new(), quick());
     let _held = locker.acquire(&key("k")).await.unwrap();
     assert!(tokio::time::timeout(ms(10), locker.shutdown(secs(60))).await.is_err());
@@ -125,7 +125,7 @@ async fn acquiring_a_held_lock_during_shutdown_fails_with_shutting_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_acquired_during_shutdown_is_waited_for() {
+async fn shutdown_waits_for_a_lock_whose_acquisition_completes_during_the_shutdown() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(ms(300))]);
     let locker = locker(store.clone(), quick());

@@ -32,7 +32,7 @@ async fn drain_logs_before_it_waits_and_when_all_locks_are_released() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_logs_that_it_has_not_ended_while_a_guard_exists() {
+async fn drain_is_logged_as_incomplete_if_a_guard_is_still_held() {
     let (locker, logged) = (locker(ScriptedStore::new(), LockSettings::builder()), Logged::start());
     let _guard = locker.acquire(&key("k")).await.unwrap();
     assert_eq!(locker.drain(secs(1)).await.unfinished(), 1);
@@ -40,7 +40,7 @@ async fn drain_logs_that_it_has_not_ended_while_a_guard_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_logs_that_it_has_not_ended_while_a_release_fails() {
+async fn drain_is_logged_as_incomplete_if_a_release_keeps_failing() {
     let store = ScriptedStore::new();
     let (locker, logged) = (locker(store.clone(), LockSettings::builder()), Logged::start());
     store.always(Op::Release, Act::Fail(StoreErrorKind::Connect));

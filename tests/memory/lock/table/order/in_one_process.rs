@@ -35,7 +35,7 @@ async fn wait_as(
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiters_acquire_in_order_of_arrival_with_one_command_per_turn() {
+async fn waiters_acquire_in_arrival_order_with_one_store_command_each() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
     let inside = Arc::default();
@@ -127,7 +127,7 @@ async fn waiter_behind_a_holder_of_its_process_is_refused_exactly_after_max_wait
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_without_max_wait_is_refused_by_a_local_holder_without_a_command() {
+async fn non_waiting_request_for_a_locally_held_lock_is_refused_without_a_store_command() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let _guard = locker.acquire(&key("k")).await.unwrap();
@@ -138,7 +138,7 @@ async fn request_without_max_wait_is_refused_by_a_local_holder_without_a_command
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_that_is_being_released_has_no_remaining_time() {
+async fn contention_error_reports_zero_remaining_time_while_the_lock_is_being_released() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let guard = locker.acquire(&key("k")).await.unwrap();

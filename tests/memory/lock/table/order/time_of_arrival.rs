@@ -19,7 +19,7 @@ async fn lock_calls_in_a_stream_keep_their_order_if_the_consumer_pauses() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn acquire_all_keeps_its_arrival_time_in_the_local_queue_of_its_second_key() {
+async fn acquire_all_queues_locally_for_its_second_key_by_the_time_the_call_started() {
     let locker = locker(ScriptedStore::with_watch(), LockSettings::builder().max_wait(secs(60)));
     check_second_key_has_the_rank_of_the_call(&locker, &locker).await;
 }

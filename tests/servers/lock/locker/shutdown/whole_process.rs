@@ -186,12 +186,13 @@ async fn request_that_runs_at_sigterm_gets_its_response() {
 }
 
 #[tokio::test]
-async fn three_instances_are_replaced_under_load_and_no_job_is_cut_off() {
+async fn rolling_deployment_of_three_instances_under_load_interrupts_no_job() {
     if is_instance().await {
         return;
     }
     let redis = RedisServer::start().await;
-    let start = || Instance::start(&redis, "three_instances_are_replaced_under_load_and_no_job_is_cut_off");
+    let start =
+        || Instance::start(&redis, "rolling_deployment_of_three_instances_under_load_interrupts_no_job");
     let mut instances = [start().await, start().await, start().await];
     let addresses = Arc::new(Mutex::new(instances.each_ref().map(|instance| instance.addr)));
     let is_done = Arc::new(AtomicBool::new(false));

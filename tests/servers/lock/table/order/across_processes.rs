@@ -105,7 +105,7 @@ async fn requests_run_in_order_in_a_cluster_with_sentinel_and_behind_twemproxy()
 }
 
 #[tokio::test]
-async fn offer_of_a_released_lock_lasts_longer_for_a_waiter_with_high_latency() {
+async fn offered_lock_is_reserved_longer_for_a_waiter_with_high_latency() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     proxy.delay_commands(ms(40));
@@ -281,7 +281,7 @@ async fn lock_whose_key_collides_with_a_wait_queue_key_is_not_overwritten() {
 }
 
 #[tokio::test]
-async fn release_with_a_waiter_succeeds_while_the_slot_moves() {
+async fn release_with_a_queued_waiter_succeeds_during_a_cluster_slot_migration() {
     let cluster = Cluster::without_replicas().await;
     let guard = patient_locker(&cluster.url()).acquire(&key("{b}")).await.unwrap();
     let waiter = start_waiter(&patient_locker(&cluster.url()), &[key("{b}")], async {}).await;

@@ -16,7 +16,7 @@ async fn lock_calls_in_a_stream_keep_their_order_on_redis_if_the_consumer_pauses
 }
 
 #[tokio::test]
-async fn acquire_all_keeps_its_arrival_time_in_the_redis_queue_of_its_second_key() {
+async fn acquire_all_queues_in_redis_for_its_second_key_by_the_time_the_call_started() {
     let redis = RedisServer::start().await;
     check_second_key_has_the_rank_of_the_call(&instance(&redis.url()), &instance(&redis.url())).await;
 }

@@ -35,7 +35,7 @@ async fn delayed_acquire_command_of_an_unpolled_request_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_handover_to_a_refused_and_unpolled_waiter_is_revoked() {
+async fn lock_handed_over_late_to_a_refused_and_unpolled_waiter_is_released() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     let holder = own.acquire(&key).await.unwrap();

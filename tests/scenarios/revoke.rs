@@ -1,4 +1,4 @@
-//! A lock that is handed over to a waiter whose future is no longer polled is taken back.
+//! A lock that is handed over to a waiter whose future is no longer polled is revoked.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tower_redis_lock::Locker;
 
 /// The holder of `own` releases 300 ms after the last poll of a waiter. `next` must get the lock within `bound`.
-pub(crate) async fn check_is_taken_back(own: &Locker, max_wait: Duration, next: &Locker, bound: Duration) {
+pub(crate) async fn check_is_revoked(own: &Locker, max_wait: Duration, next: &Locker, bound: Duration) {
     let key = key("k");
     let holder = own.acquire(&key).await.unwrap();
     let mut waiter = pin!(own.acquire_within(&key, max_wait));
@@ -18,7 +18,7 @@ pub(crate) async fn check_is_taken_back(own: &Locker, max_wait: Duration, next: 
     let _fails_if_the_reply_is_lost = holder.release().await;
 
     let guard = next.acquire_within(&key, bound).await.expect("the lock is free for others");
-    // A waiter that is polled again must not use the lock that was taken back.
+    // A waiter that is polled again must not use the lock that was revoked.
     let late = timeout(ms(100), waiter).await;
     assert!(!matches!(late, Ok(Ok(_))), "two holders: {late:?}");
     guard.release().await.unwrap();
