@@ -60,7 +60,7 @@ groups:
         annotations:
           summary: All requests are running without their lock.
           description: >-
-            Requests in {{ $labels.job }} used lock {{ $labels.lock }} within the last day, but now all of them bypass it (reason {{ $labels.reason }}). Check the latest deployment.
+            All requests in {{ $labels.job }} now skip lock {{ $labels.lock }} (reason {{ $labels.reason }}), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       # Keys that are unique for each request look like perfect health, except that no request ever finds its lock taken.
       # A scheduled job is left out: its instances compete at each tick, but only while there are several.
@@ -81,9 +81,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A lock is no longer contended, so its keys may be wrong.
+          summary: Requests have stopped competing for a lock, so it may no longer protect anything.
           description: >-
-            Lock {{ $labels.lock }} in {{ $labels.job }} was never found held in the last 30 minutes. That usually happens about {{ $value | humanize }} times. Check that requests for the same resource still use the same key.
+            In the last 30 minutes, no request in {{ $labels.job }} found lock {{ $labels.lock }} busy, although about {{ $value | humanize }} normally would. Check whether a deployment changed the lock keys. Requests for the same resource must use the same key, or they can run concurrently.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       # A lock that was requested all day, and is not any more. With a pause at the same time of the previous day, it stays silent.
       # A scheduled job is left out: it may be in a long run, have a new schedule, or be removed.
@@ -207,9 +207,9 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: All requests are rejected before they ask for their lock.
+          summary: All requests that need a lock fail with HTTP 500 or 503.
           description: >-
-            {{ $labels.job }} rejects all requests for lock {{ $labels.lock }} ({{ printf "%.2f" $value }} per second). If the status is 500, check that the lock layer matches its route. If it is 503, check for an overload or a shutdown.
+            {{ $labels.job }} rejects all requests for lock {{ $labels.lock }} ({{ printf "%.2f" $value }} per second). For status 500, search the log for 'lock key cannot be derived', which explains the configuration error. For 503, check for an overload or a shutdown.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockallrejected
       - alert: TowerLockRequestsRefused
         expr: |
@@ -242,9 +242,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Many requests do not get their lock.
+          summary: Unusually many requests fail because their lock is busy.
           description: >-
-            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
       # A scheduled job may run for hours. If it hangs, TowerLockJobOverdue fires.
       - alert: TowerLockHeldLeak
@@ -269,9 +269,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: Another program has set a lock key that never expires.
+          summary: A Redis key without a TTL is blocking a lock.
           description: >-
-            Requests for lock {{ $labels.lock }} in {{ $labels.job }} are refused because their Redis key never expires. Find the key with `locks list`, and release it once the program that set it has finished.
+            Another program wrote a Redis key without a TTL, and lock {{ $labels.lock }} in {{ $labels.job }} needs that key. Requests for the key fail until it is deleted. Run `locks list` and look for 'no expiry'. Delete that key when the other program no longer needs it.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       # Not for an instance that was removed from the targets, or has just restarted. Without requests, no counter
       # shows a restart, so an instance that answers again after a single outage is left out too.
@@ -414,9 +414,9 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The lock histograms lack their buckets.
+          summary: Lock latency metrics are exported without the required histogram buckets.
           description: >-
-            {{ $labels.job }} exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire. Set the buckets as described in guide/metrics.md.
+            {{ $labels.job }} has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
   # 99.9 % of requests are decided by the store. Contended counts as decided, cancelled does not count.
   # A long and a short window together: pages soon, and stops soon after the end (Google SRE workbook).

@@ -128,7 +128,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let locker = locker.name("relay").owner(options.instance).settings(settings).build()?;
     // The instance stands by until Redis is back, so a failed check does not end it.
     if let Err(error) = locker.check().await {
-        eprintln!("the lock store cannot be used yet: {error}");
+        eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }
 
     let key = lock_key!("leader")?;

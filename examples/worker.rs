@@ -75,7 +75,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let locker = locker.owner(instance).build()?;
     // The job is tried again in each period, so a failed check does not end the worker.
     if let Err(error) = locker.check().await {
-        eprintln!("the lock store cannot be used yet: {error}");
+        eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }
 
     let terminated = signals::termination()?;

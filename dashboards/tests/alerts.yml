@@ -414,7 +414,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 14.5% of the requests that got lock orders in shop waited over 250 ms, more than 14.4 times what the 99 % objective allows. Look for a slow store or a slow holder.
+              description: 14.5% of the requests that got lock orders in shop waited over 250 ms, more than 14.4 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: latency burn over six hours, 6.1 % against 6 %
     interval: 1m
@@ -431,7 +431,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 6h, short: 30m}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 6.1% of the requests that got lock orders in shop waited over 250 ms, more than 6 times what the 99 % objective allows. Look for a slow store or a slow holder.
+              description: 6.1% of the requests that got lock orders in shop waited over 250 ms, more than 6 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   # After an hour, no request is locked. orders, more: those without a lock have replaced them. quiet, grown: they continue as before.
   # little: there are too few. mixed: some are still locked. rare: the last lock was long ago. never: no request was ever locked.
@@ -468,12 +468,12 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: no_key}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
+              description: All requests in shop now skip lock orders (reason no_key), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: no_key}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
+              description: All requests in shop now skip lock more (reason no_key), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       - eval_time: 115m
         alertname: TowerLockNotLocking
@@ -481,12 +481,12 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: no_key}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
+              description: All requests in shop now skip lock orders (reason no_key), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: no_key}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
+              description: All requests in shop now skip lock more (reason no_key), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
   - name: requests without a lock page if they replace those with one (disabled)
     interval: 1m
@@ -521,12 +521,12 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: disabled}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
+              description: All requests in shop now skip lock orders (reason disabled), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: disabled}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
+              description: All requests in shop now skip lock more (reason disabled), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       - eval_time: 115m
         alertname: TowerLockNotLocking
@@ -534,12 +534,12 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: disabled}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
+              description: All requests in shop now skip lock orders (reason disabled), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
           - exp_labels: {severity: critical, job: shop, lock: more, reason: disabled}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock more within the last day, but now all of them bypass it (reason disabled). Check the latest deployment.
+              description: All requests in shop now skip lock more (reason disabled), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
   - name: bypasses that have ended do not page
     interval: 1m
@@ -579,13 +579,13 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: A lock is no longer contended, so its keys may be wrong.
-              description: Lock orders in shop was never found held in the last 30 minutes. That usually happens about 480 times. Check that requests for the same resource still use the same key.
+              summary: Requests have stopped competing for a lock, so it may no longer protect anything.
+              description: In the last 30 minutes, no request in shop found lock orders busy, although about 480 normally would. Check whether a deployment changed the lock keys. Requests for the same resource must use the same key, or they can run concurrently.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
           - exp_labels: {severity: warning, job: shop, lock: some}
             exp_annotations:
-              summary: A lock is no longer contended, so its keys may be wrong.
-              description: Lock some in shop was never found held in the last 30 minutes. That usually happens about 24 times. Check that requests for the same resource still use the same key.
+              summary: Requests have stopped competing for a lock, so it may no longer protect anything.
+              description: In the last 30 minutes, no request in shop found lock some busy, although about 24 normally would. Check whether a deployment changed the lock keys. Requests for the same resource must use the same key, or they can run concurrently.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       - {eval_time: 8h, alertname: TowerLockContentionGone}
   # some: other requests get their lock. clients: they send no key.
@@ -606,8 +606,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders}
             exp_annotations:
-              summary: All requests are rejected before they ask for their lock.
-              description: shop rejects all requests for lock orders (2.00 per second). If the status is 500, check that the lock layer matches its route. If it is 503, check for an overload or a shutdown.
+              summary: All requests that need a lock fail with HTTP 500 or 503.
+              description: shop rejects all requests for lock orders (2.00 per second). For status 500, search the log for 'lock key cannot be derived', which explains the configuration error. For 503, check for an overload or a shutdown.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockallrejected
       - {eval_time: 30m, alertname: TowerLockAllRejected}
   - name: refused requests above 3 % warn after ten minutes
@@ -630,16 +630,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Many requests do not get their lock.
-              description: 3.3% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
+              summary: Unusually many requests fail because their lock is busy.
+              description: 3.3% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
       - eval_time: 30m
         alertname: TowerLockRequestsRefused
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Many requests do not get their lock.
-              description: 3.3% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
+              summary: Unusually many requests fail because their lock is busy.
+              description: 3.3% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   - name: refused requests on two instances are a share of both, and seven a minute are enough
     interval: 1m
@@ -653,8 +653,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Many requests do not get their lock.
-              description: 14.29% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
+              summary: Unusually many requests fail because their lock is busy.
+              description: 14.29% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   - name: as many refused requests as usual do not warn, more than twice as many do
     interval: 1m
@@ -670,8 +670,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Many requests do not get their lock.
-              description: 21% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
+              summary: Unusually many requests fail because their lock is busy.
+              description: 21% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # An hour without refusals, at 5 or 7 requests a minute, and then always 10 %.
   - name: times with under six requests a minute do not count for the usual refusals
@@ -747,16 +747,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Another program has set a lock key that never expires.
-              description: Requests for lock orders in shop are refused because their Redis key never expires. Find the key with `locks list`, and release it once the program that set it has finished.
+              summary: A Redis key without a TTL is blocking a lock.
+              description: Another program wrote a Redis key without a TTL, and lock orders in shop needs that key. Requests for the key fail until it is deleted. Run `locks list` and look for 'no expiry'. Delete that key when the other program no longer needs it.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       - eval_time: 28m
         alertname: TowerLockKeyWithoutExpiry
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Another program has set a lock key that never expires.
-              description: Requests for lock orders in shop are refused because their Redis key never expires. Find the key with `locks list`, and release it once the program that set it has finished.
+              summary: A Redis key without a TTL is blocking a lock.
+              description: Another program wrote a Redis key without a TTL, and lock orders in shop needs that key. Requests for the key fail until it is deleted. Run `locks list` and look for 'no expiry'. Delete that key when the other program no longer needs it.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       - {eval_time: 32m, alertname: TowerLockKeyWithoutExpiry}
   # hanging: it does not come back. restarted: its counters begin again. long ago: restarted before. removed: it is no target any more.
@@ -1004,6 +1004,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop}
             exp_annotations:
-              summary: The lock histograms lack their buckets.
-              description: shop exports lock metrics without their buckets, so latency panels are empty or wrong, and TowerLockStoreSlow cannot fire. Set the buckets as described in guide/metrics.md.
+              summary: Lock latency metrics are exported without the required histogram buckets.
+              description: shop has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing

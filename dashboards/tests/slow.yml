@@ -217,7 +217,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 1d, short: 2h}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 3.1% of the requests that got lock orders in shop waited over 250 ms, more than 3 times what the 99 % objective allows. Look for a slow store or a slow holder.
+              description: 3.1% of the requests that got lock orders in shop waited over 250 ms, more than 3 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: latency burn over three days, 1.1 % against 1 %
     interval: 1m
@@ -234,7 +234,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 1.1% of the requests that got lock orders in shop waited over 250 ms, more than the 99 % objective allows. Look for a slow store or a slow holder.
+              description: 1.1% of the requests that got lock orders in shop waited over 250 ms, more than the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: pushes missing for more than a day are taken as the way it is
     interval: 1m
@@ -262,7 +262,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, reason: no_key}
             exp_annotations:
               summary: All requests are running without their lock.
-              description: Requests in shop used lock orders within the last day, but now all of them bypass it (reason no_key). Check the latest deployment.
+              description: All requests in shop now skip lock orders (reason no_key), which they still used within the last day. Check whether a deployment disabled the lock, or stopped giving requests a lock key.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocknotlocking
       - {eval_time: 79h, alertname: TowerLockNotLocking}
   - name: new requests without a key do not page if nothing was locked for a day
@@ -314,8 +314,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: A lock is no longer contended, so its keys may be wrong.
-              description: Lock orders in shop was never found held in the last 30 minutes. That usually happens about 300 times. Check that requests for the same resource still use the same key.
+              summary: Requests have stopped competing for a lock, so it may no longer protect anything.
+              description: In the last 30 minutes, no request in shop found lock orders busy, although about 300 normally would. Check whether a deployment changed the lock keys. Requests for the same resource must use the same key, or they can run concurrently.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockcontentiongone
       - {eval_time: 29h45m, alertname: TowerLockContentionGone}
   - name: usual refusals are those of the last day
@@ -329,8 +329,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
-              summary: Many requests do not get their lock.
-              description: 12% of the requests for lock orders in shop are refused or give up because the lock is busy, at least twice the usual share. Look for a slow holder or a hot key.
+              summary: Unusually many requests fail because their lock is busy.
+              description: 12% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # few: 7 in the long window, and many before it. some: 15 on two instances.
   - name: a burn of 6h needs more than ten errors or slow requests

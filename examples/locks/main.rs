@@ -114,7 +114,7 @@ enum Command {
     },
     /// Show one lock and its token, or one scheduled job
     Show {
-        /// A lock key (as `list` prints it, or unescaped) or a job name; at most 256 bytes
+        /// A job name, or a lock key as shown by `locks list` (escaping is optional); at most 256 bytes
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
     },
@@ -127,9 +127,9 @@ enum Command {
     Release {
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
-        /// The whole token, as `show` prints it
+        /// The token that identifies the lock's current holder; copy all of it from `locks show`
         token: String,
-        /// Release the lock; without this option, nothing is changed
+        /// Confirm the release; without this option, the command is a dry run
         #[arg(long)]
         yes: bool,
     },
@@ -139,11 +139,9 @@ enum Command {
 fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
     // A longer key would be shortened again.
     if text.len() > 256 {
-        return Err(
-            "this is a shortened key, which this tool cannot look up: use redis-cli, and include the \
-             prefix in the key"
-                .to_owned(),
-        );
+        return Err("this tool cannot look up a key of over 256 bytes: use redis-cli with the full Redis \
+             key, including its prefix"
+            .to_owned());
     }
     LockKey::new(text.as_encoded_bytes()).map_err(|error| error.to_string())
 }

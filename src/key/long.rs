@@ -141,9 +141,11 @@ pub(crate) fn with_allowance<F: Future>(keys: usize, work: F) -> impl Future<Out
 /// key part.
 pub(super) fn check_allowance() -> Result<(), KeyError> {
     match ALLOWANCE.try_with(Cell::get) {
-        Ok(Allowance { keys: None, bytes: None }) => {
-            Err(KeyError::Invalid("the request has too many long keys".into()))
-        }
+        Ok(Allowance { keys: None, bytes: None }) => Err(KeyError::Invalid(
+            "the request has too many long keys: building them would exceed the size limit for \
+             one request"
+                .into(),
+        )),
         _ => Ok(()),
     }
 }

@@ -46,17 +46,17 @@ macro_rules! catalogue {
 
 catalogue! {
     CALLS = "tower_lock_calls_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Requests and calls that asked for locks, counted once however many keys they lock. Excludes scheduled jobs, leader elections and cache hits. The outcome is skipped if another caller did the work, and cancelled if the caller stopped waiting or a shutdown began.";
+        "Lock requests, each counted once even if it has several keys. outcome=\"skipped\" means another caller did the work. outcome=\"cancelled\" means the caller stopped waiting or a shutdown began. Excludes scheduled jobs, leader elections and cache hits.";
     ACQUISITIONS = "tower_lock_acquisitions_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Lock acquisitions by outcome, counted once per key. The outcome is skipped if another caller ran the job or filled the cache.";
+        "Lock acquisitions, successful or not, counted once per key. outcome=\"skipped\" means another caller already ran the job or filled the cache.";
     ACQUIRE_DURATION = "tower_lock_acquire_duration_seconds", Histogram(lock, outcome: AcquisitionOutcome),
         "How long a request or call took to acquire all its locks, or to give up. Excludes scheduled jobs and leader elections.";
     CONTENTION = "tower_lock_contention_total", Counter(lock),
-        "Acquisitions that found the lock held, regardless of their outcome.";
+        "Lock acquisitions that found the lock busy, even if they later succeeded.";
     WAITING = "tower_lock_waiting", Gauge(lock),
         "Lock acquisitions currently in progress in this process.";
     QUEUE_DEPTH = "tower_lock_queue_depth", Histogram(lock),
-        "How many requests in this process already held or waited for the key when a request had to queue.";
+        "Number of requests ahead of each newly queued request in this process, including the lock's holder.";
     WAKEUPS = "tower_lock_wakeups_total", Counter(lock, cause: WakeCause),
         "How many times a waiting request woke up to try its lock again, by cause.";
     HANDOVERS = "tower_lock_handovers_total", Counter(lock),
@@ -84,25 +84,25 @@ catalogue! {
     HANDLERS_CANCELLED = "tower_lock_handlers_cancelled_total", Counter(lock),
         "Handlers that a client disconnect or an outer timeout cancelled while they held a lock.";
     HANDLERS_DETACHED = "tower_lock_handlers_detached_total", Counter(lock, outcome: DetachedOutcome),
-        "Handlers that kept running after their client disconnected (RunToEnd), counted when they end. The outcome is rejected for a 4xx response, failed for a 5xx response or an error, stopped if the lock was lost, and abandoned if the runtime shut down first.";
+        "Handlers that kept running after their client disconnected (RunToEnd), counted when they end. Outcomes include \"rejected\" (4xx response), \"failed\" (5xx response or error), \"stopped\" (lock lost) and \"abandoned\" (runtime shut down first).";
     RELEASES = "tower_lock_releases_total", Counter(lock, outcome: ReleaseOutcome),
-        "Lock releases by outcome, counted once per lock. The outcome is skipped if the lock was lost or left to expire.";
+        "Lock releases by outcome, counted once per lock. outcome=\"skipped\" means the lock was already lost or left to expire.";
     CLEANUPS = "tower_lock_cleanups_total", Counter(lock, outcome: CleanupOutcome),
-        "Cleanups, which remove a lock that an unanswered command may have left in the store. The outcome is dropped if the cleanup queue was full.";
+        "Attempts to remove a lock possibly left behind by a Redis command that got no reply. outcome=\"dropped\" means the cleanup queue was full.";
     FORCED_RELEASES = "tower_lock_forced_releases_total", Counter(lock, outcome: ForcedReleaseOutcome),
         "Attempts to release a lock with force_release, by outcome.";
     LEADER = "tower_lock_leader", Gauge(lock),
         "1 while this process is the leader, otherwise 0. Absent until run_as_leader is first called.";
     JOB_RUNS = "tower_lock_job_runs_total", Counter(lock, outcome: RunOutcome),
-        "Job runs in this process (run_on_schedule and run_once), by outcome. The outcome is stopped if the run lost its lock, was cancelled or was ended by a shutdown. Only for jobs.";
+        "Job runs in this process (run_on_schedule and run_once), by outcome. outcome=\"stopped\" means a lost lock, cancellation or shutdown interrupted the run.";
     JOB_MISSED_TICKS = "tower_lock_job_missed_ticks_total", Counter(lock),
-        "Scheduled runs that passed their start deadline without succeeding. Several instances can count the same run, so do not sum across instances. Only for schedules.";
+        "Scheduled runs that passed their start deadline without succeeding. Several instances can count the same run, so do not sum across instances.";
     JOB_LAST_SUCCESS = "tower_lock_job_last_success_timestamp_seconds", Gauge(lock),
-        "Scheduled time of the job's latest successful run on any instance; 0 if none is known. Only for schedules.";
+        "When a scheduled job's latest successful run (on any instance) was due; 0 if none is known.";
     JOB_DEADLINE = "tower_lock_job_deadline_timestamp_seconds", Gauge(lock),
-        "Deadline for starting the oldest scheduled run that has not succeeded yet; +Inf if the job has ended. If a job has several keys, all job gauges describe the key with the earliest deadline. Only for schedules.";
+        "Time by which a scheduled job's oldest pending run must start; +Inf if the job has ended. For jobs with several keys (such as tenants), all job gauges describe the most urgent key.";
     JOB_PERIOD = "tower_lock_job_period_seconds", Gauge(lock),
-        "Interval between the job's oldest pending run and the run scheduled after it. Only for schedules.";
+        "Interval between a scheduled job's runs, measured from its oldest pending run to the next.";
     BYPASSED = "tower_lock_bypassed_total", Counter(lock, reason: BypassReason),
         "Requests that ran without a lock.";
     REJECTIONS = "tower_lock_rejections_total", Counter(lock, status: RejectionStatus),

@@ -79,7 +79,7 @@ fn advice(error: &StoreError) -> &'static str {
         Tls => "Check the certificates: guide/redis.md lists the settings for TLS.",
         NoPermission => "Give the user the permissions that guide/redis.md lists.",
         ReadOnly => "Use the address of the master instead of a replica.",
-        OutOfMemory => "Give the server more memory.",
+        OutOfMemory => "Redis is out of memory: raise maxmemory, or give the server more memory.",
         _ => "Look up the kind of error in guide/troubleshooting.md.",
     }
 }

@@ -18,7 +18,7 @@ const LIMIT: Duration = Duration::from_secs(5);
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
 const JOINED: &str =
-    "a proxy such as Envoy joins the replies of its shards: use the URL of each server behind it";
+    "keys cannot be listed through a sharding proxy such as Envoy: use the URL of each server behind it";
 
 impl RedisStore {
     /// Returns the keys that start with `prefix`, collected from all masters and sorted. To inspect

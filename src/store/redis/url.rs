@@ -157,7 +157,11 @@ impl Parts<'_> {
         // password to the logs and the sentinels.
         let has_host = name.split_once('@').is_some_and(|(_, rest)| rest.contains(['/', '#', ':', ',']));
         if name.is_empty() || has_host {
-            return Err(refuse("master name", "is missing, as in redis+sentinel://host1,host2/mymaster"));
+            return Err(refuse(
+                "master name",
+                "is missing: add the name that Sentinel monitors after the hosts, for example \
+                 redis+sentinel://host1,host2/mymaster",
+            ));
         }
         Ok(percent_decode_str(name).decode_utf8_lossy().into_owned())
     }
@@ -252,11 +256,17 @@ fn unknown_option(name: &str) -> ConfigError {
 
 fn unix(rest: &str) -> Result<Location, ConfigError> {
     let wrong = || {
-        refuse("path or options", "must be as in unix:///run/redis.sock?db=0&user=…&pass=…&protocol=resp2")
+        refuse(
+            "path or options",
+            "are invalid: use the form unix:///run/redis.sock?db=0&user=…&pass=…&protocol=resp2",
+        )
     };
     let url = Url::parse(&format!("unix:{rest}")).map_err(|_| wrong())?;
     if url.query_pairs().any(|(name, _)| !["", "db", "user", "pass", "protocol"].contains(&&*name)) {
-        return Err(refuse("options", "must be db, user, pass or protocol"));
+        return Err(refuse(
+            "options",
+            "must be db, user, pass or protocol for a Unix socket: remove any other query parameter",
+        ));
     }
     Ok(Location { hosts: vec![url.into_connection_info().map_err(|_| wrong())?], topology: Topology::One })
 }

@@ -244,10 +244,7 @@ impl LockMetrics {
         let (metrics, key, token) = (self.clone(), key.clone(), token.clone());
         Box::new(move || {
             let details = Details { held_for: Some(held_for), ttl: Some(ttl), ..Details::of(&key) };
-            metrics.log().write(
-                Event::Lost,
-                Details { reason: Some(&reason.as_str()), owner: Some(&token), ..details },
-            );
+            metrics.log().lost(reason, Details { owner: Some(&token), ..details });
         })
     }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use tracing::Level;
 
+use crate::error::LostReason;
+
 /// The log rate limit, applied per event and lock name. Lines over the limit are suppressed, and
 /// the next logged line reports how many were skipped.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,7 +65,8 @@ events! {
     ReleaseFailed: WARN, FiveInAMinute,
         "lock release failed: if the key is still in the store, it expires after its TTL";
     CleanupFailed: WARN, FiveInAMinute,
-        "lock clean-up failed: an unanswered command may have left the key locked until its TTL expires";
+        "lock clean-up failed: a command to the store got no reply, and the lock that it may have set \
+         could not be removed. The key may stay locked until its TTL expires";
     ForcedRelease: WARN, Unlimited, "lock released by force";
 
     // A lock could not be acquired.
@@ -71,9 +74,11 @@ events! {
         "lock not acquired: lock held by this process, for another request or task";
     HeldElsewhere: INFO, OneInAMinute, "lock not acquired: lock held by another process";
     Kept: INFO, OneInAMinute,
-        "lock not acquired: the work already finished, and must not run again yet (lock kept on purpose)";
+        "lock not acquired: lock kept on purpose after an earlier run finished, so that the same work does \
+         not repeat too soon";
     LimitReached: INFO, OneInAMinute,
-        "lock limit reached: the key already has as many holders as at_most allows";
+        "lock limit reached: the lock was not acquired, because the key already has its maximum number of \
+         concurrent holders (at_most)";
     QueueFull: INFO, OneInAMinute, "lock queue full: the request was rejected without waiting";
     NoExpiry: WARN, OneIn10s,
         "lock key has no expiry: another program set it without a TTL, so the lock cannot be acquired \
@@ -106,7 +111,8 @@ events! {
     Detached: WARN, OneInAMinute,
         "request refused: too many handlers are still running after their clients disconnected";
     Disconnected: INFO, OneInAMinute, "request refused: client has disconnected";
-    KeyFunction: INFO, OneInAMinute, "request refused by the key function";
+    KeyFunction: INFO, OneInAMinute,
+        "request refused by the key function (the application code that chooses which keys to lock)";
     TooManyKeys: INFO, OneInAMinute, "request refused: too many keys";
     BodyTooLarge: WARN, OneInAMinute, "request refused: body too large";
     BodyTimeout: INFO, OneInAMinute, "request refused: body did not arrive in time";
@@ -117,8 +123,8 @@ events! {
     // may have been dropped.
     JobFailed: WARN, FiveIn10s, "job returned an error: the next call of run_once runs it again";
     JobCanRepeat: ERROR, FiveIn10s,
-        "job took longer than at_least, so the next call of run_once runs it again: set at_least well \
-         above the job's duration";
+        "job took longer than at_least, the period in which run_once prevents a repeat, so the job may run \
+         again. Set at_least well above the job's duration";
     Scheduled: INFO, Unlimited, "job scheduled";
     RunStarted: DEBUG, Unlimited, "job run started";
     RunSucceeded: INFO, Unlimited, "job succeeded";
@@ -134,16 +140,17 @@ events! {
     RunInterrupted: ERROR, FiveIn10s,
         "job interrupted: the process that ran it crashed, lost the lock or cancelled the job";
     JobStartedTwice: ERROR, FiveIn10s,
-        "job started twice with one key: only one of the two jobs runs at each scheduled time. Give each \
-         job its own key with run_on_schedule_for";
+        "job started twice with one key: two scheduled jobs share a lock key, so only one of them runs \
+         each time. Give each job its own key with run_on_schedule_for";
     RecordInFuture: WARN, OneInAMinute,
-        "job's record is ignored, because it describes a run in the future: check the system clocks of all \
-         instances";
-    SuccessInFuture: WARN, FiveInAMinute,
-        "job succeeded for a tick in the future, so runs scheduled before that time are skipped: check the \
+        "job's record is ignored: the job state saved in the store has a run time in the future. Check the \
          system clocks of all instances";
+    SuccessInFuture: WARN, FiveInAMinute,
+        "job succeeded for a tick in the future: the store records a success for a scheduled time that has \
+         not come yet, so runs until then are skipped. Check the system clocks of all instances";
     RecordUnusable: ERROR, OneIn10s,
-        "job's record cannot be read, so the job does not run: delete the record's key from the store";
+        "job's record cannot be read: the job's saved state is unusable, so the job does not run. Delete \
+         the job's key that ends in `:record` from the store";
     TicksMissed: WARN, FiveInAMinute, "job missed a tick (a scheduled run)";
     ClockSet: WARN, FiveInAMinute,
         "job's clock was set: the system clock jumped, so scheduled runs may be missed, but none runs twice";
@@ -154,8 +161,8 @@ events! {
         "leader's work returned, so this instance left the leader election: call run_as_leader again to \
          rejoin";
     LeaderContinues: WARN, Unlimited,
-        "leader still works after shutdown began: make its work return when Leadership::shutting_down \
-         completes";
+        "leader still works after shutdown began, which delays the exit: make the function passed to \
+         run_as_leader return when Leadership::shutting_down completes";
     NoFill: WARN, FiveInAMinute,
         "cache value not filled within max_wait: gave up waiting for another caller to compute it";
     FillFailed: WARN, FiveInAMinute, "cache fill failed: the next caller will try to compute the value";
@@ -166,13 +173,13 @@ events! {
         "cache fill runs for longer than max_wait, so callers that wait for the value may time out: raise \
          max_wait, or speed up the fill";
     FillNotFound: WARN, FiveInAMinute,
-        "cache value missing after its fill: the `fill` function must write the entry that `look_up` \
-         reads";
+        "cache value missing after its fill: the value was computed, but a later lookup did not find it. \
+         Check that the `fill` callback writes the cache entry that `look_up` reads";
 
     // Graceful shutdown.
     ServerDropped: WARN, Unlimited,
-        "server dropped by serve_until, because it did not shut down in time: make the server stop on its \
-         StopSignal, or raise the timeout of serve_until";
+        "server dropped by serve_until: the server's graceful shutdown did not finish in time. Pass the \
+         StopSignal to the server's graceful shutdown, or raise the timeout of serve_until";
     LeftToExpire: WARN, FiveIn10s,
         "lock left to expire, because the runtime ended before the work had finished: shut down with \
          Locker::serve_until or Locker::drain, and give it a timeout that is longer than the work";
@@ -181,6 +188,18 @@ events! {
     DrainWaitsForRelease: INFO, FiveInAMinute,
         "shutting down: drain waits until the store confirms that this lock is released";
     UsedAfterDrain: WARN, FiveInAMinute,
-        "lock not released by drain, because its work was still running at the shutdown timeout: raise the \
-         timeout, or cancel the work when its lock is lost";
+        "lock not released by drain (graceful shutdown): the work that holds the lock did not stop at the \
+         timeout. Raise the shutdown timeout, or make the work cancellable with HeldLock::run";
+}
+
+/// The sentence that follows the text of [`Event::Lost`], and explains its `reason` field.
+pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
+    match reason {
+        LostReason::Expired => "The TTL ran out before a renewal: check whether the process was paused",
+        LostReason::Deleted => "The key vanished from the store: check for a restart, eviction or deletion",
+        LostReason::TakenOver => "Another holder has the lock now: check for duplicate work",
+        LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
+        LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise the limit",
+        LostReason::Drained => "The work outlasted the shutdown timeout: raise that timeout to let it finish",
+    }
 }

@@ -12,9 +12,10 @@ use tracing::Level;
 use tracing::field::{DebugValue, debug};
 use tracing::level_filters::LevelFilter;
 
-use super::events::{EVENTS, Event, Rate, Row};
+use super::events::{EVENTS, Event, Rate, Row, cause_of_loss};
 use super::throttle::{Throttle, contain_panic};
 use crate::clock::{Clock, WallTime, from_unix_millis, unix_millis};
+use crate::error::LostReason;
 use crate::key::LockKey;
 use crate::log;
 use crate::store::{Holder, OwnerToken, StoreError};
@@ -112,6 +113,16 @@ impl LockLog {
     #[cold]
     pub(crate) fn write(&self, event: Event, details: Details<'_>) {
         self.write_with(self.throttle(event), event, details);
+    }
+
+    /// Logs a lost lock with an explanation of `reason`. All reasons share one rate limit.
+    #[cold]
+    pub(crate) fn lost(&self, reason: LostReason, details: Details<'_>) {
+        let row = &EVENTS[Event::Lost as usize];
+        self.throttle(Event::Lost).log(|suppressed| {
+            let text = format!("{}. {}", row.text, cause_of_loss(reason));
+            self.line(row.level, &text, Details { reason: Some(&reason.as_str()), ..details }, suppressed);
+        });
     }
 
     /// Returns the rate limiter for `event`, which is shared by all keys under this lock name.

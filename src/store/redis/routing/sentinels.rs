@@ -344,7 +344,14 @@ impl Sentinels {
         drop(choice);
         if is_new {
             let ((host, port), group) = (address.clone(), self.group.clone());
-            log::write(move || tracing::info!(host, port, group, "lock store uses this master"));
+            log::write(move || {
+                tracing::info!(
+                    host,
+                    port,
+                    group,
+                    "lock store uses this master, which Redis Sentinel reported"
+                )
+            });
         }
         Some(address)
     }

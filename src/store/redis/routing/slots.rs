@@ -145,7 +145,8 @@ pub(crate) async fn owners(node: &Arc<Node>, limit: Duration) -> Result<(Vec<Sha
     if shards.is_empty() {
         return Err(StoreError::new(
             StoreErrorKind::ClusterDown,
-            "the cluster node reports that no slots are assigned",
+            "the Redis Cluster cannot store keys, because no hash slots are assigned to its masters: \
+             check its setup with `redis-cli --cluster check`",
         ));
     }
     // If the node refuses `CLUSTER INFO`, assume that the cluster is healthy. Otherwise a missing

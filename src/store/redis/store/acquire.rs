@@ -19,8 +19,8 @@ impl RedisStore {
             log::write(move || {
                 tracing::info!(
                     reason,
-                    "lock store acquires locks by script from now on, instead of with SET and GET: no \
-                 action is needed"
+                    "lock store switched from SET and GET to a Lua script for acquiring locks. \
+                     Locking works as before, and no action is needed"
                 )
             });
         }
@@ -43,7 +43,9 @@ impl RedisStore {
         let second = match set {
             Set::Exists { is_large } => {
                 if is_large {
-                    self.avoid_get("the key of a lock contains a large value");
+                    self.avoid_get(
+                        "the key of a lock contains a large value, which is costly to read with GET",
+                    );
                 }
                 // Redis just answered the `SET`, so it is reachable. If the script failed, mark its
                 // error as affecting only this key, so that the engine does not count it as an

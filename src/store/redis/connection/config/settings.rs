@@ -112,7 +112,12 @@ impl Settings {
         let login = self.info.redis_settings().clone().set_skip_set_lib_name();
         let Some(credentials) = &self.options.credentials else { return Ok(login) };
         let (user, password) = credentials().await.map_err(|error| {
-            RedisError::from((ErrorKind::AuthenticationFailed, "no credentials for Redis", error.to_string()))
+            RedisError::from((
+                ErrorKind::AuthenticationFailed,
+                "the application's `credentials` callback returned an error, so there are no \
+                 credentials for Redis",
+                error.to_string(),
+            ))
         })?;
         let login = login.set_password(password);
         Ok(match (user.is_empty(), login.username()) {

@@ -47,7 +47,8 @@ impl Connector {
     /// no other server to use.
     fn accept_role(&self, is_replica: bool) -> Result<(), StoreError> {
         if self.announced.is_some() && is_replica {
-            let message = "the server is a replica, although the sentinels name it as the master";
+            let message = "the server is a replica, although the sentinels name it as the master: a failover \
+                 may be in progress";
             return Err(StoreError::new(StoreErrorKind::ReadOnly, message));
         }
         let was_replica = self.shared.is_replica.swap(is_replica, Ordering::Relaxed);
@@ -180,7 +181,8 @@ impl Connector {
             log::write(|| {
                 tracing::info!(
                     target: LOG_TARGET,
-                    "lock store closes connections after HELLO: connecting without that command from now on"
+                    "lock store closes connections after HELLO (the Redis handshake command), as \
+                     some proxies do. New connections skip HELLO, and no action is needed"
                 )
             });
         }

@@ -42,7 +42,10 @@ impl Stage {
             (_, Tls) if says("UnsupportedCertVersion") && says("settings cannot be used") => {
                 "the `client_certificate` must be X.509 v3: sign it with an extension, such as extendedKeyUsage"
             }
-            (_, Tls) if says("KeyMismatch") => "the key does not belong to the `client_certificate`",
+            (_, Tls) if says("KeyMismatch") => {
+                "the key does not belong to the `client_certificate`: pass the private key that \
+                 matches this certificate"
+            }
             (_, Tls) if says("UnsupportedCertVersion") || says("not valid for any names") => {
                 "the server needs an X.509 v3 certificate with a subjectAltName; a Common Name is not enough"
             }
@@ -50,9 +53,14 @@ impl Stage {
                 "set `server_name` to a name in the server's certificate"
             }
             (_, Tls) if says("fatal alert") => "the server may require a valid `client_certificate`",
-            _ if says("selecting the database") => "the server may have only database 0",
+            _ if says("selecting the database") => {
+                "the server may have only database 0: remove the database number from the URL"
+            }
             (_, Connect) if says("max number of clients") || says("after the reply") => return None,
-            (Self::Credentials, Timeout) => "the `credentials` function has not returned",
+            (Self::Credentials, Timeout) => {
+                "the `credentials` function has not returned in time: check what that callback of \
+                 the application waits for"
+            }
             (Self::Dns, Connect | Timeout) if is_announced => {
                 "DNS has not resolved this host name, which Sentinel or the cluster announced; use \
                  `map_address` to map it to a reachable address"

@@ -202,7 +202,8 @@ impl Cluster {
                 }
                 error = StoreError::new(
                     StoreErrorKind::ClusterDown,
-                    "the cluster nodes disagree about which of them owns the key's slot",
+                    "the cluster nodes disagree about which of them owns the key's slot: if this \
+                     persists, run `redis-cli --cluster check`",
                 );
                 if may_be_executed {
                     error = error.maybe_sent();

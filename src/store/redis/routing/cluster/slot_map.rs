@@ -137,7 +137,8 @@ impl Cluster {
                 tokio::select! {
                     Some((answer, node)) = answers.next() => match answer {
                         Ok((shards, _)) if self.state.lock().slots.is_replaced(node.connector(), &shards) => {
-                            let message = "a different cluster node now answers at this address";
+                            let message = "the cluster layout from this address was ignored, because a \
+                                 different node now answers there";
                             failure = StoreError::new(StoreErrorKind::ClusterDown, message);
                         }
                         Ok(answer) => return Some((answer, node)),
