@@ -1,4 +1,4 @@
-//! What counts as an outage if callers give up before their attempts time out.
+//! What counts as an outage if callers give up early, or if their attempts fail out of order.
 
 use futures_util::FutureExt;
 use test_support::doubles::recorded::Recorded;
@@ -6,6 +6,7 @@ use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
 use tokio::time::{advance, sleep, timeout};
+use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::STORE_UP;
 use tower_redis_lock::{AcquireError, LockSettings, Locker};
 
@@ -58,5 +59,33 @@ async fn slow_store_is_not_marked_down_by_cancelled_callers_contention_or_proces
                 sleep(ms(1)).await;
             }
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_call_sees_the_outage_although_the_attempt_of_a_later_call_fails_before_its_own() {
+    for later_by in [1, 200, 300, 450] {
+        let store = ScriptedStore::new();
+        all_commands(&store, Act::Fail(StoreErrorKind::Connect));
+        store.next(Op::Acquire, [Act::Hang]);
+        let locker = locker(store, LockSettings::builder());
+        let later = sleep(ms(later_by)).then(|()| sees_outage(&locker, "b", 9000));
+        assert_eq!(tokio::join!(sees_outage(&locker, "a", 9000), later), (true, true), "{later_by} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_that_was_already_waiting_for_a_local_holder_when_the_store_failed_sees_no_outage() {
+    for fails_after in [1, 200, 900] {
+        let store = ScriptedStore::new();
+        let locker = locker(store.clone(), LockSettings::builder());
+        let holder = locker.acquire(&key("k")).await.unwrap();
+        let fail = async {
+            sleep(ms(fails_after)).await;
+            all_commands(&store, Act::Fail(StoreErrorKind::Connect));
+            store.always(Op::HandOver, Act::Fail(StoreErrorKind::Connect));
+            drop(holder);
+        };
+        assert!(!tokio::join!(sees_outage(&locker, "k", 9000), fail).0, "{fails_after} ms");
     }
 }

@@ -51,16 +51,35 @@ async fn hung_redis_is_detected_although_every_client_gives_up_before_the_comman
     tokio::join!(check(true), check(false));
 }
 
+/// Returns when a busy machine has stopped this process for almost the 0.5 s after which the crate
+/// doubts an outage, and rightly answers 503.
+async fn until_suspended() {
+    let mut last = Instant::now();
+    while std::mem::replace(&mut last, Instant::now()).elapsed() < ms(400) {
+        sleep(ms(10)).await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn first_20_fail_open_requests_all_run_unlocked_if_redis_is_down() {
     let url = format!("redis://127.0.0.1:{}", free_port());
-    let round = async |round: u64| {
-        sleep(ms(20 * round)).await;
+    let burst = async |round: u64| {
         let app = app(tolerant_locker(&url, "p:"));
         let keys = |number| [format!("{number}"), "same".to_owned(), format!("a{number},b{number}")];
         ends((0..20).map(|number| send(&app, &keys(number)[round as usize % 3], secs(60))).collect()).await
     };
-    assert_eq!(join_all((0..12).map(round)).await.concat(), [UNLOCKED; 240]);
+    let round = async |round: u64| {
+        sleep(ms(100 * round)).await;
+        for _ in 0..10 {
+            tokio::select! {
+                biased;
+                () = until_suspended() => {}
+                statuses = burst(round) => return assert_eq!(statuses, [UNLOCKED; 20], "round {round}"),
+            }
+        }
+        panic!("the machine has suspended this process in ten bursts");
+    };
+    join_all((0..12).map(round)).await;
 }
 
 #[tokio::test]
