@@ -66,7 +66,8 @@ impl Job {
         // The least recently tried job goes first. A job whose record could not be read goes last
         // within its tick, because the Redis Cluster node that stores the record may be down.
         let last_tried = self.record.last_tried().unwrap_or(just_before(tick));
-        Priority::Due { last_tried, has_failed: self.has_failed, tiebreak }
+        let last_turn = self.last_turn_here.max(self.record.last_success()).unwrap_or_default();
+        Priority::Due { last_tried, has_failed: self.has_failed, last_turn, tiebreak }
     }
 
     /// Acquires the job's permits and locks its key. Returns `Break` with the tick's new status if

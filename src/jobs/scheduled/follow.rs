@@ -17,7 +17,7 @@ use super::Run;
 use super::failure::describe_panic;
 use super::followed::{Followed, Status};
 use super::job::Job;
-use super::order::polling_priority;
+use super::order::{just_before, polling_priority};
 use super::record::cas::Version;
 use super::record::format::TryState;
 use super::record::reconcile::MarkState;
@@ -50,6 +50,7 @@ impl Job {
         }
         let retries = RetryPolicy::new(&tick, self.max_tries);
         let retry_after = retries.poll_interval_among(self.group.size());
+        self.last_turn_here.get_or_insert(just_before(&tick));
         let priority = self.priority_for(&tick);
         let mut followed = Followed {
             tick,

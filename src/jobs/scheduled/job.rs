@@ -39,6 +39,9 @@ pub(super) struct Job {
     /// slightly, so that a healthy instance can get the lock first. With `max_tries(1)`, a broken
     /// instance that always won the lock would make every run fail.
     pub(super) has_failed: bool,
+    /// The last tick that this instance tried. It starts just before the job's first tick, so that
+    /// a new process does not begin with all the jobs that have been hanging for days.
+    pub(super) last_turn_here: Option<u64>,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
     pub(super) group: Arc<JobGroup>,
@@ -60,6 +63,7 @@ impl Job {
         let group = JobGroup::join(engine, locker.metrics().name());
         Self {
             has_failed: false,
+            last_turn_here: None,
             max_tries: schedule.max_tries,
             max_concurrent: schedule.max_concurrent,
             ticker: Ticker::new(schedule.clone(), engine.clock.clone(), metrics.clone()),

@@ -191,6 +191,7 @@ impl Job {
     ) -> Status {
         let (tick, engine) = (followed.tick, &key.hold().context().engine);
         let began = engine.clock.now();
+        self.last_turn_here = Some(unix_millis(tick.due));
         // Record a failure up front, and overwrite it with the real outcome below. If the work's
         // destructor panics before then, the try still counts as failed.
         self.record.ended(tick.due, number, TryState::Failed);

@@ -45,8 +45,9 @@ pub(crate) enum Priority {
     /// The job is due to run. The job whose last attempt is oldest goes first. If the concurrency
     /// limit is too low for all jobs to run, this order keeps the same jobs from always missing
     /// out. Among equals, a job goes last if its last run failed on this instance: it may hang
-    /// again, while the others may only have failed on a broken instance.
-    Due { last_tried: u64, has_failed: bool, tiebreak: u64 },
+    /// again, while the others may only have failed on a broken instance. Such an instance can
+    /// try every job at every tick, so `last_turn` counts only successes and this instance's tries.
+    Due { last_tried: u64, has_failed: bool, last_turn: u64, tiebreak: u64 },
     /// The job is reading its stored state at startup, between ticks, or while it waits to run.
     Routine,
 }

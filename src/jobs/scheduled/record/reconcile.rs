@@ -131,6 +131,10 @@ impl Reconciler {
         Some(self.known.as_ref()?.record.map_or(0, |record| record.tick))
     }
 
+    pub(crate) fn last_success(&self) -> Option<u64> {
+        self.success
+    }
+
     /// Warns if the last successful tick is in the future, which means that an instance whose clock
     /// was ahead ran it early. The job will skip all ticks up to that one.
     pub(crate) fn warn_of_future_success(&mut self) {

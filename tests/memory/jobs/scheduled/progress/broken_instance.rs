@@ -36,3 +36,14 @@ async fn at_most_a_third_of_the_jobs_fail_with_one_broken_instance_and_no_retrie
     let (lost, due) = (fleet.lost_in(0).await.len(), fleet.scenario.healthy);
     assert!(lost <= due / 3, "{lost} of {due} were lost");
 }
+
+#[tokio::test(start_paused = true)]
+async fn tenants_take_turns_on_an_overloaded_instance_while_a_broken_one_tries_them_all() {
+    // The healthy instance can start 10 of the 30 runs at each tick.
+    let (healthy, period, window) = (30, secs(30), secs(9));
+    let fleet =
+        Scenario { healthy_instances: 1, healthy, limit: Some(2), period, window, ..reports(secs(0)) }
+            .start();
+    fleet.until(4 * period).await;
+    assert_eq!(fleet.never_succeeded(), 0, "{:?}", fleet.successes());
+}
