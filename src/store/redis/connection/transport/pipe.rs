@@ -13,13 +13,12 @@ use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use futures_util::FutureExt;
-use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use redis::{RedisError, RedisResult, Value};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -59,13 +58,13 @@ const RUNTIME_ENDED: &str = "the tokio runtime that ran the connection has shut 
 pub(crate) struct Pipe {
     shared: Arc<Shared>,
     driver: AbortOnDropHandle<()>,
-    writer: Weak<Mutex<dyn Writer>>,
 }
 
 #[derive(Default)]
 struct Shared {
     queue: Mutex<SendQueue>,
-    driver: AtomicWaker,
+    /// The driver has a task of its own, so its waker never changes.
+    driver: OnceLock<Waker>,
     answered: ReplyCount,
 }
 
@@ -104,7 +103,7 @@ impl Pipe {
         tracking: Option<Arc<Tracking>>,
     ) -> Self {
         let shared = Arc::new(Shared::default());
-        let driver = Driver {
+        let mut driver = Driver {
             shared: Arc::clone(&shared),
             stream,
             writing: io::Cursor::default(),
@@ -114,14 +113,10 @@ impl Pipe {
             parser: Parser::default(),
             last_error: None,
             tick: None,
-            waker: None,
             tracking,
             is_flushed: true,
-            write_error: None,
         };
-        let driver = Arc::new(Mutex::new(driver));
-        let writer = Arc::downgrade(&driver) as _;
-        Self { shared, writer, driver: spawn(poll_fn(move |cx| driver.lock().poll_to_end(cx))) }
+        Self { shared, driver: spawn(poll_fn(move |cx| driver.poll_to_end(cx))) }
     }
 
     /// Whether the driver task has ended, as it does when it notices that the connection is closed.
@@ -148,12 +143,11 @@ impl Pipe {
     /// commands. Replies to `ASKING` are left out.
     pub(crate) fn send(&self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize) -> Replies {
         let (answer, answered) = oneshot::channel();
-        // Only the request that finds the queue empty has to start a write, either itself or by
-        // waking the driver. That write also sends the requests that are queued in the meantime.
+        // Only the request that finds the queue empty wakes the driver. The driver also writes the
+        // requests that are queued in the meantime.
         let is_first = self.shared.queue.lock().push(is_asking, write, answer);
-        let is_written = || self.writer.upgrade()?.try_lock()?.write_if_idle();
-        if is_first && is_written().is_none() {
-            self.shared.driver.wake();
+        if is_first && let Some(driver) = self.shared.driver.get() {
+            driver.wake_by_ref();
         }
         Replies(answered)
     }
@@ -172,8 +166,7 @@ impl Future for Replies {
 
 impl SendQueue {
     /// Queues a request, or fails it immediately if the connection is closed or overloaded. Returns
-    /// `true` if the queue was empty before, in which case the caller must write to the socket or
-    /// wake the driver.
+    /// `true` if the queue was empty before, in which case the caller must wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
         if let Some(reason) = &self.closed {
             let _ = answer.send(Err(reason.clone()));
@@ -213,15 +206,8 @@ struct Driver<S> {
     /// reason just before disconnecting, so the driver appends this text to the disconnect error.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
-    /// The waker of the driver task. While it is set, `send` may bypass the driver and write to the
-    /// socket directly. Such a write registers this waker with the socket, so that the driver wakes
-    /// up to finish a partial write.
-    waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
-    /// The error from a caller's direct socket write, saved for the driver task to report. A failed
-    /// write is never retried, because a TLS stream would send some bytes twice.
-    write_error: Option<io::Error>,
 }
 
 impl Shared {
@@ -246,33 +232,9 @@ impl<S> Drop for Driver<S> {
     }
 }
 
-/// Hides the stream type of a `Driver`, so that `Pipe` can write through it without being generic.
-trait Writer: Send {
-    /// If no reply is pending, writes the queued commands directly from the caller's task, which
-    /// avoids waking the driver. Returns `None` if the connection is busy or the write failed. The
-    /// caller must then wake the driver to send the commands or report the error.
-    fn write_if_idle(&mut self) -> Option<()>;
-}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Writer for Driver<S> {
-    fn write_if_idle(&mut self) -> Option<()> {
-        let waker = self.waker.take_if(|_| self.waiting.is_empty())?;
-        // Poll with the driver's waker, so that after a partial write the driver is woken to send
-        // the remaining bytes.
-        if let Poll::Ready(error) = self.poll_write(&mut Context::from_waker(&waker)) {
-            self.write_error = Some(error);
-            return None;
-        }
-        self.waker = Some(waker);
-        Some(())
-    }
-}
-
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn poll_to_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.waker.get_or_insert_with(|| cx.waker().clone());
         let reason = ready!(self.poll(cx));
-        self.waker = None;
         for waiting in self.waiting.drain(..) {
             let _ = waiting.answer.send(Err(reason.clone()));
         }
@@ -285,8 +247,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<RedisError> {
         // Register the waker before reading the queue. Otherwise a command that is queued in
         // between would not wake the driver, and would stay unsent.
-        self.shared.driver.register(cx.waker());
-        let written = self.write_error.take().map_or_else(|| self.poll_write(cx), Poll::Ready);
+        self.shared.driver.get_or_init(|| cx.waker().clone());
+        let written = self.poll_write(cx);
         // Read even if the write failed: replies that arrived before the connection was closed must
         // still reach their callers.
         match (self.poll_read(cx), written) {
