@@ -8,21 +8,21 @@ use http_body::{Body, SizeHint};
 use tower::BoxError;
 
 use super::CutOff;
-use crate::http::{BoxBody, NextFrame, data_length};
+use crate::http::{NextFrame, data_length};
 
 /// A body that fails if it ends before its declared length.
-pub(crate) struct DeclaredLength {
-    body: BoxBody,
+pub(crate) struct DeclaredLength<B> {
+    body: B,
     missing: u64,
 }
 
-impl DeclaredLength {
-    pub(crate) fn new(body: BoxBody, length: u64) -> Self {
+impl<B> DeclaredLength<B> {
+    pub(crate) fn new(body: B, length: u64) -> Self {
         Self { body, missing: length }
     }
 }
 
-impl Body for DeclaredLength {
+impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Body for DeclaredLength<B> {
     type Data = Bytes;
     type Error = BoxError;
 

@@ -23,19 +23,23 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tower::BoxError;
 
+use super::taken_body::TakenBody;
 use crate::http::cut_off::declared::DeclaredLength;
 use crate::http::cut_off::stream::{CheckedStream, Witness};
+use crate::http::is_grpc;
 use crate::http::key_fn::request_body::RequestBody;
 use crate::http::options::LayerState;
 use crate::http::unread::discard::Discarder;
 use crate::http::unread::expect::awaits_continue;
 use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
-use crate::http::{BoxBody, is_grpc};
 use crate::lock::is_being_stopped;
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
+/// A body of up to this many bytes is buffered without that delay. It usually arrives with the
+/// head, and taking it costs less than a timer.
+const CHEAPER_THAN_TIMER: u64 = 4096;
 
 /// What the layer may do with the body of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,14 +84,11 @@ impl<'a> OpenBody<'a> {
         }
     }
 
-    fn take(&mut self) -> BoxBody {
+    fn take(&mut self) -> TakenBody {
         match self {
-            // Unwrap the `axum::Error`, because `put` wraps errors in a new one. The nesting must
-            // not grow: axum's extractors search only two levels deep for a "body too large" error,
-            // and return 400 instead of 413 if they miss it.
             #[cfg(feature = "axum")]
-            Self::Axum(body) => take(*body).map_err(::axum::Error::into_inner).boxed_unsync(),
-            Self::Own(body) => take(*body).boxed_unsync(),
+            Self::Axum(body) => TakenBody::Axum(take(*body)),
+            Self::Own(body) => TakenBody::Boxed(take(*body).boxed_unsync()),
         }
     }
 
@@ -112,7 +113,7 @@ impl<'a> OpenBody<'a> {
         if !is_stream {
             return None;
         }
-        let (body, witness) = CheckedStream::new(self.take(), head);
+        let (body, witness) = CheckedStream::new(self.take().into_boxed(), head);
         self.put(body);
         Some(witness)
     }
@@ -123,7 +124,7 @@ impl<'a> OpenBody<'a> {
         self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
     }
 
-    /// Awaits `acquiring`, and buffers the body meanwhile if that takes longer than [`READ_AFTER`].
+    /// Awaits `acquiring`, and buffers the body meanwhile.
     pub(super) async fn read_during<F: Future + Unpin>(
         mut self,
         mut acquiring: F,
@@ -133,8 +134,10 @@ impl<'a> OpenBody<'a> {
         let reading = async {
             // `sleep` panics without a runtime.
             if Handle::try_current().is_ok() {
-                sleep(READ_AFTER).await;
-                buffer.insert(ReadAhead::new(self.take())).read(budget).await;
+                if self.size_hint().exact().is_none_or(|length| length > CHEAPER_THAN_TIMER) {
+                    sleep(READ_AFTER).await;
+                }
+                buffer.insert(ReadAhead::new(self.take().into_boxed())).read(budget).await;
             }
         };
         let result = tokio::select! {
@@ -153,7 +156,7 @@ impl<'a> OpenBody<'a> {
     #[cold]
     pub(super) fn discard(mut self, head: &Parts, layer_state: &LayerState) {
         if let Some(discarder) = layer_state.discarder.for_request(head) {
-            discarder.discard(self.take());
+            discarder.discard(self.take().into_boxed());
         }
     }
 
@@ -178,7 +181,7 @@ pub(super) enum DiscardWhen {
 }
 
 struct DiscardOnDrop {
-    body: BoxBody,
+    body: TakenBody,
     /// `false` once the body has ended or failed, and must not be polled again.
     is_arriving: bool,
     when: DiscardWhen,
@@ -210,7 +213,7 @@ impl Body for DiscardOnDrop {
 impl Drop for DiscardOnDrop {
     fn drop(&mut self) {
         if self.is_arriving && (self.when == DiscardWhen::Dropped || is_being_stopped()) {
-            self.discarder.discard(take(&mut self.body));
+            self.discarder.discard(take(&mut self.body).into_boxed());
         }
     }
 }

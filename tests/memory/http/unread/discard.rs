@@ -172,3 +172,12 @@ fn request_refused_outside_a_tokio_runtime_has_its_body_dropped() {
     assert_eq!((0..10).find_map(|_| refusal.as_mut().now_or_never()), Some(503));
     assert_eq!((uploads.bytes_read(), uploads.open()), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn body_of_a_client_that_expects_100_continue_is_dropped_unread_if_the_response_is_delayed() {
+    let uploads = Uploads::default();
+    let request = Request::post("/").header("expect", "100-continue").body(uploads.body(MIB));
+    let _unsent = app().layer(busy().1).oneshot(request.unwrap()).await.unwrap();
+    sleep(secs(5)).await;
+    assert_eq!((uploads.bytes_read(), uploads.open()), (0, 0));
+}

@@ -178,3 +178,15 @@ async fn http2_body_is_read_ahead_while_http1_bodies_use_up_their_budget() {
     sleep(secs(1)).await;
     assert_eq!(http2.bytes_read(), MIB);
 }
+
+#[tokio::test(start_paused = true)]
+async fn upload_is_read_ahead_while_2100_tiny_bodies_wait() {
+    let locker = locker(busy().0, quick().max_wait(secs(9)).max_waiters(3000));
+    let (uploads, app) = (Uploads::default(), app().layer(LockLayer::new(locker, key("k"))));
+    let tiny = Vec::from_iter((0..2100).map(|_| Running::start(status(&app, upload("{}".into())))));
+    sleep(ms(10)).await;
+    let _large = Running::start(status(&app, upload(uploads.body(MIB))));
+    sleep(ms(10)).await;
+    assert!(!tiny.iter().any(Running::has_ended));
+    assert_eq!(uploads.bytes_read(), MIB);
+}
