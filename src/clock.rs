@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn system_clocks_share_an_origin_in_the_past() {
+    fn newer_system_clock_never_reads_earlier_than_an_older_one() {
         let older = Clock::system();
         std::thread::sleep(Duration::from_millis(5));
         let earlier = older.now();

@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn schedule_returns_a_past_tick_until_its_start_window_ends_and_then_the_next_tick() {
+    fn schedule_returns_a_missed_run_until_it_is_too_late_to_start_and_then_the_next_run() {
         let nightly = Schedule::every(DAY).expect("valid").offset(2 * HOUR);
         let due = |now| nightly.current(at(0), at(now)).expect("a tick").due;
         assert_eq!([119, 120, 179, 180].map(due), [120, 120, 120, 120 + 1440].map(at));
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn inclusive_schedule_function_advances_but_identity_function_is_an_error() {
+    fn schedule_function_may_round_up_its_argument_but_always_returning_it_is_an_error() {
         let hourly = Schedule::every(HOUR).expect("valid");
         let inclusive = Schedule::from_fn(move |time| hourly.after(time - Duration::from_nanos(1)).ok());
         assert_eq!(inclusive.after(at(60)), Ok(at(120)));
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn not_before_keeps_a_tick_at_that_time_and_leaves_out_earlier_ones() {
+    fn not_before_skips_earlier_scheduled_runs_but_keeps_a_run_at_exactly_that_time() {
         let nightly = Schedule::every(DAY).expect("valid").offset(2 * HOUR);
         let due = |first| nightly.clone().not_before(at(first)).current(at(0), at(150)).expect("a tick").due;
         assert_eq!([0, 120, 121, 1561].map(due), [120, 120, 120 + 1440, 120 + 2880].map(at));

@@ -3,7 +3,7 @@ use std::collections::HashSet;
 use super::*;
 
 #[test]
-fn different_parts_never_share_a_key() {
+fn keys_built_from_different_parts_never_collide() {
     let parts: &[&[&str]] = &[
         &["a", "b"],
         &["a:b"],
@@ -42,7 +42,7 @@ fn long_keys_are_bounded_and_stay_distinct() {
 }
 
 #[test]
-fn joined_keys_equal_the_key_of_all_their_parts() {
+fn joining_keys_gives_the_same_key_as_building_it_from_all_their_parts() {
     let long = "x:".repeat(200);
     let values = ["acme", "a:b", "100%", long.as_str()];
     for first in values {

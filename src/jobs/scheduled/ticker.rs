@@ -147,7 +147,8 @@ impl Ticker {
             let reason = if self.was_delayed_past(first) {
                 SLOW_STORE
             } else {
-                "the start deadline passed during an earlier run, a process pause or a clock jump"
+                "the run could not start in time, because an earlier run was still in progress, the \
+                 process was paused, or the clock jumped"
             };
             self.metrics.missed(first, missed, reason);
             self.started = end;

@@ -42,7 +42,10 @@ use crate::telemetry::LockMetrics;
 fn log_revocation(metrics: &LockMetrics, key: &LockKey) {
     metrics.log().debug(
         key,
-        format_args!("lock revoked from a waiting caller, because its future is not being polled"),
+        format_args!(
+            "lock revoked from a waiting caller, because its future is not being polled: the \
+             caller's task may be blocked"
+        ),
     );
 }
 

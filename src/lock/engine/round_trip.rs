@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn estimate_falls_immediately_and_rises_after_two_periods() {
+    fn round_trip_estimate_falls_immediately_but_rises_only_after_two_minutes() {
         let mut round_trip = RoundTrip::default();
         let estimates = [(0, 70), (1, 5), (2, 70), (60, 70), (120, 80)].map(|(second, millis)| {
             round_trip.age(Moment::ORIGIN + Duration::from_secs(second));

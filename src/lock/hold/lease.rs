@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn late_confirmation_does_not_shorten_the_lease() {
+    fn out_of_order_renewal_reply_does_not_shorten_the_lease() {
         let lease = Lease::new(Moment(5));
         lease.extend(Moment(9));
         lease.extend(Moment(7));

@@ -109,7 +109,7 @@ async fn server_at_its_connection_limit_gets_advice_on_maxclients_and_none_on_tl
 }
 
 #[tokio::test]
-async fn lock_granted_to_several_connections_gets_advice_on_the_load_balancer() {
+async fn diagnosis_blames_the_load_balancer_if_several_connections_acquire_the_same_lock() {
     assert_diagnosis("redis://HOST", &[], "-> Check the load balancer").await;
 }
 
@@ -119,7 +119,7 @@ async fn sentinel_url_for_a_plain_server_gets_advice_on_the_scheme() {
 }
 
 #[tokio::test]
-async fn refused_write_gets_the_advice_for_its_cause() {
+async fn diagnosis_of_a_refused_write_gives_advice_specific_to_the_redis_error() {
     for (reply, advice) in [
         ("-MISCONF Redis is configured to save RDB snapshots", "cannot write to its disk"),
         ("-NOREPLICAS Not enough good replicas to write.", "min-replicas-to-write"),
@@ -139,12 +139,12 @@ async fn replica_that_the_sentinels_report_as_master_gets_advice_on_failover() {
 }
 
 #[tokio::test]
-async fn refused_select_gets_advice_on_database_0() {
+async fn diagnosis_suggests_database_0_if_the_select_command_is_refused() {
     assert_diagnosis("redis://HOST/3", &[("SELECT", "-ERR DB index is out of range")], "database 0").await;
 }
 
 #[tokio::test]
-async fn connection_closed_after_an_error_reply_gets_no_advice_on_tls() {
+async fn diagnosis_does_not_blame_tls_if_the_connection_closes_after_an_error_reply() {
     let report = assert_diagnosis("redis://HOST", &[("*", DENIED)], "protected mode").await;
     assert!(!report.contains("rediss://"), "{report}");
 }
@@ -156,7 +156,7 @@ async fn cluster_url_for_a_plain_server_gets_advice_on_the_scheme() {
 }
 
 #[tokio::test]
-async fn forbidden_asking_fails_the_check_and_unknown_asking_does_not() {
+async fn cluster_diagnosis_fails_if_the_asking_command_is_forbidden_but_not_if_it_is_unknown() {
     let slots = ("CLUSTER", "*1\r\n*3\r\n:0\r\n:16383\r\n*2\r\n$9\r\n127.0.0.1\r\n:PORT");
     let asking = ("ASKING", "-NOPERM User shop has no permissions to run the 'asking' command");
     assert_diagnosis("redis-cluster://HOST", &[slots, asking], "'asking'").await;
@@ -164,7 +164,7 @@ async fn forbidden_asking_fails_the_check_and_unknown_asking_does_not() {
 }
 
 #[tokio::test]
-async fn forbidden_scan_gets_advice_on_the_account_and_unknown_scan_on_the_proxy() {
+async fn scan_error_blames_the_acl_if_scan_is_forbidden_and_the_proxy_if_it_is_unknown() {
     for (reply, advice) in [
         ("-NOPERM User shop has no permissions to run the 'scan' command", "administrator"),
         ("-ERR unknown command 'SCAN'", "twemproxy"),
@@ -176,7 +176,7 @@ async fn forbidden_scan_gets_advice_on_the_account_and_unknown_scan_on_the_proxy
 }
 
 #[tokio::test]
-async fn only_an_unknown_login_error_is_cut_where_it_matches_the_password() {
+async fn password_is_redacted_from_auth_errors_except_from_standard_redis_messages() {
     for (reply, expected) in [
         ("-WRONGPASS invalid username-password pair or user is disabled.", "user is disabled"),
         ("-ERR AUTH <password> called without any password configured", "password configured"),
@@ -187,7 +187,7 @@ async fn only_an_unknown_login_error_is_cut_where_it_matches_the_password() {
 }
 
 #[test]
-fn error_that_names_evalsha_counts_as_a_forbidden_command() {
+fn evalsha_is_disabled_reply_is_classified_as_a_forbidden_command() {
     assert!(is_refused(&error_reply("ERR EVALSHA is disabled")));
     assert!(!is_refused(&error_reply("ERR upstream failure")));
 }
@@ -210,7 +210,7 @@ fn too_many_open_files_does_not_count_as_an_outage() {
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 #[test]
-fn tls_error_gets_the_advice_for_its_cause() {
+fn each_kind_of_tls_error_gets_its_own_troubleshooting_advice() {
     use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys, OtherError};
 
     use super::connection::config::tls::unusable;

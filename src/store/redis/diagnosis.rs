@@ -188,7 +188,7 @@ mod tests {
     use crate::store::StoreErrorKind;
 
     #[test]
-    fn each_kind_of_error_has_a_row_in_troubleshooting() {
+    fn troubleshooting_guide_lists_each_kind_of_store_error() {
         let rows = include_str!("../../../guide/troubleshooting.md").lines();
         let kinds: String = rows.filter_map(|row| row.strip_prefix('|')?.split('|').next()).collect();
         for kind in StoreErrorKind::ALL {

@@ -129,7 +129,7 @@ mod tests {
     use crate::telemetry::KeyDisplay;
 
     #[test]
-    fn panicking_subscriber_does_not_stop_the_release() {
+    fn lock_is_released_even_if_the_tracing_subscriber_panics() {
         struct FullDisk;
         impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for FullDisk {
             fn on_event(&self, _: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {

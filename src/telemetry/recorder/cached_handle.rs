@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn events_go_to_the_recorder_that_is_installed_now() {
+    fn metrics_are_sent_to_the_currently_installed_recorder() {
         let cached = CachedHandle::default();
         count(&cached, Moment::ORIGIN);
         with_local_recorder(&NoopRecorder, || count(&cached, Moment::ORIGIN));

@@ -262,7 +262,8 @@ impl Several<'_> {
         while let [first, ..] = *left {
             let now = self.now();
             if has_sent_batch && now >= batches_from + self.locker.settings().command_timeout() {
-                let message = "max_wait passed before all keys were tried: raise it, or lock fewer keys";
+                let message = "max_wait passed before all keys of the request could be locked: raise max_wait, \
+                     or lock fewer keys";
                 return Err(Refused {
                     index: first,
                     error: AcquireError::Store(StoreError::new(StoreErrorKind::Timeout, message).key_only()),

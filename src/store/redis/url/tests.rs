@@ -7,7 +7,7 @@ fn check(url: &str, message: &str) {
 }
 
 #[test]
-fn wrong_url_is_refused_with_the_name_of_the_part() {
+fn invalid_url_error_names_the_invalid_part_of_the_url() {
     check("localhost:6379", "scheme of the Redis URL must be redis://");
     check("", "Redis URL is empty");
     check(" \"\"\n", "Redis URL is empty");

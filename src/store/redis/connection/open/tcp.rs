@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn address_that_does_not_answer_does_not_delay_the_others() {
+    async fn unresponsive_ip_address_does_not_delay_connecting_to_the_other_addresses() {
         let silent = tokio::net::TcpSocket::new_v4().expect("a socket");
         silent.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
         let silent = silent.listen(0).expect("a listener");

@@ -363,7 +363,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             let Some(waiting) = self.waiting.front_mut() else {
                 return Err(match self.last_error {
                     Some(_) => self.closed(),
-                    None => unexpected("Redis sent a reply although no command was pending"),
+                    None => unexpected(
+                        "Redis sent a reply although no command was pending: check any proxy in \
+                         front of Redis",
+                    ),
                 });
             };
             waiting.missing -= 1;
