@@ -1,0 +1,66 @@
+//! Logs and counts the waits and the failure of an acquisition.
+
+use super::Acquisition;
+use crate::error::AcquireError;
+use crate::key::LockKey;
+use crate::lock::engine::LockContext;
+use crate::lock::hold::is_of_current_work;
+use crate::lock::table::{IfHeld, WaitReason};
+
+impl Acquisition<'_> {
+    /// Logs why the request is waiting, unless the reason is unchanged since its last wait.
+    pub(super) fn log_wait(&mut self, key: &LockKey, reason: &WaitReason) {
+        let text = match (reason, self.retry.as_ref().and_then(|retry| retry.holder())) {
+            (WaitReason::Behind { .. }, _) => {
+                "another request in this process holds it or is ahead in the queue"
+            }
+            (WaitReason::Store { .. }, Some(_)) => "the store reports another holder",
+            (WaitReason::Store { .. }, None) => "a store command failed and will be retried",
+            (WaitReason::Predecessor, _) => "the lock of an earlier request is still being released",
+            (WaitReason::Handover, _) => "it is being handed over to this request",
+            (WaitReason::Pause, _) => "letting other processes or earlier requests go first",
+        };
+        if self.logged_wait.replace(text) != Some(text) {
+            self.context().metrics.log().debug(key, format_args!("waiting for lock: {text}"));
+        }
+    }
+
+    /// Records contention in the metrics, at most once per acquisition.
+    pub(super) fn found_held(&mut self, key: &LockKey) {
+        if self.options.if_held == IfHeld::Wait && !std::mem::replace(&mut self.was_contended, true) {
+            self.metrics.found_held();
+            let LockContext { engine, metrics, .. } = self.context();
+            engine.hot_keys.contended(metrics.name(), key, engine.clock.now());
+        }
+    }
+
+    /// Records a failed acquisition in the metrics, and annotates the error with whether the store
+    /// is in an outage and whether the key is a semaphore.
+    #[cold]
+    pub(super) fn failed(&mut self, key: &LockKey, mut error: AcquireError) -> AcquireError {
+        let engine = &self.context().engine;
+        match error {
+            AcquireError::Store(cause) => {
+                let is_outage = engine.availability.is_outage(
+                    &cause,
+                    self.options.arrived,
+                    self.entered,
+                    engine.clock.now(),
+                );
+                error = AcquireError::Store(cause.during_outage(is_outage));
+            }
+            AcquireError::Contended(_) | AcquireError::QueueFull => self.found_held(key),
+            _ => {}
+        }
+        if self.options.if_held == IfHeld::StandBy {
+            self.metrics.stood_by(&error);
+            return error;
+        }
+        let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(is_of_current_work));
+        self.metrics.failed(key, &error, is_own);
+        if self.options.if_held == IfHeld::Skip && matches!(error, AcquireError::Contended(_)) {
+            self.metrics.skipped();
+        }
+        if key.has_limit() { error.of_limit() } else { error }
+    }
+}
