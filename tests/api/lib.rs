@@ -1,6 +1,6 @@
-//! Uses every public item of commits e6190f8, 7b3d18b, ee4acef, 774e89d and b405415, and of version
-//! 0.1.5: paths, signatures, variants, fields, trait implementations and metric names, each with no
-//! more features than it needed then.
+//! Uses every public item of commits e6190f8, 7b3d18b, ee4acef, 774e89d and b405415, and of versions
+//! 0.1.5 and 0.1.6: paths, signatures, variants, fields, trait implementations and metric names, each
+//! with no more features than it needed then.
 //!
 //! Nothing here runs. If it no longer compiles, some program of a user does not either: change the
 //! crate, not this package. `./tests/run.sh api` compiles it with each feature.
