@@ -73,10 +73,12 @@ async fn startup_check_warns_once_if_twemproxy_ignores_hash_tags() {
     }
 }
 
+/// Dragonfly answers `HELLO` in this way.
 #[tokio::test]
-async fn lock_takeover_is_detected_through_a_proxy_that_answers_get_with_nil() {
+async fn lock_takeover_is_detected_if_hello_without_a_version_selects_resp2() {
     let redis = RedisServer::start().await;
     let url = front(&redis, |words, _| match words {
+        ["HELLO"] => Verdict::Replace(&["HELLO", "2"]),
         ["GET", ..] => Verdict::Replace(&["GET", "absent"]),
         _ => Verdict::Pass,
     });
