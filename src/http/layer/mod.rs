@@ -91,7 +91,7 @@ use crate::lock::Locker;
 ///
 /// | if the request … | its body is | for one request | for a layer and its clones |
 /// |---|---|---|---|
-/// | waits for its lock (for 5 ms, unless the body has at most 4 KiB) | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
+/// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
 /// | is refused | discarded in the background | 2 s and 64 MiB, or 8 MiB if the length is unknown | 1,024 bodies at a time |
 ///
 /// When a limit is reached, the rest of the body stays unread. Reaching a limit never causes a

@@ -32,14 +32,14 @@ use crate::http::options::LayerState;
 use crate::http::unread::discard::Discarder;
 use crate::http::unread::expect::awaits_continue;
 use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
-use crate::lock::is_being_stopped;
+use crate::lock::{is_being_stopped, until_first_wait};
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
-/// A body of up to this many bytes is buffered without that delay. It usually arrives with the
-/// head, and taking it costs less than a timer.
-const CHEAPER_THAN_TIMER: u64 = 4096;
+/// A body of up to this many bytes blocks neither a proxy nor its HTTP/2 connection, so its request
+/// is spared a timer and a wrapper while the lock is free. They would add 5 % to the request's cost.
+const SMALL_BODY: u64 = 1024;
 
 /// What the layer may do with the body of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -84,6 +84,10 @@ impl<'a> OpenBody<'a> {
         }
     }
 
+    fn is_small(&self) -> bool {
+        self.size_hint().exact().is_some_and(|length| length <= SMALL_BODY)
+    }
+
     fn take(&mut self) -> TakenBody {
         match self {
             #[cfg(feature = "axum")]
@@ -124,19 +128,22 @@ impl<'a> OpenBody<'a> {
         self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
     }
 
-    /// Awaits `acquiring`, and buffers the body meanwhile.
+    /// Awaits `acquiring`, and buffers the body meanwhile if that takes longer than [`READ_AFTER`].
     pub(super) async fn read_during<F: Future + Unpin>(
         mut self,
         mut acquiring: F,
         budget: &Arc<Semaphore>,
     ) -> F::Output {
+        if self.is_small()
+            && let Some(result) = until_first_wait(&mut acquiring).await
+        {
+            return result;
+        }
         let mut buffer = None;
         let reading = async {
             // `sleep` panics without a runtime.
             if Handle::try_current().is_ok() {
-                if self.size_hint().exact().is_none_or(|length| length > CHEAPER_THAN_TIMER) {
-                    sleep(READ_AFTER).await;
-                }
+                sleep(READ_AFTER).await;
                 buffer.insert(ReadAhead::new(self.take().into_boxed())).read(budget).await;
             }
         };
@@ -163,7 +170,9 @@ impl<'a> OpenBody<'a> {
     /// Wraps the body, so that it can still be discarded if the request is refused after the
     /// handler received it.
     pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, layer_state: &LayerState) {
-        if let Some(discarder) = layer_state.discarder.for_request(head) {
+        if !self.is_small()
+            && let Some(discarder) = layer_state.discarder.for_request(head)
+        {
             let body = self.take();
             self.put(DiscardOnDrop { body, is_arriving: true, when, discarder });
         }

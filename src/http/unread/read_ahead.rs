@@ -24,8 +24,6 @@ const MAX_MEMORY: usize = 64 * 1024 * 1024;
 pub(crate) const MAX_BODY: usize = 8 * 1024 * 1024;
 /// The memory overhead of each buffered frame: its entry in the queue, and the allocator's header.
 const FRAME_OVERHEAD: usize = 96;
-/// The initial size of hyper's read buffer.
-const FIRST_BUFFER: usize = 8 * 1024;
 
 /// Estimates how much memory hyper itself uses for a body that arrives in frames of `frame` bytes.
 /// The estimate counts towards [`MAX_MEMORY`], which uploads could otherwise exceed several times
@@ -34,7 +32,7 @@ const FIRST_BUFFER: usize = 8 * 1024;
 /// hyper's usage grows with the frame size: it doubles its buffer whenever a read fills it (from
 /// 8 KiB to about 400 KiB), and reads one frame ahead.
 fn server_buffers(frame: usize) -> usize {
-    frame.clamp(FIRST_BUFFER, 256 * 1024) * 4
+    frame.clamp(8 * 1024, 256 * 1024) * 4
 }
 
 /// The memory for buffered bodies, shared by a layer and its clones. Each semaphore permit is one
@@ -65,8 +63,8 @@ pub(crate) struct ReadAhead {
     /// The buffered data, copied out of the frames. A small frame can be a slice of the server's
     /// large read buffer, and would keep that whole buffer allocated, outside our memory budget.
     copies: VecDeque<Bytes>,
-    /// The frame that ended the buffering: trailers, an error, data for which there was no memory,
-    /// or a whole small body.
+    /// The frame that ended the buffering: trailers, an error, or data for which there was no
+    /// memory.
     last: NextFrame,
     rest: BoxBody,
     /// Whether `read` is waiting for the client's next frame.
@@ -114,7 +112,7 @@ impl ReadAhead {
             self.last = self.rest.frame().await;
             self.is_reading = false;
             let data = match &self.last {
-                Some(Ok(frame)) => frame.data_ref(),
+                Some(Ok(frame)) => frame.data_ref().cloned(),
                 Some(Err(_)) => None,
                 None => {
                     // Some bodies panic if they are polled after their end.
@@ -123,11 +121,6 @@ impl ReadAhead {
                 }
             };
             let Some(data) = data else { return };
-            // A small body in one frame needs no copy: the server would have kept the same frame.
-            if length == Some(data.len()) && data.len() <= FIRST_BUFFER && self.rest.is_end_stream() {
-                return;
-            }
-            let data = data.clone();
             buffered += data.len() + FRAME_OVERHEAD;
             if buffered > MAX_BODY {
                 return;

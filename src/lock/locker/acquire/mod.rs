@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::task::yield_now;
 
 use super::Locker;
+use super::first_wait::note_wait;
 use super::wait::{RetryState, SHORTEST_INTERVAL, until_woken};
 use crate::clock::Moment;
 use crate::error::AcquireError;
@@ -127,6 +128,7 @@ impl<'a> Acquisition<'a> {
                     key,
                     format_args!("waiting for lock: a backlog of releases must be sent to the store first"),
                 );
+                note_wait();
                 Box::pin(engine.background.backlog().until_relieved()).await;
                 now = engine.clock.now();
             }
@@ -176,6 +178,7 @@ impl<'a> Acquisition<'a> {
         delay: Duration,
     ) -> Result<Option<LockGuard>, AcquireError> {
         let context = self.context();
+        note_wait();
         context.note_delay(key, delay);
         if self.start_delay == StartDelay::LeaveToCaller {
             return Ok(Some(guard));
@@ -368,6 +371,7 @@ impl<'a> Acquisition<'a> {
     /// Waits until the next step is due, or the locker shuts down.
     async fn wait(&mut self, claim: &Claim, woken: &Notify, until: Moment, reason: WaitReason) {
         let engine = &self.context().engine;
+        note_wait();
         self.log_wait(claim.key(), &reason);
         let cause = match (reason, &mut self.retry) {
             (WaitReason::Store { inherited }, Some(retry)) => retry.until_free(claim, inherited, woken).await,

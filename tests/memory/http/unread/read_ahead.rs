@@ -4,6 +4,7 @@ use axum::extract::DefaultBodyLimit;
 use http::{HeaderMap, Response};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, Limited, StreamBody};
+use test_support::doubles::scripted_store::{Act, Op};
 use test_support::eventually::{ms, secs};
 use test_support::running::{Running, ends};
 use tokio::time::sleep;
@@ -181,12 +182,43 @@ async fn http2_body_is_read_ahead_while_http1_bodies_use_up_their_budget() {
 
 #[tokio::test(start_paused = true)]
 async fn upload_is_read_ahead_while_2100_tiny_bodies_wait() {
-    let locker = locker(busy().0, quick().max_wait(secs(9)).max_waiters(3000));
-    let (uploads, app) = (Uploads::default(), app().layer(LockLayer::new(locker, key("k"))));
+    let store = ScriptedStore::new();
+    store.always(Op::Acquire, Act::Refuse(secs(9)));
+    let own_key = |_: &http::request::Parts| key(&uuid::Uuid::new_v4().to_string());
+    let (uploads, app) =
+        (Uploads::default(), app().layer(LockLayer::new(locker(store, quick().max_wait(secs(9))), own_key)));
     let tiny = Vec::from_iter((0..2100).map(|_| Running::start(status(&app, upload("{}".into())))));
     sleep(ms(10)).await;
     let _large = Running::start(status(&app, upload(uploads.body(MIB))));
     sleep(ms(10)).await;
     assert!(!tiny.iter().any(Running::has_ended));
     assert_eq!(uploads.bytes_read(), MIB);
+}
+
+#[tokio::test(start_paused = true)]
+async fn tiny_bodies_are_read_ahead_while_they_wait_for_the_store_or_behind_another_request() {
+    /// A body of two bytes that declares its length.
+    struct Declared(Body);
+
+    impl http_body::Body for Declared {
+        type Data = Bytes;
+        type Error = axum::Error;
+
+        fn poll_frame(
+            mut self: std::pin::Pin<&mut Self>,
+            cx: &mut std::task::Context<'_>,
+        ) -> std::task::Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+            std::pin::Pin::new(&mut self.0).poll_frame(cx)
+        }
+
+        fn size_hint(&self) -> http_body::SizeHint {
+            http_body::SizeHint::with_exact(2)
+        }
+    }
+
+    let (uploads, app) = (Uploads::default(), app().layer(busy().1.max_wait(secs(9))));
+    let tiny = || upload(Body::new(Declared(uploads.of(stream::iter(["{", "}"].map(Bytes::from))))));
+    let _waiting = [(); 3].map(|()| Running::start(status(&app, tiny())));
+    sleep(ms(10)).await;
+    assert_eq!(uploads.bytes_read(), 6);
 }
