@@ -128,8 +128,9 @@ async fn single_flight_refuses_callers_beyond_10_000_and_times_out_the_rest_afte
     let [a, b] = instances(&store);
     let (_filler, started) = (b.acquire(&key("k")).await.unwrap(), Instant::now());
     let (mut full, mut late, logged) = (0, 0, Logged::start());
-    for result in join_all((0..10_003).map(|_| cache.get(&a).map(|result| (result, started.elapsed())))).await
-    {
+    let callers = (0..10_003).map(|_| cache.get(&a).map(|result| (result, started.elapsed())));
+    // With tokio's budget, this task would poll all callers again after every 128 timers.
+    for result in tokio::task::unconstrained(join_all(callers)).await {
         match result {
             (Err(LockError::Acquire(AcquireError::QueueFull)), LOOK_UP) => full += 1,
             (Err(LockError::Acquire(AcquireError::Contended(_))), took) if took.as_secs() == 5 => late += 1,

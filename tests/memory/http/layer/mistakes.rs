@@ -11,6 +11,7 @@ use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::traced::Traced;
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::process::output_of_this_test;
 use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
@@ -47,6 +48,10 @@ fn invalid_header_name_is_refused_with_an_error_that_quotes_it() {
 
 #[tokio::test]
 async fn unlocked_route_whose_handler_extracts_held_lock_gets_500_and_is_logged() {
+    // Other tests of this process can use up the log lines of a period.
+    if let Some(output) = output_of_this_test() {
+        return assert!(output.contains("ok. 1 passed"), "{output}");
+    }
     let traced = Traced::start(LevelFilter::INFO);
     let needs_lock = || get(|_lock: HeldLock| async {});
     let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), |_: &Parts| key("42"));
@@ -54,7 +59,6 @@ async fn unlocked_route_whose_handler_extracts_held_lock_gets_500_and_is_logged(
     let app = Router::new().route("/one", needs_lock()).route("/two", only_post);
     let event = "handler needs a HeldLock, but the request was not locked: add a LockLayer to the route, lock this method, or \
                  use Option<HeldLock>";
-    // Repeated, because other tests can use up the log lines of a period.
     eventually("a log line for each route", secs(30), async || {
         for path in ["/one", "/two"] {
             assert_eq!(status(&app, path).await, StatusCode::INTERNAL_SERVER_ERROR);

@@ -67,9 +67,9 @@ async fn four_clients_on_a_semaphore_of_four_never_get_429() {
                 let (locker, mut random) = (locker.clone(), fastrand::Rng::with_seed(seed));
                 Running::start(async move {
                     let mut refused = 0;
+                    let apps = [0, 1, 2, 3, 4, 5].map(|work| app(&locker, &limited(4), mode, ms(work)));
                     for _ in 0..300 {
-                        let app = app(&locker, &limited(4), mode, ms(random.u64(..6)));
-                        refused += usize::from(send(&app).await != StatusCode::OK);
+                        refused += usize::from(send(&apps[random.usize(..6)]).await != StatusCode::OK);
                     }
                     refused
                 })

@@ -236,12 +236,12 @@ async fn release_while_other_threads_acquire_does_not_deadlock() {
 #[test]
 fn runtime_that_ends_during_a_release_does_not_block_other_threads() {
     let (done, is_done) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
+    let rounds = move || {
         let store = ScriptedStore::over(MemoryStore::new());
         store.always(Op::Release, Act::Hang);
         let settings = LockSettings::builder().max_wait(ms(0)).command_timeout(ms(10)).build().unwrap();
         let locker = Locker::builder(store, "").settings(settings).keeper(KeeperMode::Task).build().unwrap();
-        for round in 0..300 {
+        for round in 0..75 {
             let k = key(&round.to_string());
             let first = one_thread();
             first.block_on(async {
@@ -265,12 +265,13 @@ fn runtime_that_ends_during_a_release_does_not_block_other_threads() {
             done.send(round).unwrap();
             asks.join().unwrap();
         }
-    });
-    let mut last = None;
-    while let Ok(round) = is_done.recv_timeout(secs(10)) {
-        last = Some(round);
+    };
+    // A round mostly waits, so four lockers share the 300 rounds.
+    for rounds in std::iter::repeat_n(rounds, 4) {
+        std::thread::spawn(rounds);
     }
-    assert_eq!(last, Some(299), "the threads hang since this round");
+    let ended = std::iter::from_fn(|| is_done.recv_timeout(secs(10)).ok()).count();
+    assert_eq!(ended, 300, "some threads hang");
 }
 
 const NO_THREADS: &str = "TEST_WITHOUT_THREADS";
