@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -58,6 +58,7 @@ const RUNTIME_ENDED: &str = "the tokio runtime that ran the connection has shut 
 pub(crate) struct Pipe {
     shared: Arc<Shared>,
     driver: AbortOnDropHandle<()>,
+    writer: Weak<Mutex<dyn Writer>>,
 }
 
 #[derive(Default)]
@@ -103,7 +104,7 @@ impl Pipe {
         tracking: Option<Arc<Tracking>>,
     ) -> Self {
         let shared = Arc::new(Shared::default());
-        let mut driver = Driver {
+        let driver = Driver {
             shared: Arc::clone(&shared),
             stream,
             writing: io::Cursor::default(),
@@ -113,10 +114,14 @@ impl Pipe {
             parser: Parser::default(),
             last_error: None,
             tick: None,
+            waker: None,
             tracking,
             is_flushed: true,
+            write_error: None,
         };
-        Self { shared, driver: spawn(poll_fn(move |cx| driver.poll_to_end(cx))) }
+        let driver = Arc::new(Mutex::new(driver));
+        let writer = Arc::downgrade(&driver) as _;
+        Self { shared, writer, driver: spawn(poll_fn(move |cx| driver.lock().poll_to_end(cx))) }
     }
 
     /// Whether the driver task has ended, as it does when it notices that the connection is closed.
@@ -143,10 +148,14 @@ impl Pipe {
     /// commands. Replies to `ASKING` are left out.
     pub(crate) fn send(&self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize) -> Replies {
         let (answer, answered) = oneshot::channel();
-        // Only the request that finds the queue empty wakes the driver. The driver also writes the
-        // requests that are queued in the meantime.
+        // Only the request that finds the queue empty has to start a write, either itself or by
+        // waking the driver. That write also sends the requests that are queued in the meantime.
         let is_first = self.shared.queue.lock().push(is_asking, write, answer);
-        if is_first && let Some(driver) = self.shared.driver.get() {
+        let is_written = || self.writer.upgrade()?.try_lock()?.write_if_idle();
+        if is_first
+            && is_written().is_none()
+            && let Some(driver) = self.shared.driver.get()
+        {
             driver.wake_by_ref();
         }
         Replies(answered)
@@ -166,7 +175,8 @@ impl Future for Replies {
 
 impl SendQueue {
     /// Queues a request, or fails it immediately if the connection is closed or overloaded. Returns
-    /// `true` if the queue was empty before, in which case the caller must wake the driver.
+    /// `true` if the queue was empty before, in which case the caller must write to the socket or
+    /// wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
         if let Some(reason) = &self.closed {
             let _ = answer.send(Err(reason.clone()));
@@ -206,8 +216,15 @@ struct Driver<S> {
     /// reason just before disconnecting, so the driver appends this text to the disconnect error.
     last_error: Option<String>,
     tick: Option<Pin<Box<Sleep>>>,
+    /// The waker of the driver task. While it is set, `send` may bypass the driver and write to the
+    /// socket directly. Such a write registers this waker with the socket, so that the driver wakes
+    /// up to finish a partial write.
+    waker: Option<Waker>,
     tracking: Option<Arc<Tracking>>,
     is_flushed: bool,
+    /// The error from a caller's direct socket write, saved for the driver task to report. A failed
+    /// write is never retried, because a TLS stream would send some bytes twice.
+    write_error: Option<io::Error>,
 }
 
 impl Shared {
@@ -232,9 +249,36 @@ impl<S> Drop for Driver<S> {
     }
 }
 
+/// Hides the stream type of a `Driver`, so that `Pipe` can write through it without being generic.
+trait Writer: Send {
+    /// If no reply is pending, writes the queued commands directly from the caller's task, which
+    /// avoids waking the driver. Returns `None` if the connection is busy or the write failed. The
+    /// caller must then wake the driver to send the commands or report the error.
+    ///
+    /// This gains no throughput. But tokio runs a woken driver on the caller's thread, after the
+    /// caller yields. A caller that blocked first would stall all commands, as if Redis had failed.
+    fn write_if_idle(&mut self) -> Option<()>;
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Writer for Driver<S> {
+    fn write_if_idle(&mut self) -> Option<()> {
+        let waker = self.waker.take_if(|_| self.waiting.is_empty())?;
+        // Poll with the driver's waker, so that after a partial write the driver is woken to send
+        // the remaining bytes.
+        if let Poll::Ready(error) = self.poll_write(&mut Context::from_waker(&waker)) {
+            self.write_error = Some(error);
+            return None;
+        }
+        self.waker = Some(waker);
+        Some(())
+    }
+}
+
 impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     fn poll_to_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.waker.get_or_insert_with(|| cx.waker().clone());
         let reason = ready!(self.poll(cx));
+        self.waker = None;
         for waiting in self.waiting.drain(..) {
             let _ = waiting.answer.send(Err(reason.clone()));
         }
@@ -248,7 +292,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
         // Register the waker before reading the queue. Otherwise a command that is queued in
         // between would not wake the driver, and would stay unsent.
         self.shared.driver.get_or_init(|| cx.waker().clone());
-        let written = self.poll_write(cx);
+        let written = self.write_error.take().map_or_else(|| self.poll_write(cx), Poll::Ready);
         // Read even if the write failed: replies that arrived before the connection was closed must
         // still reach their callers.
         match (self.poll_read(cx), written) {

@@ -167,3 +167,13 @@ async fn failed_socket_write_fails_the_command_and_is_not_retried() {
     let error = timeout(Duration::from_secs(1), ping(&pipe)).await.expect("an end").expect_err("no reply");
     assert!(error.to_string().contains("no buffers"), "{error}");
 }
+
+#[tokio::test]
+async fn command_on_an_idle_connection_is_written_before_its_caller_yields() {
+    let (pipe, mut server) = pipe();
+    tokio::task::yield_now().await;
+    let _reply = ping(&pipe);
+    let mut read = [0; 14];
+    server.read_exact(&mut read).now_or_never().expect("no wait for the driver").expect("a command");
+    assert_eq!(&read, b"*1\r\n$4\r\nPING\r\n");
+}
