@@ -2,6 +2,9 @@
 //!
 //! `PROGRESS_SEED` is the first seed (default 0), and `PROGRESS_SEEDS` is the number of seeds. A
 //! seed determines the scenario, but not the jitter of the lockers.
+//!
+//! Beyond the default seeds, about 3 % fail. They have busy keys or a broken instance, and a window
+//! without the extra room that "A job for each tenant" in the guide asks for.
 
 use fastrand::Rng;
 use test_support::environment::number_from;
