@@ -28,7 +28,10 @@ async fn basic_example_keeps_its_lock_after_a_disconnect_and_serves_the_readme_m
 
     // On a busy machine, the 3 s of work can end before the retry gives up, so this is repeated.
     let retry_gets_409 = async || {
+        redis.until_no_key("shop:prod:order:42", secs(20)).await;
         let first = RawRequest::send(address, "POST", "/orders/42/ship").await;
+        // The retry would otherwise overtake it, on a connection that is open already.
+        redis.until_key("shop:prod:order:42").await;
         let status_during_work = client.post("/orders/042/ship").await.status;
         first.hang_up();
         status_during_work == 409 && client.post("/orders/42/ship").await.status == 409
