@@ -310,19 +310,26 @@ async fn notification_connections_to_cluster_nodes_without_watched_keys_are_clos
         watches(&cluster).await == [1, 1, 1]
     })
     .await;
-    while changes.try_recv().is_ok() {}
-    for _ in 0..2 {
-        look("b").await;
-        tokio::time::pause();
-        tokio::time::advance(secs(60)).await;
-        tokio::time::resume();
-        tokio::time::sleep(ms(100)).await;
+    // If a query for the owners of the slots takes over 50 ms, it also goes to other nodes. That
+    // reopens their connections until the next minute, so a busy machine gets more rounds.
+    for _ in 0..3 {
+        while changes.try_recv().is_ok() {}
+        for _ in 0..2 {
+            look("b").await;
+            tokio::time::pause();
+            tokio::time::advance(secs(60)).await;
+            tokio::time::resume();
+            tokio::time::sleep(ms(100)).await;
+        }
+        let change = within("the end of the closed connections", secs(10), changes.recv()).await;
+        assert_eq!(change, Some(Change::All), "keys on the closed connections are looked at again");
+        // It asks for the owners of the slots each second.
+        tokio::time::sleep(secs(4)).await;
+        if watches(&cluster).await == [1, 0, 0] {
+            return;
+        }
     }
-    let change = within("the end of the closed connections", secs(10), changes.recv()).await;
-    assert_eq!(change, Some(Change::All), "keys on the closed connections are looked at again");
-    // It asks for the owners of the slots each second.
-    tokio::time::sleep(secs(4)).await;
-    assert_eq!(watches(&cluster).await, [1, 0, 0]);
+    panic!("idle nodes still have connections: {:?}", watches(&cluster).await);
 }
 
 /// More than are looked at at a time. If the node does not answer, each look takes
