@@ -37,8 +37,9 @@ use crate::lock::{is_being_stopped, until_first_wait};
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
 const READ_AFTER: Duration = Duration::from_millis(5);
-/// A body of up to this many bytes blocks neither a proxy nor its HTTP/2 connection, so its request
-/// is spared a timer and a wrapper while the lock is free. They would add 5 % to the request's cost.
+/// A body of up to this many bytes blocks neither a proxy nor its HTTP/2 connection: 200 of them
+/// (hyper's stream limit) fill a fifth of the flow control window. It needs no [`DiscardOnDrop`], and
+/// no timer until the lock turns out to be busy. The two would add 5 % to its request's cost.
 const SMALL_BODY: u64 = 1024;
 
 /// What the layer may do with the body of a request.

@@ -217,8 +217,8 @@ impl Locker {
     /// to be rejected. To also limit how many jobs run concurrently, set
     /// [`Schedule::max_concurrent`].
     ///
-    /// The exception is a job whose key passes between other callers. It joins that key's queue on
-    /// every instance, and sends as many commands as a waiting request does.
+    /// The limit on commands does not cover a job whose key passes between other callers. It joins
+    /// that key's queue on every instance, and sends as many commands as a waiting request does.
     ///
     /// Two jobs with the same key count as one job, so a run of one can make the other skip its
     /// tick. If both use the same locker, an error is logged.

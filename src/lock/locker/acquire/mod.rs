@@ -134,6 +134,7 @@ impl<'a> Acquisition<'a> {
             }
             let (mut claim, mut next) =
                 Claim::new(&self.locker.context, key.clone(), self.locker.new_token(), &self.options, now);
+            // The request ahead may have begun after this one, see `Availability::is_outage`.
             if !matches!(next.step, Step::Ask) {
                 self.entered = engine.clock.now();
             }
