@@ -10,6 +10,7 @@ releases=(
   b4054152f88ba820ca67a62e8c3b25ecc16a5aca # 0.1.3
   15cca8eb63c750030a0f1f6b943aff50a2fbb8d9 # 0.1.4
   49044cb340130ac8f4d99d3dff7106978e2f100f # 0.1.5
+  8e3b99d4bb9ef7bdab787b00f553b076ae8994e7 # 0.1.6
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
