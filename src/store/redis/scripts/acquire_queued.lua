@@ -14,8 +14,7 @@
 --                 the position counts from 1, and is 0 if our token does not wait in the queue
 --               an error if the server refuses writes (see not_ours.lua)
 -- Inherits      nonce, token, read, is_refused, REPORTED_BYTES (begin.lua)
---               now, busy_since, pause_until, entries, previous_entry, stored, save, oldest_for,
---                 offer, LIFE_MS, LONGEST_OFFER_MS (queue.lua)
+--               queue, LIFE_MS, LONGEST_OFFER_MS (queue.lua)
 
 local place_count = #KEYS - 1
 local ttl = ARGV[3]
@@ -24,10 +23,10 @@ local last_place = first_place + place_count - 1
 local waited_ms = tonumber(ARGV[5])
 local wait_left_ms = tonumber(ARGV[6])
 local offer_ms = tonumber(ARGV[7])
--- A waiter that does not watch the key asks again after this time for each position.
+-- A waiter that does not watch the key polls after this time, multiplied by its position.
 local interval_ms = tonumber(ARGV[8])
 
--- Such a waiter asks at least this often. The same limit is `LONGEST_PAUSE` in the client.
+-- The longest time between two polls of a waiter. lock/locker/wait.rs uses the same limit.
 local LONGEST_PAUSE_MS = 330
 local NO_POSITION = 0
 
@@ -38,9 +37,9 @@ local blocker_ms = 0
 for number = 1, place_count do
   local holder = read(KEYS[number])
   if holder == token then
-    -- The place was offered to us, or the answer to an earlier attempt was lost.
+    -- The place was offered to us, or the reply to an earlier attempt was lost.
     redis.call('PEXPIRE', KEYS[number], ttl)
-    if previous_entry then save() end
+    if queue.previous_entry then queue.save() end
     return {nonce, number}
   elseif not holder then
     free[#free + 1] = number
@@ -54,62 +53,65 @@ for number = 1, place_count do
 end
 
 local own = {
-  -- An attempt that was delayed on its way must not move the entry back.
-  since = math.min(now - waited_ms, previous_entry and previous_entry.since or now),
-  valid_until = now + math.min(wait_left_ms, LIFE_MS),
+  -- Keep the earlier time of arrival, or an attempt that the network delayed would lose its position.
+  since = math.min(queue.now - waited_ms, queue.previous_entry and queue.previous_entry.since or queue.now),
+  valid_until = queue.now + math.min(wait_left_ms, LIFE_MS),
   first_place = first_place,
   last_place = last_place,
   token = token,
 }
 local behind = 0
-while entries[behind + 1] and entries[behind + 1].since <= own.since do
+while queue.entries[behind + 1] and queue.entries[behind + 1].since <= own.since do
   behind = behind + 1
 end
-table.insert(entries, behind + 1, own)
+table.insert(queue.entries, behind + 1, own)
 
 local taken
-if #free > 0 and now < pause_until then
+if #free > 0 and queue.now < queue.pause_until then
   blocker = ''
-  blocker_ms = pause_until - now
+  blocker_ms = queue.pause_until - queue.now
 elseif #free > 0 then
-  -- No release has offered these places: they have expired, or a rival or a pause has left them free.
-  busy_since = nil
+  -- These places became free without an offer: they expired, or were released for a pause or by a
+  -- client that does not use the queue. Give each place to its oldest waiter.
+  queue.busy_since = nil
   for _, number in ipairs(free) do
-    local entry, index = oldest_for(first_place + number - 1)
+    local entry, index = queue.oldest_for(first_place + number - 1)
     if not entry then break end
     if entry ~= own then
       blocker = entry.token
       blocker_ms = entry.offer_ms
-      offer(KEYS[number], index, 'NX')
-    -- This fails if the server runs other commands during a script, and one has taken the place.
+      queue.offer(KEYS[number], index, 'NX')
+    -- SET NX fails if the server runs other commands during a script, and one of them took the place.
     elseif redis.call('SET', KEYS[number], token, 'NX', 'PX', ttl) then
       taken = number
-      table.remove(entries, index)
+      table.remove(queue.entries, index)
     end
   end
 end
 if taken then
-  if stored then save() end
+  if queue.key_exists then queue.save() end
   return {nonce, taken}
 end
 
 -- Only entries that accept one of our places are ahead of us.
 local position = 1
 local own_index = 1
-while entries[own_index] ~= own do
-  local entry = entries[own_index]
+while queue.entries[own_index] ~= own do
+  local entry = queue.entries[own_index]
   if entry.first_place <= last_place and first_place <= entry.last_place then position = position + 1 end
   own_index = own_index + 1
 end
 own.offer_ms = math.min(offer_ms + math.min(interval_ms * position, LONGEST_PAUSE_MS), LONGEST_OFFER_MS)
 local is_last_attempt = wait_left_ms == 0
-if is_last_attempt then table.remove(entries, own_index) end
+if is_last_attempt then table.remove(queue.entries, own_index) end
 
-local written = save()
+local written = queue.save()
 local is_saved = written and not (type(written) == 'table' and written.err)
--- A waiter behind a full queue keeps its position, so that it does not follow each turn.
+-- A waiter that did not fit into a full queue still gets its position. Without a position, that
+-- waiter would send an attempt whenever the lock changes hands.
 if is_last_attempt or not is_saved then position = NO_POSITION end
--- An old master may name an outdated holder. If `save` has sent no write that fails there, this is one.
+-- A demoted master may report an outdated holder, but refuses writes. If `save` sent no write, send
+-- one that changes nothing, so that such a server returns an error.
 if not written and #free == 0 then written = redis.pcall('SET', KEYS[1], '', 'NX', 'PX', 1) end
 if is_refused(written) then return written end
 return {nonce, 0, blocker_ms, string.sub(blocker or '', 1, REPORTED_BYTES), position}

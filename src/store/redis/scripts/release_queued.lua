@@ -15,10 +15,9 @@
 --               Otherwise the script continues in not_ours.lua.
 -- Inherits      nonce, token (begin.lua)
 --               lock, holder, next_token (release_queued_fast_path.lua)
---               now, busy_since, pause_until, previous_entry, save, oldest_for, offer,
---                 LIFE_MS (queue.lua)
+--               queue, LIFE_MS (queue.lua)
 
--- The client leaves out arguments that have these usual values (`release_args`).
+-- The client omits arguments that have these default values (`release_args`).
 local place = tonumber(ARGV[3] or 1)
 local pause_ms = tonumber(ARGV[4] or 5)
 -- A pause is due when the lock has not been free for this time.
@@ -29,40 +28,42 @@ local next_waited_ms = next_token and tonumber(ARGV[8])
 local PASSED_ON = 2
 
 if next_token and holder == next_token then
-  -- The hand-over is repeated, because its answer was lost.
+  -- The client repeated the handover, because the first reply was lost.
   redis.call('PEXPIRE', lock, next_ttl)
   return nonce
 end
 if holder == token then
-  -- A full server refuses SET only as the first write of a script, so another write comes first.
-  -- After DEL, a server would refuse to write the key while its slot moves.
+  -- A server that is out of memory refuses SET only as a script's first write, so PEXPIRE comes
+  -- first. DEL would not do: a cluster node refuses to recreate a key whose slot is migrating.
   redis.call('PEXPIRE', lock, LIFE_MS)
-  local waiter, index = oldest_for(place)
+  local waiter, index = queue.oldest_for(place)
   -- The release of another place may have begun a pause.
-  local is_paused = now < pause_until
-  if waiter and not is_paused then busy_since = busy_since or now end
+  local is_paused = queue.now < queue.pause_until
+  if waiter and not is_paused then queue.busy_since = queue.busy_since or queue.now end
 
   local answer = {nonce, PASSED_ON}
   if waiter and is_paused then
     redis.call('DEL', lock)
-  elseif waiter and now - busy_since >= pause_after_ms then
-    -- Rivals that have no entry would never get a lock that is always offered, so it stays free.
-    busy_since = nil
-    pause_until = now + math.min(pause_ms, LIFE_MS)
+  elseif waiter and queue.now - queue.busy_since >= pause_after_ms then
+    -- Leave the lock free for a moment. Clients that do not use the queue would never get a lock
+    -- that always passes directly to the next waiter.
+    queue.busy_since = nil
+    queue.pause_until = queue.now + math.min(pause_ms, LIFE_MS)
     redis.call('DEL', lock)
-  elseif next_token and (not waiter or now - next_waited_ms <= waiter.since) then
+  elseif next_token and (not waiter or queue.now - next_waited_ms <= waiter.since) then
     redis.call('SET', lock, next_token, 'XX', 'PX', next_ttl)
     if not waiter then return nonce end
     answer = nonce
   elseif waiter then
-    offer(lock, index, 'XX')
+    queue.offer(lock, index, 'XX')
   else
-    busy_since = nil
+    queue.busy_since = nil
     redis.call('DEL', lock)
     answer = nonce
   end
-  save()
+  queue.save()
   return answer
 end
--- A waiter was cancelled. Without its entry, the next one need not wait for an offer to expire.
-if previous_entry then save() end
+-- The caller is a cancelled waiter. Remove its entry, or the lock would be offered to that entry, and
+-- the next waiter would have to wait until the offer expires.
+if queue.previous_entry then queue.save() end

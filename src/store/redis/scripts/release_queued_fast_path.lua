@@ -10,10 +10,10 @@
 -- Provides      lock, holder, next_token
 
 local lock = KEYS[1]
--- Only for a hand-over to another request of the same process.
+-- The client sends this token only for a handover to another request of the same process.
 local next_token = ARGV[6]
 
--- Usually there is no queue, so this part comes before its functions are made.
+-- Most locks have no queue. Returning here saves Redis the time to run queue.lua.
 local holder = read(lock)
 if holder == token and not next_token and not redis.pcall('GET', KEYS[2]) then
   redis.call('DEL', lock)
