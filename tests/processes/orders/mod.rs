@@ -6,6 +6,7 @@ mod chaos;
 mod connections;
 mod deployment;
 mod failover;
+mod index;
 mod limit;
 mod logs;
 mod ownership;
