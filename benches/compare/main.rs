@@ -111,5 +111,5 @@ async fn measure(plan: Plan) {
     if plan.includes("modes") {
         modes::measure(&server, &plan, &mut report).await;
     }
-    report.results(plan.is_complete());
+    report.results();
 }

@@ -1,4 +1,7 @@
 //! How long a job waits that takes all places of a limit, alongside clients that take one each.
+//!
+//! The clients run on two instances, and wait for up to 1 s. A job holds all places for 10 ms. With
+//! two jobs, the table shows the longer wait.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,9 @@
 //! What a turn on one key costs if many instances wait for it.
+//!
+//! Each instance is a process with one caller, which acquires the key in a loop and holds it for 50
+//! ms. Scripts and Redis's CPU time are given per served request, and ratios are relative to 8
+//! instances. The second table sends bursts, and holds of mixed lengths, with the same arrival
+//! times to 1 and to 8 instances.
 
 use std::time::Duration;
 

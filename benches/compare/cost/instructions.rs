@@ -1,4 +1,7 @@
 //! The instructions and atomic operations that the server executes for one request, counted by valgrind.
+//!
+//! Callgrind counts in all threads of the server. Each figure is the mean of 2,000 requests on one
+//! connection, after a warmup. On an idle machine, the figures vary by a few percent between runs.
 
 use super::service::{BACKGROUND, RUN_TO_END, WITHOUT_DELAY};
 use crate::contenders::peers::{Ours, Peer};

@@ -1,4 +1,8 @@
 //! The peak memory of a server in which many uploads wait for their locks.
+//!
+//! Each upload has its own HTTP/1 connection. The figures are the increase in `VmHWM`. With *read
+//! ahead*, the layer buffers the waiting bodies. *Unread* is the same server with a body type that
+//! the layer does not buffer.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

@@ -27,12 +27,8 @@ impl Plan {
         plan
     }
 
-    pub(crate) fn is_complete(&self) -> bool {
-        self.sections.is_empty()
-    }
-
     pub(crate) fn includes(&self, section: &str) -> bool {
-        self.is_complete() || self.sections.iter().any(|chosen| chosen == section)
+        self.sections.is_empty() || self.sections.iter().any(|chosen| chosen == section)
     }
 
     /// `full` rounds, or three in a quick run.

@@ -23,7 +23,7 @@ impl Report {
         self.figures.push(vec![name.into(), ratio]);
     }
 
-    /// Prints a table that `BENCHMARKS.md` contains.
+    /// Prints a table. With `writes`, also updates it in `BENCHMARKS.md`, if that page shows it.
     pub(crate) fn table(&mut self, name: &str, head: Vec<String>, rows: Vec<Vec<String>>) {
         let rule = vec!["---".to_owned(); head.len()];
         let lines = [head, rule].into_iter().chain(rows).map(|cells| format!("|{}|\n", cells.join("|")));
@@ -34,9 +34,9 @@ impl Report {
         }
     }
 
-    /// Single figures come from several sections, so only a complete run replaces their table.
-    pub(crate) fn results(mut self, is_complete: bool) {
-        self.writes &= is_complete;
+    /// Prints the single figures of all sections. A *turn* is one acquisition and release. If a
+    /// section measures several loads, its figure is the worst value.
+    pub(crate) fn results(mut self) {
         let figures = std::mem::take(&mut self.figures);
         self.table("results", ["figure", "measured"].map(str::to_owned).into(), figures);
     }
@@ -47,7 +47,10 @@ fn write(name: &str, table: &str) {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../BENCHMARKS.md");
     let mut text = std::fs::read_to_string(path).expect("the document is readable");
     let mark = format!("<!-- {name} -->\n");
-    let start = text.find(&mark).expect("the document has a place for each table") + mark.len();
+    let Some(marked_at) = text.find(&mark) else {
+        return println!("not written: BENCHMARKS.md does not show the table `{name}`");
+    };
+    let start = marked_at + mark.len();
     let length = text[start..].find("<!-- end -->").expect("the place ends");
     text.replace_range(start..start + length, table);
     std::fs::write(path, text).expect("the document is writable");
