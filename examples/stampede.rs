@@ -88,8 +88,8 @@ fn instance(shop: &Arc<Shop>, store: &MemoryStore, options: &Options) -> Result<
     Ok(Router::new().route("/orders/{id}/ship", ship).with_state(Arc::clone(shop)))
 }
 
-/// Sends requests one after the other. The result has the times of each one that was handled.
-async fn client(number: usize, service: Router, done: Arc<AtomicU32>) -> Vec<Option<Times>> {
+/// Sends requests one after the other. Returns each status, with the times if the handler ran.
+async fn client(number: usize, service: Router, done: Arc<AtomicU32>) -> Vec<(StatusCode, Option<Times>)> {
     let mut results = Vec::new();
     for _ in 0..REQUESTS_PER_CLIENT {
         let request = Request::post(format!("/orders/{}/ship", number % ORDERS))
@@ -97,8 +97,7 @@ async fn client(number: usize, service: Router, done: Arc<AtomicU32>) -> Vec<Opt
             .body(Body::empty())
             .unwrap_or_else(|error| panic!("{error}"));
         let Ok(response) = service.clone().oneshot(request).await;
-        assert!(matches!(response.status(), StatusCode::OK | StatusCode::CONFLICT), "{response:?}");
-        results.push(response.extensions().get().copied());
+        results.push((response.status(), response.extensions().get().copied()));
         done.fetch_add(1, Relaxed);
     }
     results
@@ -123,8 +122,13 @@ async fn run() -> Result<(), Box<dyn Error>> {
         clients.spawn(client(number, service, Arc::clone(&done)));
     }
     let progress = tokio::spawn(show_progress(done));
-    let times: Vec<_> = clients.join_all().await.into_iter().flatten().flatten().collect();
+    let results = clients.join_all().await.concat();
     progress.abort();
+    let times: Vec<_> = results.iter().filter_map(|(_, times)| *times).collect();
+    if times.is_empty() {
+        return Err("no request was handled: check that Redis can be reached at --redis-url".into());
+    }
+    let count = |wanted| results.iter().filter(|(status, _)| *status == wanted).count();
 
     let percentiles = |mut times: Vec<Duration>| {
         times.sort();
@@ -133,7 +137,13 @@ async fn run() -> Result<(), Box<dyn Error>> {
     };
     println!("{REQUESTS} requests of {CLIENTS} clients for {ORDERS} orders, on 2 instances");
     println!("  handled                      {}", times.len());
-    println!("  answered with 409            {}", REQUESTS - times.len());
+    println!("  answered with 409            {}", count(StatusCode::CONFLICT));
+    // A request gets 503 if Redis does not answer in time, and 500 if its lock is lost.
+    for status in [StatusCode::INTERNAL_SERVER_ERROR, StatusCode::SERVICE_UNAVAILABLE] {
+        if count(status) > 0 {
+            println!("  answered with {}            {}", status.as_u16(), count(status));
+        }
+    }
     println!("  overlapping handlers         {}", shop.overlaps.load(Relaxed));
     println!("  waiting, p50 / p90 / p99     {}", percentiles(times.iter().map(|times| times.0).collect()));
     println!("  running, p50 / p90 / p99     {}", percentiles(times.iter().map(|times| times.1).collect()));

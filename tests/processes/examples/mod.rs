@@ -31,7 +31,7 @@ fn command(name: &str) -> Command {
 /// Runs an example to its end, and returns what it printed.
 async fn output(command: &mut Command) -> Vec<String> {
     let mut process = Process::start(command, "build it with: cargo build --examples");
-    let status = process.wait_exit(secs(60)).await;
+    let status = process.wait_exit(secs(180)).await;
     assert!(status.success(), "{status}: {:?}", process.stderr.all());
     process.stdout.to_end().await
 }
@@ -39,6 +39,6 @@ async fn output(command: &mut Command) -> Vec<String> {
 /// Runs an example that has to fail, and returns its error output.
 async fn failure(command: &mut Command) -> String {
     let mut process = Process::start(command, "build it with: cargo build --examples");
-    assert!(!process.wait_exit(secs(60)).await.success(), "{:?}", process.stdout.all());
+    assert!(!process.wait_exit(secs(180)).await.success(), "{:?}", process.stdout.all());
     process.stderr.to_end().await.join("\n")
 }

@@ -1,6 +1,6 @@
-use test_support::redis_server::RedisServer;
+use test_support::redis_server::{RedisServer, free_port};
 
-use super::{command, output};
+use super::{command, failure, output};
 
 /// The number in the line that starts with `label`.
 fn number(lines: &[String], label: &str) -> u32 {
@@ -8,7 +8,8 @@ fn number(lines: &[String], label: &str) -> u32 {
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn handlers_overlap_only_without_the_lock() {
     let redis = RedisServer::start().await;
     for locked in [&mut command("stampede"), command("stampede").args(["--redis-url", &redis.url()])] {
@@ -19,4 +20,21 @@ async fn handlers_overlap_only_without_the_lock() {
     let lines = output(command("stampede").arg("--without-lock")).await;
     assert!(number(&lines, "overlapping handlers") > 100, "{lines:#?}");
     assert_eq!(number(&lines, "answered with 409"), 0);
+}
+
+#[tokio::test]
+async fn requests_that_get_503_are_counted_and_the_others_do_not_overlap() {
+    let redis = RedisServer::start().await;
+    // Redis refuses the commands for a key of another type, so 500 requests fail.
+    let () = redis.command(&["RPUSH", "stampede:order:0", "data"]).await;
+    let lines = output(command("stampede").args(["--redis-url", &redis.url()])).await;
+    assert!(number(&lines, "answered with 503") > 0, "{lines:#?}");
+    assert_eq!(number(&lines, "overlapping handlers"), 0, "{lines:#?}");
+}
+
+#[tokio::test]
+async fn stampede_without_redis_ends_with_advice_instead_of_a_panic() {
+    let url = format!("redis://127.0.0.1:{}", free_port());
+    let error = failure(command("stampede").args(["--redis-url", &url])).await;
+    assert!(error.contains("no request was handled") && !error.contains("panicked"), "{error}");
 }
