@@ -1,12 +1,20 @@
 #!/usr/bin/env bash
-# Runs a command on a new Debian 12 that has apt, Rust, a C compiler and nothing else. Default: tests/run.sh.
+# Runs a command on a new Debian that has apt, Rust, a C compiler and nothing else. Default: tests/run.sh.
 #
-#   tests/fresh-machine.sh [COMMAND [ARGUMENT...]]
+#   [DEBIAN=13] tests/fresh-machine.sh [COMMAND [ARGUMENT...]]
+#
+# DEBIAN is the version: 12, which is the default, or 13.
 #
 # Exits with the status of the command, or with 125 if no such system can be made here: that needs root, the
 # right to mount, and debootstrap. Takes up to 12 GB in /var/tmp until it ends.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+case ${DEBIAN:=12} in
+  12) suite=bookworm ;;
+  13) suite=trixie ;;
+  *) echo "DEBIAN must be 12 or 13, not '$DEBIAN'" >&2 && exit 2 ;;
+esac
 
 if [ -z "${FRESH_MACHINE:-}" ]; then
   # All processes and mounts of the new system end with these namespaces, and they end with this script.
@@ -25,9 +33,9 @@ if [ -z "${FRESH_MACHINE:-}" ]; then
 fi
 
 trap 'exit 125' ERR
-echo "making a new Debian in $FRESH_MACHINE"
-mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Release: bookworm' 'Component: main' | sed -n 1p)
-debootstrap --variant=minbase --include=ca-certificates,gcc,libc6-dev bookworm "$FRESH_MACHINE" ${mirror:+"$mirror"} >/dev/null
+echo "making a new Debian $DEBIAN in $FRESH_MACHINE"
+mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Label: Debian' 'Component: main' | sed -n 1p)
+debootstrap --variant=minbase --include=ca-certificates,gcc,libc6-dev "$suite" "$FRESH_MACHINE" ${mirror:+"$mirror"} >/dev/null
 
 echo force-unsafe-io >"$FRESH_MACHINE/etc/dpkg/dpkg.cfg.d/fast"
 
