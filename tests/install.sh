@@ -39,4 +39,5 @@ if [ ! -e "$policy" ]; then
 fi
 as_root apt-get update -qq
 as_root env DEBIAN_FRONTEND=noninteractive \
-  apt-get install -qq --no-install-recommends -o Dpkg::Use-Pty=0 "${missing[@]}" >/dev/null
+  apt-get install -qy --no-install-recommends -o Dpkg::Use-Pty=0 "${missing[@]}" |
+  sed -un 's/^Get:.* \([^ ]*\) [^ ]* [^ ]* \[.*/downloading \1/p; /^Setting up/p'

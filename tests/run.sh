@@ -17,11 +17,11 @@ source tests/steps/all.sh
 # meanwhile. `alone` steps need the processor and have time limits.
 waiting=(dashboards)
 compiling=(format lints member-lints scripts links docs api interleavings)
-alone=(upgrade chaos)
+alone=(upgrade timing chaos)
 checks=("${waiting[@]}" "${compiling[@]}" model "${alone[@]}")
 # A release needs more. `members` includes the model.
 release_waiting=(incidents own-exporter)
-release_compiling=(licences fuzz-targets oldest-rust package applications requirements)
+release_compiling=(licences fuzz-targets oldest-rust other-systems package applications requirements)
 release_alone=(versions members portable-clock older-releases)
 release=("${release_waiting[@]}" "${release_compiling[@]}" "${release_alone[@]}")
 
@@ -95,4 +95,5 @@ esac
 passed=$(grep -c '^ok' "$work/results")
 printf '\n== %d of %d steps passed in %d s\n' "$passed" ${#steps[@]} "$SECONDS"
 cat "$work/results"
+print_totals
 [ "$passed" -eq ${#steps[@]} ]

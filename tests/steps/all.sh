@@ -2,6 +2,7 @@
 # The steps of tests/run.sh. Each runs in a subshell with `set -e`, in the root of the repository.
 
 source tests/steps/tools.sh
+source tests/steps/tests.sh
 source tests/steps/outside.sh
 source tests/steps/dependencies.sh
 
@@ -9,7 +10,7 @@ install_programs_for() { # STEP...
   local step programs=() redis=(redis-server=redis-server redis-cli=redis-tools)
   for step in "$@"; do
     case $step in
-      tests | versions)
+      tests | timing | versions)
         programs+=("${redis[@]}" curl=curl nutcracker=nutcracker haproxy=haproxy nginx=nginx lua5.4=lua5.4)
         [ "$step" != tests ] || programs+=(promtool=prometheus)
         [ "$(uname)" != Linux ] || programs+=(faketime=faketime)
@@ -28,7 +29,7 @@ install_programs_for() { # STEP...
       scripts | licences) programs+=(git=git) ;;
     esac
     case $step in
-      versions | scripts | licences | oldest-rust) has_micromamba "the step '$step' will fail" ;;
+      versions | scripts | licences | oldest-rust | other-systems) has_micromamba "the step '$step' will fail" ;;
     esac
   done
   [ ${#programs[@]} -eq 0 ] || tests/install.sh "${programs[@]}"
@@ -43,56 +44,9 @@ step_lints() {
   cargo clippy --locked --all-targets -- -D warnings
 }
 
-# Prints the output of a command when it ends, so that the lines of two commands do not mix.
-reported() { # NAME COMMAND...
-  local output status=0
-  output=$("${@:2}" 2>&1 </dev/null) || status=$?
-  printf '\n-- %s\n%s\n' "$1" "$output"
-  return "$status"
-}
-
-# `cargo test` would run the programs one after the other. Here they run at the same time, because
-# the tests with servers mostly wait, and the others use the processor meanwhile.
-step_tests() {
-  local programs program name others=() job jobs=() status=0
-  cargo test --no-run # also builds the examples
-  programs=$(test_program --tests)
-  echo "running the tests; each program reports when it ends"
-  set -m # gives each job a process group, which `kill` ends with its servers
-  trap 'for job in $(jobs -pr); do kill -- "-$job"; done; exit 130' INT TERM
-  while read -r program; do
-    case ${program##*/} in
-      servers-*) reported servers "$program" --quiet --test-threads "$threads" & ;;
-      processes-*)
-        reported processes "$program" --quiet --test-threads $(((threads + 1) / 2)) --skip orders::chaos &
-        ;;
-      *) others+=("$program") && continue ;;
-    esac
-    jobs+=($!)
-  done <<<"$programs"
-  set +m
-  for program in "${others[@]}"; do
-    name=${program##*/}
-    reported "${name%-*}" "$program" --quiet --test-threads 2 || status=1
-  done
-  reported documentation cargo test --quiet --doc -- --test-threads 1 || status=1
-  for job in "${jobs[@]}"; do
-    wait "$job" || status=1
-  done
-  return "$status"
-}
-
-step_chaos() {
-  local program
-  build_examples
-  program=$(test_program --test processes)
-  # One at a time, because each keeps all cores busy and compares latencies.
-  CHAOS_SECONDS=${CHAOS_SECONDS:-60} threads=1 run_tests "$program" orders::chaos
-}
-
 step_versions() {
   local program server folder status=0
-  program=$(test_program --test servers)
+  program=$(timing_program --test=servers)
   for server in redis-server=6.2.6 redis-server=8.8.0 valkey-server=9.1.0; do
     folder=$(from_conda_forge "$server")
     export REDIS_SERVER=$folder/${server%=*}
@@ -179,6 +133,22 @@ step_oldest_rust() {
   export RUSTC=$folder/rustc
   "$RUSTC" --version
   "$folder/cargo" check --locked --all-features --target-dir "$target/oldest-rust"
+}
+
+# Only checks types, so it needs neither a linker nor the SDK of these systems.
+step_other_systems() {
+  local version=1.96 windows=x86_64-pc-windows-msvc macos=aarch64-apple-darwin host folder ring
+  host=$(rustc --print host-tuple)
+  folder=$(from_conda_forge {rust,"rust-std-$host","rust-std-$windows","rust-std-$macos"}"=$version" --no-deps)
+  ring=$(cargo pkgid ring | sed 's/.*@//; s/\./_/g')
+  export RUSTC=$folder/rustc RUSTFLAGS=-Dwarnings CARGO_TARGET_DIR=$target/other-systems
+  "$RUSTC" --version
+  check_for() { # TARGET ARGUMENT...
+    # The setting replaces ring's build script, which would compile C code for the target.
+    "$folder/cargo" check --locked --keep-going --config "target.$1.ring_core_${ring}_.rustc-link-lib=[]" --target "$@"
+  }
+  check_for "$windows" --lib --features inspect,prometheus,store-contract,tls-rustls
+  check_for "$macos" --all-targets
 }
 
 step_licences() {

@@ -30,8 +30,12 @@ build_examples() {
 
 # Builds a test program and prints its path. Unlike `cargo test`, it can run during another build.
 test_program() { # --lib | --test NAME | --tests
-  cargo test --no-run --message-format json-render-diagnostics "$@" |
-    sed -n 's/.*"executable":"\([^"]*\)".*/\1/p'
+  cargo test --no-run --message-format json-render-diagnostics "$@" | executables
+}
+
+# Reads the JSON messages of Cargo, and prints the paths of the programs in them.
+executables() {
+  sed -n 's/.*"executable":"\([^"]*\)".*/\1/p'
 }
 
 # Also fails if a filter selects no test, for example because a module was renamed.

@@ -1,5 +1,6 @@
 //! Scheduled jobs, leaders and cache fills.
 
+#[cfg(target_os = "linux")] // needs libfaketime
 mod corrected_clock;
 mod fill;
 mod leadership_loss;

@@ -1,0 +1,111 @@
+# shellcheck shell=bash
+# The steps `tests`, `timing` and `chaos`, and their progress lines and totals.
+
+# Prints the names of the tests that have this result in a log.
+tests_that() { # ok|FAILED LOG
+  sed -n "s/^test \(.*\) \.\.\. $1\$/\1/p" "$2" | sort -u
+}
+
+print_progress() {
+  local log state=
+  for log in "${work:?}"/*.running; do
+    [ -e "$log" ] || continue
+    state+=" $(basename "$log" .running) ($(grep -cE ' \.\.\. (ok|FAILED)$' "$log" || true) done)"
+  done
+  printf '%4d s:%s\n' "$SECONDS" "${state:- compiling}"
+}
+
+# Prints a line every 15 s until the step ends. The step's background jobs end with it.
+start_progress() {
+  set -m # gives each job a process group, which `kill` ends with its servers
+  trap 'for job in $(jobs -pr); do kill -- "-$job"; done' EXIT
+  trap 'exit 130' INT TERM
+  while sleep 15; do print_progress; done &
+  set +m
+}
+
+# Runs a test program, and adds its tests to the totals. Prints its failures and its summary when it
+# ends, so that the lines of two programs do not mix.
+counted() { # NAME COMMAND...
+  local log=$work/$1.running errors=$work/$1.errors failed status=0
+  "${@:2}" >"$log" 2>"$errors" </dev/null || status=$?
+  tests_that ok "$log" >>"$work/passed"
+  if [ "$status" -ne 0 ]; then
+    failed=$(tests_that FAILED "$log")
+    awk -v program="$1" '{ print program ": " $0 }' <<<"${failed:-ended with status $status}" >>"$work/failed"
+  fi
+  printf -- '-- %s\n%s\n' "$1" "$(sed '/ \.\.\. ok$/d; /^$/d' "$errors" "$log")"
+  rm "$log" "$errors"
+  return "$status"
+}
+
+print_totals() {
+  [ -e "$work/passed" ] || return 0
+  touch "$work/failed"
+  printf '\n%d passed, %d failed\n' "$(wc -l <"$work/passed")" "$(wc -l <"$work/failed")"
+  sed 's/^/FAILED  /' "$work/failed"
+}
+
+# Runs the same tests as `cargo test`, in less time. The programs that keep the CPU busy run first,
+# one after the other, because they would starve the servers. The others mostly wait, and run together.
+step_tests() {
+  local programs program name servers processes job jobs=() status=0
+  start_progress
+  cargo test --no-run # also builds the examples
+  programs=$(test_program --tests)
+  while read -r program; do
+    name=${program##*/}
+    case $name in
+      servers-*) servers=$program ;;
+      processes-*) processes=$program ;;
+      *) counted "${name%-*}" "$program" --test-threads 3 || status=1 ;;
+    esac
+  done <<<"$programs"
+  counted documentation cargo test --doc || status=1
+  set -m
+  counted servers "$servers" --test-threads "${threads:?}" &
+  jobs+=($!)
+  counted processes "$processes" --test-threads $((threads / 2 + 1)) &
+  jobs+=($!)
+  set +m
+  for job in "${jobs[@]}"; do
+    wait "$job" || status=1
+  done
+  return "$status"
+}
+
+# Like `test_program`, with the tests that need an idle machine. The option reaches only this
+# program, so the library and the dependencies are not compiled again for it.
+timing_program() { # --lib | --test=NAME
+  cargo rustc --profile test --message-format json-render-diagnostics "$1" -- --cfg tower_lock_timing | executables
+}
+
+test_names() { # PROGRAM
+  "$1" --list --skip orders::chaos | sed -n 's/: test$//p' | sort
+}
+
+# Runs the tests that exist only with `--cfg tower_lock_timing`, except for those of `chaos`.
+step_timing() {
+  local folder selection usual program names status=0
+  start_progress
+  build_examples
+  for folder in src tests/{memory,panels,servers,processes}; do
+    grep -rq tower_lock_timing "$folder" || continue
+    selection=--test=${folder#tests/}
+    [ "$folder" != src ] || selection=--lib
+    usual=$(test_names "$(test_program "$selection")")
+    program=$(timing_program "$selection")
+    mapfile -t names < <(comm -13 <(echo "$usual") <(test_names "$program"))
+    [ ${#names[@]} -gt 0 ] || { echo "$folder has no timing test" >&2 && return 1; }
+    counted "${folder#tests/}" "$program" --test-threads "${TEST_THREADS:-2}" --exact "${names[@]}" || status=1
+  done
+  return "$status"
+}
+
+step_chaos() {
+  local program
+  build_examples
+  program=$(timing_program --test=processes)
+  # One at a time, because each keeps all cores busy and compares latencies.
+  CHAOS_SECONDS=${CHAOS_SECONDS:-60} threads=1 run_tests "$program" orders::chaos
+}
