@@ -96,8 +96,12 @@ pub(crate) async fn check_lock_is_released<S: LockStore>(
     test_support::process::raise_file_limit();
     for number in 1.. {
         let store = new_store();
-        let settings =
-            LockSettings::builder().ttl(secs(60)).max_wait(secs(5)).command_timeout(secs(5)).build().unwrap();
+        let settings = LockSettings::builder()
+            .ttl(secs(60))
+            .max_wait(secs(20))
+            .command_timeout(secs(5))
+            .build()
+            .unwrap();
         let locker = Locker::builder(store.isolated(), "").settings(settings).build().unwrap();
         let recorder = PanickingRecorder::once_at(number);
         let _recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder.clone())));
@@ -110,7 +114,7 @@ pub(crate) async fn check_lock_is_released<S: LockStore>(
             panics += usize::from(request.await.is_err());
         }
         assert!(panics <= usize::from(recorder.has_panicked()), "call {number}: {panics} requests failed");
-        eventually(&format!("the lock to be free after call {number}"), secs(3), async || {
+        eventually(&format!("the lock to be free after call {number}"), secs(20), async || {
             is_empty(&store).await
         })
         .await;

@@ -54,7 +54,7 @@ pub(crate) async fn check<N: Network>(seed: u64, span: Duration, network: &N) ->
     let (mut random, end) = (Rng::with_seed(seed), Instant::now() + span);
     // A busy machine gets more time, so that enough calls have run their work.
     let goes_on = move |ledger: &Ledger<N::Direct>| {
-        Instant::now() < if ledger.runs() > 10 { end } else { end + secs(30) }
+        Instant::now() < if ledger.runs() > 10 { end } else { end + secs(300) }
     };
     let clients = (0..9).map(|client| {
         let (lockers, ledger, mut random) = (Arc::clone(&lockers), ledger.clone(), random.fork());

@@ -4,13 +4,14 @@ use std::process::Command;
 use axum::Router;
 use test_support::cluster::Cluster;
 use test_support::eventually::{eventually, secs};
+use test_support::lockers::{builder_on, tolerant, tolerant_locker};
 use test_support::process::Process;
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 use tower_redis_lock::inspect::InspectService;
 use tower_redis_lock::store::OwnerToken;
 use tower_redis_lock::telemetry::KeyDisplay;
-use tower_redis_lock::{LockKey, Locker, OwnerLabel, RedisStore};
+use tower_redis_lock::{LockKey, OwnerLabel, RedisStore};
 
 use super::{command, failure, output};
 
@@ -23,7 +24,7 @@ pub(super) fn locks(redis: &RedisServer, arguments: &[&str]) -> Command {
 #[tokio::test]
 async fn show_command_accepts_the_keys_printed_by_the_list_command() {
     let redis = RedisServer::start().await;
-    let locker = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop");
+    let locker = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop", tolerant());
     let locker = locker.owner(OwnerLabel::new("shop-1").unwrap()).build().unwrap();
     let export = LockKey::from_parts(["export", "acme"]).unwrap().at_most(NonZeroU8::new(2).unwrap());
     let order = LockKey::from_parts(["order", "42"]).unwrap();
@@ -130,7 +131,7 @@ async fn list_command_shows_all_locks_for_standalone_sentinel_and_cluster_urls()
         cluster.nodes[0].url(),
     ] {
         let prefix = format!("[{}]:", OwnerToken::random().as_str());
-        let locker = Locker::new(RedisStore::new(&url).unwrap(), &prefix).unwrap();
+        let locker = tolerant_locker(&url, &prefix);
         locker.check().await.unwrap();
         let mut guards = Vec::new();
         for order in 0..30 {
@@ -156,7 +157,7 @@ async fn cli_strips_the_prefix_from_a_key_argument_unless_the_unstripped_key_exi
 #[tokio::test]
 async fn cli_escapes_control_characters_in_keys_reported_by_an_instance() {
     let redis = RedisServer::start().await;
-    let locker = Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop");
+    let locker = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop", tolerant());
     let locker = locker.name("n\u{9b}").show_keys(KeyDisplay::Plain).build().unwrap();
     let key = LockKey::new("a\x1b[2J\u{9b}b").unwrap();
     let _held = locker.acquire(&key).await.unwrap();
@@ -210,7 +211,7 @@ async fn doctor_command_reports_stray_whitespace_or_quotes_in_a_key_prefix() {
     let report = doctor("shop:").await;
     assert!(!report.contains("prefix"), "{report}");
     for prefix in ["shop:\n", "shop\r\n", "\"shop:\"", " shop:"] {
-        let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), prefix).unwrap();
+        let locker = tolerant_locker(&redis.url(), prefix);
         let guard = locker.acquire(&LockKey::new("order:42").unwrap()).await.unwrap();
         assert!(redis.get(&format!("{prefix}order:42")).await.is_some(), "the key stays as it is");
         let report = doctor("shop:").await;

@@ -3,11 +3,12 @@
 use test_support::doubles::key;
 use test_support::eventually::{eventually, secs};
 use test_support::front::{Verdict, front};
+use test_support::lockers::tolerant;
 use test_support::process::Process;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::twemproxy::Twemproxy;
-use tower_redis_lock::{LockSettings, Locker, RedisStore};
+use tower_redis_lock::{Locker, RedisStore};
 
 use super::locks::locks;
 use super::{command, failure, output};
@@ -20,7 +21,7 @@ fn listed_keys(list: &[String]) -> Vec<&str> {
 async fn list_command_omits_wait_queues_fencing_counters_and_cached_values() {
     let redis = RedisServer::start().await;
     let instance = || {
-        let settings = LockSettings::builder().max_wait(secs(60)).build().unwrap();
+        let settings = tolerant().max_wait(secs(60)).build().unwrap();
         Locker::builder(RedisStore::new(&redis.url()).unwrap(), "shop:").settings(settings).build().unwrap()
     };
     let (holder, mut guards, mut waiters) = (instance(), Vec::new(), Vec::new());

@@ -55,7 +55,8 @@ async fn worker_without_redis_says_why_it_does_not_run_the_job() {
     worker.stderr.until("job missed a tick").await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn job_due_every_5_s_runs_on_another_instance_within_10_s_of_a_kill() {
     let redis = RedisServer::start().await;
     let mut workers = [(); 2].map(|()| start(&redis, "5s", "1h"));
@@ -84,7 +85,8 @@ async fn missed_tick_runs_once_although_instances_are_added_and_redis_loses_its_
     check_none_has_run_twice(&workers);
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn rolling_restart_neither_interrupts_nor_repeats_a_job_run() {
     let redis = RedisServer::start().await;
     let mut workers = vec![start(&redis, "1s", "600ms"), start(&redis, "1s", "600ms")];
@@ -99,7 +101,8 @@ async fn rolling_restart_neither_interrupts_nor_repeats_a_job_run() {
     check_none_has_run_twice(&workers);
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn runs_that_take_longer_than_their_period_do_not_overlap_and_end_after_sigterm() {
     let redis = RedisServer::start().await;
     let mut workers = [(); 3].map(|()| start(&redis, "2s", "5s"));

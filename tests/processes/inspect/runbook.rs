@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use test_support::eventually::secs;
+use test_support::eventually::{eventually, secs};
 use test_support::examples::example;
 use test_support::orders_process::{Orders, key_of};
 use test_support::process::output_of;
@@ -33,7 +33,8 @@ async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     assert!(runbook.len() > 10, "{runbook:?}");
     for block in runbook {
         let shipping = orders.start_to_ship("42", 60_000);
-        redis.until_key(&key_of("42")).await;
+        eventually("the lock", secs(20), async || orders.inspection().await["held"][0]["state"] == "held")
+            .await;
         let mut shell = Command::new("bash");
         shell.args(["-euo", "pipefail", "-c", block]).env("PATH", path.as_ref().unwrap());
         shell.env("REDIS_URL", &as_service).env("ADMIN_URL", redis.url());

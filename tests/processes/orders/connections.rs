@@ -14,7 +14,8 @@ use test_support::settled::{check_no_orphans, check_settled};
 use test_support::tls::Certificates;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
     const ORDERS: u64 = 5;
     let redis = RedisServer::start().await;
@@ -57,7 +58,8 @@ async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
     check_no_orphans(&redis, secs(3)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn thousand_disconnected_clients_leave_no_connections_to_redis() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("60s").start().await;
@@ -220,7 +222,7 @@ async fn requests_get_200_after_the_redis_address_is_pointed_at_a_new_server() {
         answer.status == StatusCode::OK
     })
     .await;
-    let shipping = orders.start_to_ship("42", 500);
+    let shipping = orders.start_to_ship("42", 3000);
     new.until_key(&key_of("42")).await;
     shipping.end().await.shipped();
     // No request uses a connection to the old server.

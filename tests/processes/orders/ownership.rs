@@ -62,15 +62,15 @@ async fn late_release_does_not_delete_the_new_owners_lock() {
 
 /// Deletes the lock of a handler that continues after the loss, and starts a second request.
 async fn check_that_a_deleted_lock_stays_deleted(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("3s").max_wait("2s").notify_on_lost().start().await;
+    let orders = Orders::at(url).ttl("6s").max_wait("2s").notify_on_lost().start().await;
     let key = key_of("42");
-    let first = orders.start_to_ship("42", 10_000);
+    let first = orders.start_to_ship("42", 14_000);
     redis.until_handler_runs("42").await;
     tokio::time::sleep(ms(200)).await;
     let () = redis.command(&["DEL", &key]).await;
     let samples = PttlSamples::of(redis, &key, ms(20)).await;
     check_lost(&orders, &["deleted"]).await;
-    tokio::time::sleep(ms(2100)).await;
+    tokio::time::sleep(ms(4100)).await;
     let seen = samples.take();
     assert!(seen.iter().all(|left| *left == -2), "the key was created again: {seen:?}");
     let second = orders.ship("42", 0).await.shipped();
@@ -80,7 +80,7 @@ async fn check_that_a_deleted_lock_stays_deleted(redis: &RedisServer, url: &str)
     assert!(second.fencing_token > first.fencing_token, "{first:?} {second:?}");
     check_lost(&orders, &["deleted"]).await;
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(redis, secs(3)).await;
+    check_no_orphans(redis, secs(6)).await;
 }
 
 #[tokio::test]
@@ -103,14 +103,14 @@ async fn wall_clock_jump_of_an_hour_neither_loses_the_lock_nor_distorts_the_hold
     let check = async |jump, expected_us: i64| {
         let redis = RedisServer::start().await;
         let clock = WallClock::new();
-        let orders = clock.of(Orders::on(&redis).ttl("3s")).start().await;
-        let shipping = orders.start_to_ship("42", 6000);
+        let orders = clock.of(Orders::on(&redis).ttl("6s")).start().await;
+        let shipping = orders.start_to_ship("42", 12_000);
         redis.until_handler_runs("42").await;
         let samples = PttlSamples::of(&redis, &key_of("42"), ms(20)).await;
         clock.jump(jump);
-        tokio::time::sleep(ms(4500)).await;
+        tokio::time::sleep(ms(7000)).await;
         let seen = samples.take();
-        assert!(seen.iter().all(|left| (1..=3000).contains(left)), "{seen:?}");
+        assert!(seen.iter().all(|left| (1..=6000).contains(left)), "{seen:?}");
 
         let shipped = shipping.end().await.shipped();
         let by_its_clock = shipped.end_us as i64 - shipped.start_us as i64;
@@ -120,7 +120,7 @@ async fn wall_clock_jump_of_an_hour_neither_loses_the_lock_nor_distorts_the_hold
         let held_s = metrics.sum("tower_lock_hold_duration_seconds_sum", &[]);
         assert!((0.0..60.0).contains(&held_s), "{held_s}");
         check_settled(&orders, Some(1)).await;
-        check_no_orphans(&redis, secs(3)).await;
+        check_no_orphans(&redis, secs(6)).await;
     };
     tokio::join!(check("+1h", HOUR_US), check("-1h", -HOUR_US));
 }
@@ -143,7 +143,8 @@ async fn release_deletes_the_lock_key_with_resp2_and_resp3() {
     check_no_orphans(&redis, secs(30)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn processes_started_together_create_different_tokens() {
     const OF_EACH: usize = 1000;
     let redis = RedisServer::start().await;

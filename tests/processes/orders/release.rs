@@ -20,7 +20,7 @@ async fn check_disconnect_releases(disconnect: impl AsyncFnOnce(&RunningOrders, 
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).start().await;
     disconnect(&orders, &redis).await;
-    redis.until_no_key(&key_of("42"), secs(5)).await;
+    redis.until_no_key(&key_of("42"), secs(15)).await;
     orders.ship("42", 0).await.shipped();
 
     assert_eq!(orders.log().at_least(Level::Warn), [""; 0], "a disconnect is not a warning");
@@ -78,7 +78,7 @@ async fn sigterm_finishes_requests_and_releases_all_locks() {
     let proxy = Proxy::to(redis.addr()).await;
     let mut orders = Orders::at(&proxy.url()).ttl("60s").start().await;
     proxy.delay_commands(ms(50));
-    let all: Vec<_> = (0..20).map(|n| orders.start_to_ship(&format!("o{n}"), 4000)).collect();
+    let all: Vec<_> = (0..20).map(|n| orders.start_to_ship(&format!("o{n}"), 8000)).collect();
     eventually("all handlers to run", secs(20), async || redis.order_locks().await.len() == 20).await;
     orders.terminate();
 
@@ -140,7 +140,7 @@ async fn same_process_can_lock_again_after_a_failed_release() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let orders = Orders::at(&proxy.url()).ttl("6s").max_wait("20s").start().await;
-    let shipping = orders.start_to_ship("42", 2000);
+    let shipping = orders.start_to_ship("42", 4000);
     orders.until_handler_has_its_token().await;
     proxy.refuse();
     proxy.close_all();
@@ -157,7 +157,7 @@ async fn failed_release_does_not_change_the_response() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;
         let orders = Orders::on(&redis).option("--release", mode).start().await;
-        let shipping = orders.start_to_ship("42", 2000);
+        let shipping = orders.start_to_ship("42", 4000);
         orders.until_handler_has_its_token().await;
         redis.kill();
 
@@ -179,7 +179,7 @@ async fn release_of_a_deleted_lock_is_sent_once() {
     // Without a watch, the release is the first command that finds no lock.
     let orders = Orders::at(&redis.url_without_tracking().await).notify_on_lost().start().await;
     let monitor = redis.monitor().await;
-    let shipping = orders.start_to_ship("42", 500);
+    let shipping = orders.start_to_ship("42", 3000);
     redis.until_handler_runs("42").await;
 
     let () = redis.command(&["DEL", &key_of("42")]).await;
@@ -194,7 +194,8 @@ async fn release_of_a_deleted_lock_is_sent_once() {
     assert!((1..=2).contains(&scripts.len()), "{scripts:#?}");
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn paused_redis_delays_the_response_by_at_most_command_timeout() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;

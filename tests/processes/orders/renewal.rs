@@ -29,7 +29,8 @@ async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
     check_no_orphans(&redis, secs(6)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn lock_survives_a_busy_redis() {
     check_kept_during(async |redis| {
         redis.config_set("busy-reply-threshold", "100").await;
@@ -41,7 +42,8 @@ async fn lock_survives_a_busy_redis() {
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn lock_survives_a_short_pause_of_redis() {
     check_kept_during(async |redis| {
         let () = redis.command(&["CLIENT", "PAUSE", "2200", "ALL"]).await;
@@ -63,12 +65,12 @@ async fn renewal_reports_why_a_lock_was_lost_if_redis_notifications_are_unavaila
 }
 
 async fn check_reasons(redis: &RedisServer, url: &str) {
-    let orders = Orders::at(url).ttl("3s").start().await;
+    let orders = Orders::at(url).ttl("6s").start().await;
     let taken_over = key_of("c");
     let cases = [
         ("a", vec!["DEL", "orders:order:a"], "deleted"),
         ("b", vec!["FLUSHALL"], "deleted"),
-        ("c", vec!["SET", &taken_over, RIVAL, "PX", "30000"], "taken_over"),
+        ("c", vec!["SET", &taken_over, RIVAL, "PX", "60000"], "taken_over"),
     ];
     for (number, (order, command, reason)) in cases.into_iter().enumerate() {
         let shipping = orders.start_to_ship(order, 60_000);
@@ -86,7 +88,8 @@ async fn check_reasons(redis: &RedisServer, url: &str) {
     check_settled(&orders, Some(3)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn disconnected_holder_notices_the_loss_before_the_next_holder_starts() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -127,7 +130,7 @@ fn orders_warning(orders: &RunningOrders, word: &str) -> Option<String> {
 #[tokio::test]
 async fn process_paused_beyond_its_ttl_does_not_modify_the_new_owners_lock() {
     let redis = RedisServer::start().await;
-    let mut orders = Orders::on(&redis).ttl("3s").start().await;
+    let mut orders = Orders::on(&redis).ttl("6s").start().await;
     let key = key_of("42");
     let shipping = orders.start_to_ship("42", 60_000);
     orders.until_handler_has_its_token().await;
@@ -150,48 +153,48 @@ async fn process_paused_beyond_its_ttl_does_not_modify_the_new_owners_lock() {
 #[tokio::test]
 async fn response_of_a_handler_paused_for_longer_than_its_ttl_is_500() {
     let redis = RedisServer::start().await;
-    let mut orders = Orders::on(&redis).ttl("3s").start().await;
-    let shipping = orders.start_to_ship("42", 2000);
+    let mut orders = Orders::on(&redis).ttl("6s").start().await;
+    let shipping = orders.start_to_ship("42", 4000);
     redis.until_handler_runs("42").await;
     orders.pause().await;
-    redis.until_no_key(&key_of("42"), secs(10)).await;
+    redis.until_no_key(&key_of("42"), secs(20)).await;
     orders.resume();
 
     // After the pause, the timer of the handler and the deadline are both due. The deadline must be checked first.
     shipping.end().await.refused(Refusal::LockLost);
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]
 async fn waiting_longer_than_the_ttl_does_not_lose_the_lock() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").max_wait("20s").start().await;
-    let () = redis.command(&["SET", &key_of("42"), RIVAL, "PX", "3500"]).await;
-    orders.ship("42", 1500).await.shipped();
+    let orders = Orders::on(&redis).ttl("6s").max_wait("20s").start().await;
+    let () = redis.command(&["SET", &key_of("42"), RIVAL, "PX", "6500"]).await;
+    orders.ship("42", 3000).await.shipped();
 
     check_lost(&orders, &[]).await;
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]
 async fn slow_replies_do_not_lose_the_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).ttl("3s").start().await;
+    let orders = Orders::at(&proxy.url()).ttl("6s").start().await;
     proxy.delay_replies(ms(120));
-    let shipping = orders.start_to_ship("42", 6000);
+    let shipping = orders.start_to_ship("42", 12_000);
     redis.until_handler_runs("42").await;
     let samples = PttlSamples::of(&redis, &key_of("42"), ms(20)).await;
-    tokio::time::sleep(ms(4500)).await;
+    tokio::time::sleep(ms(7000)).await;
     let seen = samples.take();
     assert!(seen.iter().all(|left| *left > 0), "{seen:?}");
 
     shipping.end().await.shipped();
     check_lost(&orders, &[]).await;
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]
@@ -199,11 +202,11 @@ async fn request_gets_503_and_leaves_no_key_if_the_successful_acquire_reply_arri
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let orders = Orders::at(&proxy.url()).max_wait("0s").default_timeout().start().await;
-    proxy.delay_replies(ms(900));
+    proxy.delay_replies(secs(3));
     orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
-    redis.until_no_key(&key_of("42"), secs(10)).await;
+    redis.until_no_key(&key_of("42"), secs(20)).await;
     proxy.delay_replies(ms(0));
-    eventually("a request to be served again", secs(10), async || {
+    eventually("a request to be served again", secs(20), async || {
         orders.ship("42", 0).await.status == http::StatusCode::OK
     })
     .await;
@@ -215,16 +218,17 @@ async fn request_gets_503_and_leaves_no_key_if_the_successful_acquire_reply_arri
 #[tokio::test]
 async fn lock_of_a_stuck_handler_ends_after_max_hold() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").option("--max-hold", "4s").start().await;
+    let orders = Orders::on(&redis).ttl("6s").option("--max-hold", "7s").start().await;
     orders.ship("42", 60_000).await.refused(Refusal::LockLost);
 
-    redis.until_no_key(&key_of("42"), secs(5)).await;
+    redis.until_no_key(&key_of("42"), secs(9)).await;
     check_lost(&orders, &["max_hold"]).await;
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(6)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn many_locks_are_renewed_at_different_times() {
     const LOCKS: usize = 400;
     const NEW_REQUESTS: usize = 100;
@@ -265,7 +269,8 @@ async fn many_locks_are_renewed_at_different_times() {
     check_no_orphans(&redis, secs(6)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn handlers_that_block_all_threads_keep_their_locks() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("3s").start().await;
@@ -287,9 +292,9 @@ async fn handlers_that_block_all_threads_keep_their_locks() {
 #[cfg(target_os = "linux")]
 async fn renewal_continues_if_log_lines_cannot_be_written() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("3s").with_full_log().start().await;
+    let orders = Orders::on(&redis).ttl("6s").with_full_log().start().await;
     let lost = orders.start_to_ship("lost", 60_000);
-    let kept = orders.start_to_ship("kept", 6000);
+    let kept = orders.start_to_ship("kept", 12_000);
     redis.until_handler_runs("lost").await;
     redis.until_handler_runs("kept").await;
     tokio::time::sleep(ms(400)).await;

@@ -50,11 +50,11 @@ async fn transfers_and_shipments_of_the_same_orders_never_overlap() {
 async fn transfer_gets_409_if_one_order_is_locked_and_leaves_the_other_order_unlocked() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("200ms").start().await;
-    let shipping = orders.start_to_ship("2", 5000);
+    let shipping = orders.start_to_ship("2", 8000);
     redis.until_handler_runs("2").await;
     for (from, to) in [(1, 2), (2, 1), (2, 2)] {
         orders.http.post(&transfer_path(from, to, 0)).await.refused(Refusal::Contended);
-        redis.until_no_key(&key_of("1"), secs(5)).await;
+        redis.until_no_key(&key_of("1"), secs(9)).await;
     }
     shipping.end().await.shipped();
 }

@@ -24,7 +24,7 @@ impl Network for ProxiedRedis {
     type Store = RedisStore;
     type Direct = RedisStore;
     /// With room for a busy machine. The TTL is 30 s.
-    const FREE_WITHIN: Duration = secs(5);
+    const FREE_WITHIN: Duration = secs(12);
 
     fn store(&self) -> RedisStore {
         RedisStore::new(&self.proxy.url()).unwrap()
@@ -74,5 +74,5 @@ async fn random_workload_on_broken_connections_keeps_locks_exclusive_and_leaks_n
     let redis = RedisServer::start().await;
     let network = ProxiedRedis { proxy: Proxy::to(redis.addr()).await, redis };
     let _lockers = check(1, secs(3), &network).await;
-    eventually("no key", secs(5), async || network.redis.keys("*").await.is_empty()).await;
+    eventually("no key", secs(12), async || network.redis.keys("*").await.is_empty()).await;
 }

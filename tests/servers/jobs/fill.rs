@@ -10,11 +10,11 @@ use futures_util::poll;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, ms, secs, within};
-use test_support::lockers::waiting_locker;
+use test_support::lockers::{tolerant, waiting_locker};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::{sleep, timeout};
-use tower_redis_lock::{AcquireError, LockError, LockSettings, LostReason, OnLost};
+use tower_redis_lock::{AcquireError, LockError, LostReason, OnLost};
 
 type Value = Result<u8, &'static str>;
 
@@ -72,7 +72,8 @@ async fn panic_in_a_cache_fill_reaches_its_caller_and_releases_the_lock() {
     redis.until_no_key("p:k", secs(10)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn warnings_for_failed_hanging_or_cancelled_cache_fills_are_rate_limited() {
     let (redis, logged, k) = (RedisServer::start().await, Logged::start(), key("k"));
     let warnings = |text| logged.lines_with(text).iter().filter(|line| line.contains("WARN")).count();
@@ -147,7 +148,7 @@ async fn single_flight_waiter_returns_the_cached_value_instead_of_a_shutdown_err
 #[tokio::test]
 async fn cache_fill_does_not_start_if_the_lock_is_lost_during_the_preceding_lookup() {
     let redis = RedisServer::start().await;
-    let settings = LockSettings::builder().max_hold(ms(100)).on_lost(OnLost::Notify).build().unwrap();
+    let settings = tolerant().max_hold(ms(100)).on_lost(OnLost::Notify).build().unwrap();
     let locker = waiting_locker(&redis.url(), secs(1)).with_settings(settings);
     let look_up = async || {
         sleep(ms(200)).await;

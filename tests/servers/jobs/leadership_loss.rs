@@ -7,11 +7,12 @@ use parking_lot::Mutex;
 use test_support::doubles::gate::Gate;
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs, within};
+use test_support::lockers::{tolerant, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
-use tower_redis_lock::{LockSettings, LockSettingsBuilder, Locker, RedisStore};
+use tower_redis_lock::{LockSettingsBuilder, Locker, RedisStore};
 
 async fn check_is_announced(
     settings: LockSettingsBuilder,
@@ -38,13 +39,13 @@ async fn check_is_announced(
     timeout(ms(10), &mut changed).await.expect_err("this instance leads");
 
     lose(&mut redis, &locker).await;
-    assert!(!within("leadership_changed", secs(8), changed).await);
+    assert!(!within("leadership_changed", secs(30), changed).await);
     assert!(!locker.is_leader(&key));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_see_leadership_end_if_the_key_of_a_blocked_leader_is_deleted() {
-    check_is_announced(LockSettings::builder(), async |redis, _| {
+    check_is_announced(tolerant().ttl(secs(600)), async |redis, _| {
         assert_eq!(redis.command::<i64>(&["DEL", "p:leader"]).await, 1);
     })
     .await;
@@ -52,12 +53,12 @@ async fn observers_see_leadership_end_if_the_key_of_a_blocked_leader_is_deleted(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_see_leadership_end_if_redis_dies_while_the_leader_is_blocked() {
-    check_is_announced(LockSettings::builder().ttl(secs(2)), async |redis, _| redis.kill()).await;
+    check_is_announced(ttl_and_wait(secs(6), secs(1)), async |redis, _| redis.kill()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_see_leadership_end_if_a_drain_times_out_on_a_blocked_leader() {
-    check_is_announced(LockSettings::builder(), async |_, locker| {
+    check_is_announced(tolerant().ttl(secs(600)), async |_, locker| {
         assert_eq!(locker.drain(ms(10)).await.unfinished(), 1);
     })
     .await;

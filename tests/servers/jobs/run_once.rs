@@ -26,7 +26,7 @@ async fn runs(locker: &Locker, at_least: Duration) -> bool {
 async fn job_does_not_rerun_if_redis_is_unreachable_when_it_finishes() {
     let redis = RedisServer::start().await;
     let instance =
-        |url: &str| redis_locker(url, "", LockSettings::builder().ttl(secs(10)).command_timeout(secs(1)));
+        |url: &str| redis_locker(url, "", LockSettings::builder().ttl(secs(60)).command_timeout(secs(3)));
     let other = instance(&redis.url());
     for swallows in [true, false] {
         let proxy = Proxy::to(redis.addr()).await;
@@ -44,7 +44,7 @@ async fn job_does_not_rerun_if_redis_is_unreachable_when_it_finishes() {
         assert!(!runs(&other, HOUR).await);
         proxy.close_all();
         proxy.unfreeze();
-        eventually("the lock to be kept", secs(5), async || redis.pttl("k").await > 3_500_000).await;
+        eventually("the lock to be kept", secs(30), async || redis.pttl("k").await > 3_500_000).await;
         assert!(!runs(&other, HOUR).await);
         let () = redis.command(&["DEL", "k"]).await;
     }

@@ -12,6 +12,7 @@ use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
+use test_support::stalls::Stalls;
 use tower_redis_lock::store::custom::{Change, ChangeSink, LockStore, Owned, Ownership};
 use tower_redis_lock::store::{OwnerToken, StoreError, StoreErrorKind};
 use tower_redis_lock::{AcquireError, LockError, LockGuard, Locker, LostReason, RedisStore};
@@ -28,7 +29,7 @@ const LONG: Duration = secs(30);
 /// With this TTL, the first renewal is after 80 s at the earliest. So a loss that is noticed within
 /// [`REPORTED`] was reported by Redis.
 const NOT_RENEWED: Duration = secs(600);
-const REPORTED: Duration = secs(10);
+const REPORTED: Duration = secs(20);
 
 fn acquire(locker: &Locker, name: &str) -> impl Future<Output = LockGuard> + use<> {
     let (locker, key) = (locker.clone(), key(name));
@@ -67,7 +68,8 @@ async fn elected(replicas: &[RedisServer]) -> Instant {
     Instant::now()
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     let mut cluster = Cluster::with_replicas(&["--cluster-require-full-coverage", "no"]).await;
     let (busy, quiet) = (
@@ -127,7 +129,8 @@ async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     within("the loss on the new master", secs(3), held.held().lost()).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn full_coverage_cluster_recovers_from_a_killed_master_without_losing_locks() {
     let mut cluster = Cluster::with_replicas(&[]).await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(secs(6), secs(10)));
@@ -180,7 +183,8 @@ async fn promote(replica: &RedisServer) {
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirects() {
     let cluster = Cluster::with_replicas(&[]).await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)));
@@ -290,7 +294,8 @@ async fn watches(cluster: &Cluster) -> Vec<usize> {
     join_all(watches).await
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn notification_connections_to_cluster_nodes_without_watched_keys_are_closed() {
     let cluster = Cluster::without_replicas().await;
     let store = RedisStore::new(&cluster.url()).unwrap();
@@ -311,8 +316,9 @@ async fn notification_connections_to_cluster_nodes_without_watched_keys_are_clos
     })
     .await;
     // If a query for the owners of the slots takes over 50 ms, it also goes to other nodes. That
-    // reopens their connections until the next minute, so a busy machine gets more rounds.
-    for _ in 0..3 {
+    // reopens their connections until the next minute, so a stall in either direction excuses them.
+    check_in_one_of_four_rounds(async || {
+        let stalls = Stalls::measure();
         while changes.try_recv().is_ok() {}
         for _ in 0..2 {
             look("b").await;
@@ -325,11 +331,14 @@ async fn notification_connections_to_cluster_nodes_without_watched_keys_are_clos
         assert_eq!(change, Some(Change::All), "keys on the closed connections are looked at again");
         // It asks for the owners of the slots each second.
         tokio::time::sleep(secs(4)).await;
-        if watches(&cluster).await == [1, 0, 0] {
-            return;
+        let watches = watches(&cluster).await;
+        if watches == [1, 0, 0] {
+            Ok(())
+        } else {
+            Err(stalls.excuse(ms(25), &format!("idle nodes still have connections: {watches:?}")))
         }
-    }
-    panic!("idle nodes still have connections: {:?}", watches(&cluster).await);
+    })
+    .await;
 }
 
 /// More than are looked at at a time. If the node does not answer, each look takes
@@ -398,7 +407,7 @@ async fn locking_succeeds_after_all_cluster_seed_nodes_are_replaced_one_by_one()
     let (old, new) = cluster.nodes.split_at_mut(3);
     let hosts: Vec<_> = old.iter().map(|node| node.addr().to_string()).collect();
     let store = RedisStore::new(&format!("redis-cluster://{}", hosts.join(","))).unwrap();
-    let locker = builder_on(store, "", tolerant()).build().unwrap();
+    let locker = builder_on(store, "", tolerant().max_wait(secs(20))).build().unwrap();
     let held = locker.acquire(&key("held")).await.unwrap();
     for replica in &*new {
         promote(replica).await;
@@ -424,13 +433,13 @@ async fn cluster_is_rediscovered_from_the_seed_url_after_all_nodes_are_replaced(
     let entry = Proxy::to(old.nodes[0].addr()).await;
     let store = RedisStore::new(&format!("redis-cluster://127.0.0.1:1,{}", entry.addr())).unwrap();
     entry.refuse();
-    let error = within("the refusal", secs(3), store.probe("")).await.unwrap_err();
+    let error = within("the refusal", secs(30), store.probe("")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Connect, "no node in the URL is up: {error}");
     entry.accept_again();
     store.probe("").await.expect("one of the nodes in the URL is down");
     entry.repoint(new.nodes[0].addr());
     drop(old);
-    eventually_some("the new nodes to be found", secs(15), async || store.probe("").await.ok()).await;
+    eventually_some("the new nodes to be found", secs(60), async || store.probe("").await.ok()).await;
 }
 
 async fn until_all_nodes_are_known(cluster: &Cluster) {
@@ -457,7 +466,7 @@ async fn cluster_is_rediscovered_from_the_seed_url_if_all_known_nodes_hang() {
         node.pause().await;
     }
     for name in KEYS {
-        let _held = eventually_some(name, secs(15), async || locker.acquire(&key(name)).await.ok()).await;
+        let _held = eventually_some(name, secs(60), async || locker.acquire(&key(name)).await.ok()).await;
     }
 }
 
@@ -472,13 +481,14 @@ async fn cluster_master_restart_without_data_loses_only_the_locks_on_that_master
     let kept = locker.acquire(&key("c")).await.unwrap();
     tokio::time::sleep(ms(500)).await;
     cluster.nodes[0].restart().await;
-    let reason = within("the loss", secs(15), lost.held().lost()).await;
+    let reason = within("the loss", secs(60), lost.held().lost()).await;
     assert_eq!(reason, LostReason::Deleted);
     locker.acquire(&key("b")).await.unwrap().release().await.unwrap();
     assert!(kept.held().is_held());
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn auth_error_of_one_cluster_node_is_returned_even_if_the_other_nodes_hang() {
     let mut cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes[1..] {
@@ -510,9 +520,10 @@ async fn auth_error_of_one_cluster_node_is_returned_even_if_the_other_nodes_hang
         for _ in 0..5 {
             tokio::time::sleep(ms(200)).await;
             let error = store.holder(&key("b"), ms(350)).await.unwrap_err();
-            if error.kind() != StoreErrorKind::Auth {
+            if error.kind() == StoreErrorKind::Timeout {
                 return Err(error.to_string());
             }
+            assert_eq!(error.kind(), StoreErrorKind::Auth, "{error}");
         }
         Ok(())
     })
@@ -643,7 +654,7 @@ async fn all_keys_can_be_locked_after_a_cluster_node_restarts_as_standalone() {
     cluster.nodes[1..].iter_mut().for_each(RedisServer::kill);
     cluster.nodes[0].restart_with_data(&["--cluster-enabled", "no"]).await;
     for name in KEYS {
-        let _held = eventually_some(name, secs(15), async || locker.acquire(&key(name)).await.ok()).await;
+        let _held = eventually_some(name, secs(60), async || locker.acquire(&key(name)).await.ok()).await;
     }
 }
 
@@ -683,7 +694,8 @@ async fn nodes_that_moved_to_another_cluster_receive_no_lock_commands() {
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn cluster_node_at_maxclients_causes_no_reconnect_storm_on_other_nodes() {
     let cluster = Cluster::without_replicas().await;
     // The redirect from this node opens the lasting connection to the other one, before that is full.

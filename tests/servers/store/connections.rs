@@ -1,11 +1,10 @@
 //! How the Redis store opens, shares and replaces its connections. Each kind of connection has these tests.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Barrier};
-use std::time::Instant;
+use std::sync::{Arc, Barrier, mpsc};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use test_support::attempts::{LIMIT, lock_once, lock_once_within};
+use test_support::attempts::lock_once_within;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{builder_on, ttl_and_wait};
@@ -16,9 +15,17 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
 use tower_redis_lock::store::custom::{Acquire, Attempt, Owned, Unanswered};
 use tower_redis_lock::store::{LockStore, OwnerToken, Release};
-use tower_redis_lock::{LockError, LockGuard, LockSettings, Locker};
+use tower_redis_lock::{LockError, LockGuard, LockKey, Locker, RedisStore, StoreError};
 
 use super::{UNDER_WAY, store_at};
+
+/// The time limit in tests that wait for most of it. A command that is repeated on a new connection
+/// gets the last 2 s.
+const LIMIT: Duration = secs(5);
+
+async fn lock_once(store: &RedisStore, key: &LockKey) -> Result<Unanswered, StoreError> {
+    lock_once_within(store, key, LIMIT).await
+}
 
 #[tokio::test]
 async fn cleanup_fails_if_the_connection_of_an_unanswered_acquire_was_closed() {
@@ -54,7 +61,7 @@ fn locking_succeeds_on_a_new_runtime_after_the_first_ended_while_connecting() {
     let store = store_at(&redis.url());
     helper.block_on(redis.pause());
     let first = runtime();
-    first.block_on(lock_once(&store, &key("k"))).unwrap_err();
+    first.block_on(lock_once_within(&store, &key("k"), ms(1500))).unwrap_err();
     drop(first);
     redis.resume();
     runtime().block_on(lock_once(&store, &key("k"))).unwrap();
@@ -67,7 +74,7 @@ fn locking_succeeds_on_a_second_runtime_while_the_first_is_stalled_in_connect() 
     let store = store_at(&redis.url());
     helper.block_on(redis.pause());
     let (first, next) = (runtime(), runtime());
-    first.block_on(lock_once(&store, &key("k"))).unwrap_err();
+    first.block_on(lock_once_within(&store, &key("k"), ms(1500))).unwrap_err();
     redis.resume();
     next.block_on(lock_once(&store, &key("k"))).unwrap();
     first.block_on(lock_once(&store, &key("k"))).unwrap();
@@ -80,7 +87,7 @@ fn two_runtimes_used_alternately_each_reuse_one_connection() {
     let store = store_at(&redis.url());
     let runtimes = [runtime(), runtime()];
     for round in 0..20 {
-        runtimes[round % 2].block_on(lock_once_within(&store, &key("k"), secs(5))).unwrap();
+        runtimes[round % 2].block_on(lock_once(&store, &key("k"))).unwrap();
     }
     assert_eq!(helper.block_on(connections(&redis)), 2);
     drop(runtimes);
@@ -113,16 +120,17 @@ async fn command_on_a_silently_dropped_connection_reconnects_and_succeeds() {
 }
 
 /// As with a short `grpc-timeout`: no command lasts long enough to be sent on a new connection as well.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn silently_cut_connection_is_replaced_although_all_requests_are_cancelled_early() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
     let settings = ttl_and_wait(secs(30), secs(5)).command_timeout(secs(1));
     let locker = builder_on(store_at(&proxy.url()), "", settings).build().unwrap();
-    locker.acquire(&key("warm")).await.unwrap().release().await.unwrap();
+    locker.with_lock(&key("warm"), async |_| ()).await.unwrap();
     proxy.swallow_replies_to("SET", 1);
     let mut number = 0;
-    eventually("a lock", secs(20), async || {
+    eventually("a lock", secs(60), async || {
         number += 1;
         timeout(ms(200), locker.acquire(&key(&format!("k{number}")))).await.is_ok_and(|guard| guard.is_ok())
     })
@@ -138,7 +146,7 @@ async fn blocked_runtime_causes_no_reconnect() {
     lock_once(&store, &key).await.unwrap();
     let blocked = async {
         tokio::task::yield_now().await;
-        std::thread::sleep(LIMIT * 2);
+        std::thread::sleep(LIMIT + secs(1));
     };
     let (locked, ()) = tokio::join!(lock_once(&store, &key), blocked);
     locked.unwrap();
@@ -152,14 +160,15 @@ async fn command_succeeds_while_another_task_on_the_same_connection_blocks_its_t
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     lock_once(&store, &key("warm")).await.unwrap();
-    let (is_blocked, has_ended) = (Arc::new(Barrier::new(2)), Arc::new(AtomicBool::new(false)));
+    let (is_blocked, (unblock, is_unblocked)) = (Arc::new(Barrier::new(2)), mpsc::channel::<()>());
     let blocking = Running::start({
-        let (store, is_blocked, has_ended) = (store.clone(), Arc::clone(&is_blocked), Arc::clone(&has_ended));
+        let (store, is_blocked) = (store.clone(), Arc::clone(&is_blocked));
         async move {
-            let blocked = async {
+            let blocked = async move {
                 is_blocked.wait();
-                std::thread::sleep(LIMIT * 3);
-                has_ended.store(true, Ordering::Relaxed);
+                is_unblocked
+                    .recv_timeout(secs(60))
+                    .expect("the other command ends while this thread is blocked");
             };
             let key = key("blocked");
             let (_late, ()) = tokio::join!(lock_once(&store, &key), blocked);
@@ -168,11 +177,12 @@ async fn command_succeeds_while_another_task_on_the_same_connection_blocks_its_t
     is_blocked.wait();
     let other = async move { lock_once(&store, &key("other")).await };
     Running::start(other).end().await.unwrap();
-    assert!(!has_ended.load(Ordering::Relaxed));
+    unblock.send(()).unwrap();
     blocking.end().await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn process_pause_with_many_pending_replies_causes_no_reconnect() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
@@ -195,12 +205,10 @@ async fn killed_idle_connections_are_replaced_without_a_connection_leak() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     for round in 0..20 {
-        lock_once_within(&store, &key("k"), secs(5))
-            .await
-            .unwrap_or_else(|error| panic!("round {round}: {error}"));
+        lock_once(&store, &key("k")).await.unwrap_or_else(|error| panic!("round {round}: {error}"));
         let _killed: i64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     }
-    lock_once_within(&store, &key("k"), secs(5)).await.unwrap();
+    lock_once(&store, &key("k")).await.unwrap();
     assert_eq!(connections(&redis).await, 1);
 }
 
@@ -227,7 +235,8 @@ async fn until_lost(guard: &LockGuard) {
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn connections_with_unanswered_acquire_commands_are_closed_after_the_lock_is_lost() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -250,6 +259,7 @@ async fn forty_timed_out_acquires_open_at_most_12_connections_and_leave_no_lock(
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
     let (key, token, unanswered) = (key("k"), OwnerToken::random(), Unanswered::new());
+    lock_once(&store, &key).await.unwrap();
     let () = redis.command(&["CLIENT", "PAUSE", "100000", "WRITE"]).await;
     let mut attempt = Attempt::new(&key, &token, secs(60), ms(50), &unanswered);
     for _ in 0..40 {
@@ -280,7 +290,7 @@ async fn hung_connection_is_replaced_once_the_server_accepts_connections_again()
         store.acquire(attempt).await.unwrap_err();
     }
     proxy.accept_again();
-    let attempt = Attempt::new(&key, &token, secs(60), secs(3), &unanswered).next();
+    let attempt = Attempt::new(&key, &token, secs(60), LIMIT, &unanswered).next();
     assert_eq!(store.acquire(attempt).await.unwrap(), Acquire::Acquired);
 }
 
@@ -288,22 +298,23 @@ async fn hung_connection_is_replaced_once_the_server_accepts_connections_again()
 async fn delayed_acquire_command_that_arrives_after_a_lock_loss_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let settings = ttl_and_wait(secs(30), secs(20)).command_timeout(ms(500));
+    let settings = ttl_and_wait(secs(30), secs(20)).command_timeout(secs(2));
     let locker = builder_on(store_at(&proxy.url()), "", settings).build().unwrap();
-    locker.acquire(&key("warm")).await.unwrap().release().await.unwrap();
-    proxy.delay_commands(secs(3));
+    locker.with_lock(&key("warm"), async |_| ()).await.unwrap();
+    proxy.delay_commands(secs(6));
     let late = Running::start({
         let locker = locker.clone();
         async move { locker.acquire(&key("k")).await }
     });
-    sleep(ms(50)).await;
+    sleep(ms(200)).await;
     proxy.delay_commands(ms(0));
     let guard = late.end().await.unwrap();
     let _: i64 = redis.command(&["DEL", "k"]).await;
     until_lost(&guard).await;
     drop(guard);
-    sleep(secs(4)).await;
-    assert_eq!(redis.pttl("k").await, -2, "ms until the late lock expires");
+    sleep(secs(7)).await;
+    // Long before its TTL of 30 s.
+    redis.until_no_key("k", secs(10)).await;
 }
 
 /// Leaves room for the connections that are open, and no more.
@@ -316,13 +327,17 @@ async fn fill(redis: &RedisServer) -> redis::aio::MultiplexedConnection {
 #[tokio::test]
 async fn lock_is_renewed_and_released_although_the_server_accepts_no_more_connections() {
     let redis = RedisServer::start().await;
-    let settings = LockSettings::builder().ttl(secs(3)).build().unwrap();
+    let settings = ttl_and_wait(secs(9), secs(20)).build().unwrap();
     let locker = Locker::builder(store_at(&redis.url()), "").settings(settings).build().unwrap();
     let renewed = locker.acquire(&key("renewed")).await.unwrap();
-    let dropped = locker.with_settings(LockSettings::default()).acquire(&key("dropped")).await.unwrap();
+    let dropped = locker
+        .with_settings(ttl_and_wait(secs(300), secs(20)).build().unwrap())
+        .acquire(&key("dropped"))
+        .await
+        .unwrap();
     let mut admin = fill(&redis).await;
     drop(dropped);
-    sleep(secs(4)).await;
+    sleep(secs(10)).await;
     assert!(!redis::cmd("EXISTS").arg("dropped").query_async::<bool>(&mut admin).await.unwrap());
     renewed.release().await.unwrap();
 }

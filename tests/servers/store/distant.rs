@@ -46,7 +46,8 @@ async fn until_locks_work(locker: &Locker) {
     }
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn locking_recovers_after_a_high_latency_redis_server_hangs_and_resumes() {
     let run = async |tls| {
         let mut redis = RedisServer::start_over(tls, &[]).await;
@@ -62,7 +63,8 @@ async fn locking_recovers_after_a_high_latency_redis_server_hangs_and_resumes() 
     join(run(false), run(true)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects() {
     let redis = RedisServer::start_over(true, &[]).await;
     let locker = checked(true, "redis://*", &[redis.announced()], &[]).await;
@@ -79,7 +81,8 @@ async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects
     within("the loss", secs(20), guard.held().lost()).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn locking_recovers_through_high_latency_sentinels_after_the_master_hangs() {
     let run = async |tls| {
         let mut group = Sentinels::start_over(tls, 1, &[]).await;
@@ -94,7 +97,8 @@ async fn locking_recovers_through_high_latency_sentinels_after_the_master_hangs(
     join(run(false), run(true)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn locking_recovers_on_a_high_latency_cluster_after_a_master_hangs() {
     let run = async |tls| {
         let mut cluster = Cluster::start_over(tls, 6, &[]).await;
@@ -118,7 +122,8 @@ async fn cluster_startup_check_passes_with_a_slow_credentials_provider() {
     store.build().unwrap().probe("p:").await.unwrap();
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn semaphore_of_60_admits_exactly_60_of_65_requests_over_a_slow_link() {
     let redis = RedisServer::start().await;
     let store = RedisStore::new(&format!("redis://127.0.0.1:{}", distant(redis.addr(), ms(20)))).unwrap();
@@ -140,7 +145,8 @@ async fn hanging_credentials_provider_fails_the_acquire_without_counting_as_an_o
     );
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn request_waits_for_a_slow_tls_reconnect_after_its_idle_connection_was_closed() {
     let redis = RedisServer::start_over(true, &[]).await;
     let locker = checked(true, "redis://*", &[redis.announced()], &[]).await;

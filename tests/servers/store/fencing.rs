@@ -44,7 +44,7 @@ async fn fencing_tokens_keep_increasing_after_the_redis_clock_is_set_back() {
     let store = RedisStore::new(&redis.url()).unwrap();
     let key = key("order:42");
     let first = next_number(&store, &key).await;
-    for ahead in [secs(1), secs(3600), secs(90 * 24 * 3600)] {
+    for ahead in [secs(60), secs(3600), secs(90 * 24 * 3600)] {
         let last = first + u64::try_from(ahead.as_micros()).unwrap();
         let () = redis.command(&["SET", "fence:{order:42}", &last.to_string()]).await;
         assert_eq!(next_number(&store, &key).await, last + 1);

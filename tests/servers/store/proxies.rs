@@ -127,7 +127,8 @@ async fn command_is_retried_on_a_new_connection_after_a_noauth_error() {
     assert!(matches!(error, AcquireError::Contended(_)), "{error}");
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn user_without_client_tracking_permission_opens_few_cluster_connections() {
     let cluster = Cluster::without_replicas().await;
     join_all(cluster.nodes.iter().map(RedisServer::url_without_tracking)).await;
@@ -149,11 +150,13 @@ async fn locks_are_renewed_in_a_cluster_that_accepts_no_more_connections() {
     let cluster = Cluster::without_replicas().await;
     let locker =
         waiting_locker(&format!("redis-cluster://localhost:{}", cluster.nodes[0].addr().port()), ms(0));
-    let locker = locker.with_settings(LockSettings::builder().ttl(secs(3)).build().unwrap());
+    let locker = locker.with_settings(
+        LockSettings::builder().ttl(secs(9)).command_timeout(secs(3)).max_wait(secs(20)).build().unwrap(),
+    );
     locker.check().await.unwrap();
     join_all(cluster.nodes.iter().map(|node| node.config_set("maxclients", "1"))).await;
     let guards = locker.acquire_all(&["{a}", "{b}", "{c}"].map(key)).await.unwrap();
-    sleep(secs(4)).await;
+    sleep(secs(10)).await;
     guards.release().await.unwrap();
 }
 

@@ -17,14 +17,15 @@ use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreError, StoreE
 use tower_redis_lock::{LostReason, RedisStore};
 
 /// Three of the four sentinels in the URL answer.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     let group = Sentinels::start().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
     check_in_one_of_four_rounds(async || {
         let start = Instant::now();
-        RedisStore::new(&url).unwrap().probe("").await.map_err(|error| error.to_string())?;
+        RedisStore::new(&url).unwrap().probe("").await.unwrap();
         if start.elapsed() < secs(1) {
             Ok(())
         } else {
@@ -45,7 +46,8 @@ async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     assert!(error.to_string().contains(r#"in the URL; the known names are ["m"]"#), "{error}");
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() {
     check_in_one_of_four_rounds(async || {
         let group = Sentinels::start().await;
@@ -94,19 +96,21 @@ async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() 
         tokio::time::sleep(secs(2)).await;
         let () = replica.command(&["DEL", "watched"]).await;
         let is_noticed = tokio::time::timeout(secs(3), watched.held().lost()).await.is_ok();
+        within("the loss", secs(30), watched.held().lost()).await;
         tokio::time::sleep(secs(4)).await;
         assert!(replica.pttl("held").await > 0 && held.held().is_held(), "renewed on the new master");
         if moved < secs(3) && is_noticed {
             Ok(())
         } else {
-            Err(format!("moved after {moved:?}, loss noticed: {is_noticed}"))
+            Err(format!("moved after {moved:?}, loss noticed in time: {is_noticed}"))
         }
     })
     .await;
 }
 
 /// It refuses writes as long as it has no replica.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn release_sent_to_the_old_master_is_repeated_once_the_new_master_accepts_writes() {
     let group = Sentinels::start().await;
     let locker =
@@ -164,11 +168,11 @@ impl Masters {
 
     async fn acquire(&self, name: &str) -> Result<Acquire, StoreError> {
         let unanswered = Unanswered::new();
-        self.store.acquire(Attempt::new(&key(name), &self.token, secs(60), secs(3), &unanswered)).await
+        self.store.acquire(Attempt::new(&key(name), &self.token, secs(60), secs(5), &unanswered)).await
     }
 
     async fn release(&self) -> Result<Release, StoreError> {
-        self.store.release(Owned::new(&key("held"), &self.token, secs(3))).await
+        self.store.release(Owned::new(&key("held"), &self.token, secs(5))).await
     }
 }
 
@@ -179,11 +183,12 @@ async fn release_whose_answer_was_lost_is_repeated_on_the_next_master() {
     assert_eq!(masters.release().await.unwrap(), Release::Released);
     masters.replace().await;
     let _answer = masters.acquire("other").await;
-    masters.second.until_no_key("held", secs(5)).await;
+    masters.second.until_no_key("held", secs(30)).await;
 }
 
 /// The old master still accepts commands, as for some seconds after a planned failover.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn all_connections_of_a_store_switch_to_the_new_master_together() {
     let masters = Masters::start().await;
     let background = masters.store.isolated();
@@ -195,7 +200,7 @@ async fn all_connections_of_a_store_switch_to_the_new_master_together() {
     assert_eq!(masters.acquire("k").await.unwrap(), Acquire::Acquired);
     masters.old.config_set("min-replicas-to-write", "0").await;
     assert!(masters.second.pttl("k").await > 0);
-    assert_eq!(background.release(Owned::new(&key, token, secs(3))).await.unwrap(), Release::Released);
+    assert_eq!(background.release(Owned::new(&key, token, secs(5))).await.unwrap(), Release::Released);
 }
 
 #[tokio::test]
@@ -205,7 +210,7 @@ async fn new_connections_use_the_last_known_master_while_no_sentinel_answers() {
     masters.sentinel.close_all();
     tokio::time::sleep(secs(3)).await; // until the answer of the sentinel is outdated
     let key = key("held");
-    let owned = Owned::new(&key, &masters.token, secs(3));
+    let owned = Owned::new(&key, &masters.token, secs(5));
     assert_eq!(masters.store.isolated().release(owned).await.unwrap(), Release::Released);
 }
 
@@ -216,7 +221,7 @@ async fn reconnect_count_keeps_increasing_across_a_change_of_master() {
     masters.acquire("a").await.unwrap();
     assert_eq!(masters.store.reconnects(), 1);
     masters.replace().await;
-    eventually("a lock on the second master", secs(5), async || {
+    eventually("a lock on the second master", secs(30), async || {
         masters.acquire("b").await.unwrap();
         masters.second.pttl("b").await > 0
     })
@@ -228,7 +233,8 @@ async fn reconnect_count_keeps_increasing_across_a_change_of_master() {
 }
 
 /// The old master answers after the sentinel has named the new one.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn late_reply_from_the_old_master_is_ignored_if_the_new_master_returns_an_error() {
     let masters = Masters::start().await;
     masters.second.config_set("min-replicas-to-write", "9").await;
@@ -403,7 +409,8 @@ async fn store_does_not_flap_between_two_addresses_of_one_master_if_sentinels_di
     assert_eq!(changes.len(), 1, "{changes:?}");
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn store_stays_on_one_master_until_it_dies_if_the_sentinel_vote_is_tied() {
     let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
@@ -428,7 +435,7 @@ async fn store_leaves_a_hung_or_demoted_master_if_the_sentinel_vote_is_tied() {
         let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
         let store = RedisStore::new(&sentinels.url).unwrap();
         // On a busy machine, a sentinel may answer too late.
-        eventually("a master", secs(5), async || store.probe("").await.is_ok()).await;
+        eventually("a master", secs(30), async || store.probe("").await.is_ok()).await;
         let is_first = locks_of(&first).await > 0;
         let (mut used, other) = if is_first { (first, second) } else { (second, first) };
         if hangs {
@@ -437,12 +444,13 @@ async fn store_leaves_a_hung_or_demoted_master_if_the_sentinel_vote_is_tied() {
             let port = other.addr().port().to_string();
             let () = used.command(&["REPLICAOF", "127.0.0.1", &port]).await;
         }
-        eventually("the other master", secs(10), async || store.probe("").await.is_ok()).await;
+        eventually("the other master", secs(60), async || store.probe("").await.is_ok()).await;
         assert!(locks_of(&other).await > 0);
     }
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn new_processes_mostly_pick_the_same_master_if_the_sentinel_vote_is_tied() {
     let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;

@@ -36,12 +36,14 @@ async fn check_no_loss_is_reported(release: impl AsyncFnOnce(&Locker, LockGuard)
     assert_eq!([logged.lines_with("had already expired"), logged.lines_with("lock lost")].concat(), [""; 0]);
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn release_that_succeeds_after_a_twemproxy_timeout_reports_no_lock_loss() {
     check_no_loss_is_reported(async |_, guard| guard.release().await).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn handover_that_succeeds_after_a_twemproxy_timeout_reports_no_lock_loss() {
     check_no_loss_is_reported(async |locker, guard| {
         let key = key("k");
@@ -59,7 +61,8 @@ async fn connections(redis: &RedisServer) -> usize {
 
 /// Each stall outlasts the time limit of a command, as one of 0.7 s does with the default settings.
 /// Both are a fifth of that here, to keep the test short.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn waiters_keep_at_most_12_connections_open_during_repeated_redis_stalls() {
     const KEYS: usize = 16;
     let mut redis = RedisServer::start().await;

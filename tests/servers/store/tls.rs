@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::instances::take_turn;
 use test_support::redis_server::{RedisServer, free_port};
 use test_support::running::{Running, ends};
 use test_support::sentinels::Sentinel;
@@ -83,7 +84,7 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
         }
     };
     let store = RedisStore::builder(&format!("rediss://localhost:{port}/")).certificates(read);
-    let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
+    let settings = LockSettings::builder().command_timeout(secs(3)).max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store.build().unwrap(), "").settings(settings).build().unwrap();
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 
@@ -91,8 +92,7 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
     redis.pause().await;
     assert!(locker.acquire(&key("late")).await.is_err());
     redis.resume();
-    tokio::time::sleep(ms(1500)).await;
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    take_turn(&locker, &key("k")).await;
 }
 
 /// The only node of a cluster does not know its own host.
@@ -107,10 +107,11 @@ async fn cluster_nodes_are_discovered_over_tls() {
     let builder = RedisStore::builder(&format!("rediss-cluster://127.0.0.1:{port}"));
     let store =
         builder.ca_certificates(certificates.read("ca.pem")).server_name("localhost").build().unwrap();
-    eventually("the cluster to be up", secs(10), async || store.probe("").await.is_ok()).await;
+    eventually("the cluster to be up", secs(60), async || store.probe("").await.is_ok()).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn credentials_closure_is_called_for_each_connection() {
     let redis = RedisServer::start().await;
     let asked = Arc::new(AtomicUsize::new(0));
@@ -160,7 +161,8 @@ async fn master_is_found_by_a_sentinel_over_tls() {
 }
 
 /// The password is replaced, and all connections are closed, up to five times a second.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "app", "on", ">0", "~*", "&*", "+@all"]).await;

@@ -153,7 +153,7 @@ async fn monitor_records_and_counts_commands() {
 async fn pttl_sampler_sees_a_key_exist_and_then_expire() {
     let redis = RedisServer::start().await;
     let samples = PttlSamples::of(&redis, "k", ms(5)).await;
-    let () = redis.command(&["SET", "k", "v", "PX", "2000"]).await;
+    let () = redis.command(&["SET", "k", "v", "PX", "5000"]).await;
     let mut seen = Vec::new();
     eventually("the key to exist and to expire", secs(20), async || {
         seen.extend(samples.take());

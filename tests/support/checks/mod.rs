@@ -7,7 +7,8 @@
 //! | `settled` | checks that no lock is left |
 //! | `metrics_text` | parses a Prometheus scrape |
 //! | `guide` | compares a test's code with the guide |
-//! | `rounds` | repeats a scenario that a busy machine can disturb |
+//! | `rounds` | repeats a scenario that missed a deadline |
+//! | `stalls` | measures pauses of the test |
 //! | `environment` | variables that make tests run longer |
 
 pub mod eventually;
@@ -16,4 +17,5 @@ pub mod settled;
 pub mod metrics_text;
 pub mod guide;
 pub mod rounds;
+pub mod stalls;
 pub mod environment;

@@ -1,6 +1,10 @@
-//! Repeats a scenario that a busy machine can disturb.
+//! Repeats a scenario that missed a deadline.
 
-/// Runs `round` until it succeeds. Use it only for a defect that fails every round.
+/// Runs `round` until it succeeds. A round returns an error only if it missed a deadline.
+///
+/// A round must assert everything else, before it checks its deadline. If an overlap, a wrong answer
+/// or a leftover lock started another round, a fault in half of the rounds would pass 94 % of the
+/// time. The only exception is a fault that [`Stalls::excuse`](crate::stalls::Stalls::excuse) accepts.
 ///
 /// # Panics
 ///

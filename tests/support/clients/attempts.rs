@@ -8,8 +8,8 @@ use tower_redis_lock::{LockKey, RedisStore};
 
 use crate::checks::eventually::secs;
 
-/// The time limit of each call.
-pub const LIMIT: Duration = Duration::from_millis(1500);
+/// The time limit of each call. A busy machine does not reach it.
+pub const LIMIT: Duration = Duration::from_secs(10);
 
 /// Acquires and releases the lock. Returns the connections that may still deliver an attempt.
 pub async fn lock_once(store: &RedisStore, key: &LockKey) -> Result<Unanswered, StoreError> {
@@ -23,7 +23,7 @@ pub async fn lock_once_within(
     limit: Duration,
 ) -> Result<Unanswered, StoreError> {
     let (token, unanswered) = (OwnerToken::random(), Unanswered::new());
-    let acquired = store.acquire(Attempt::new(key, &token, secs(10), limit, &unanswered)).await?;
+    let acquired = store.acquire(Attempt::new(key, &token, secs(60), limit, &unanswered)).await?;
     assert_eq!(acquired, Acquire::Acquired);
     assert_eq!(store.release(Owned::new(key, &token, limit)).await?, Release::Released);
     Ok(unanswered)

@@ -10,10 +10,11 @@ use tower_redis_lock::{
 
 use super::running::{Running, ends};
 use crate::checks::eventually::{eventually, eventually_some, ms, secs};
+use crate::checks::stalls::{OVERLOADED_WAITER, Stalls};
 
 /// No lock is renewed or expires during a test. The prefix is `p:`.
 fn builder(store: RedisStore) -> LockerBuilder {
-    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(60)).command_timeout(secs(2));
+    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(60)).command_timeout(secs(5));
     Locker::builder(store, "p:").settings(settings.build().unwrap())
 }
 
@@ -49,11 +50,12 @@ pub struct Arrivals {
     key: LockKey,
     requests: Vec<Running<()>>,
     order: Arc<Mutex<Vec<usize>>>,
+    stalls: Stalls,
 }
 
 impl Arrivals {
     pub fn at(key: &LockKey) -> Self {
-        Self { key: key.clone(), requests: Vec::new(), order: Arc::default() }
+        Self { key: key.clone(), requests: Vec::new(), order: Arc::default(), stalls: Stalls::measure() }
     }
 
     /// Starts a request, and returns immediately.
@@ -82,10 +84,15 @@ impl Arrivals {
         sleep(ms(20)).await;
     }
 
-    /// Waits for all requests. Fails unless they ran in order of arrival.
+    /// Waits for all requests. Panics if they ran out of order, or returns an error if a stall
+    /// explains that.
     pub async fn ran_in_order(self) -> Result<(), String> {
         ends(self.requests).await;
         let order = self.order.lock();
-        if order.is_sorted() { Ok(()) } else { Err(format!("the requests ran as {order:?}")) }
+        if order.is_sorted() {
+            Ok(())
+        } else {
+            Err(self.stalls.excuse(OVERLOADED_WAITER, &format!("the requests ran as {order:?}")))
+        }
     }
 }

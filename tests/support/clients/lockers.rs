@@ -44,7 +44,7 @@ pub fn default_locker(url: &str, prefix: &str) -> Locker {
 
 /// Has the prefix `p:`. No lock expires during a test, and commands have time for a busy machine.
 pub fn waiting_locker(url: &str, max_wait: Duration) -> Locker {
-    redis_locker(url, "p:", ttl_and_wait(secs(300), max_wait).command_timeout(secs(3)))
+    redis_locker(url, "p:", ttl_and_wait(secs(300), max_wait))
 }
 
 /// A [`waiting_locker`] that waits for longer than a test takes.

@@ -1,6 +1,7 @@
 //! Ports that forward bytes to a server: with TLS added, or with a delay.
 //!
-//! They run on a thread of their own until the tests end, because some tests block their runtime.
+//! Each port has a thread of its own until the tests end, because some tests block their runtime. On
+//! a shared thread, the traffic of one test would delay the handshakes of all others.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -28,13 +29,15 @@ where
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     listener.set_nonblocking(true).unwrap();
-    RUNTIME.spawn(async move {
+    let accept = async move {
         let listener = TcpListener::from_std(listener).unwrap();
         while let Ok((client, _)) = listener.accept().await {
             let _closed = client.set_nodelay(true);
             tokio::spawn(forward(client));
         }
-    });
+    };
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    std::thread::spawn(move || runtime.block_on(accept));
     port
 }
 

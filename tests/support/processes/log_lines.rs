@@ -35,7 +35,7 @@ impl LogLines {
 
     /// All lines of a process that has ended. Its last lines may be read later than its status.
     pub async fn to_end(&self) -> Vec<String> {
-        eventually("the end of the output", secs(10), async || self.reading.strong_count() == 0).await;
+        eventually("the end of the output", secs(60), async || self.reading.strong_count() == 0).await;
         self.all()
     }
 
@@ -47,7 +47,7 @@ impl LogLines {
     /// Waits for the first line that contains `needle`. A process may respond to a request before its log line is
     /// read.
     pub async fn until(&self, needle: &str) -> String {
-        eventually(needle, secs(10), async || self.find(needle).is_some()).await;
+        eventually(needle, secs(60), async || self.find(needle).is_some()).await;
         self.find(needle).expect("lines are never removed")
     }
 

@@ -14,7 +14,7 @@ use super::log_lines::LogLines;
 use super::process::Process;
 use crate::checks::eventually::{eventually, eventually_some, secs};
 use crate::checks::metrics_text::Metrics;
-use crate::clients::http::{Answer, HttpClient, Version};
+use crate::clients::http::{Answer, HttpClient, Refusal, Version};
 use crate::clients::lockers::tolerant_timeout;
 use crate::clients::running::Running;
 use crate::servers::redis_server::RedisServer;
@@ -201,6 +201,21 @@ impl RunningOrders {
     /// Ships an order: holds its lock for `work_ms`.
     pub async fn ship(&self, order: &str, work_ms: u64) -> Answer {
         self.http.post(&ship_path(order, work_ms)).await
+    }
+
+    /// Ships an order, and tries again after each 503. Returns the number of requests.
+    pub async fn ship_when_available(&self, order: &str) -> u64 {
+        let mut requests = 0;
+        eventually("a request to be served", secs(20), async || {
+            requests += 1;
+            let answer = self.ship(order, 0).await;
+            if answer.status != http::StatusCode::OK {
+                answer.refused(Refusal::StoreUnavailable);
+            }
+            answer.status == http::StatusCode::OK
+        })
+        .await;
+        requests
     }
 
     /// Like [`ship`](Self::ship), in the background.

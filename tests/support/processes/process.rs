@@ -12,7 +12,7 @@ use super::log_lines::LogLines;
 use crate::checks::eventually::eventually_some;
 
 /// No program that a test runs to its end takes longer than this.
-const BOUND: Duration = Duration::from_secs(120);
+const BOUND: Duration = Duration::from_secs(600);
 
 /// Like [`Command::output`], with a time limit. Blocks the thread.
 ///

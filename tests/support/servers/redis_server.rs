@@ -48,8 +48,7 @@ impl RedisServer {
     }
 
     async fn start_in_new_folder(configuration: Option<&str>, arguments: &[&str]) -> Self {
-        let folder = std::env::temp_dir().join(format!("tower-redis-lock-{}", uuid::Uuid::new_v4()));
-        std::fs::create_dir_all(&folder).expect("a temporary folder for redis-server");
+        let folder = new_folder();
         if let Some(configuration) = configuration {
             std::fs::write(folder.join(CONFIGURATION), configuration).expect("a writable folder");
         }
@@ -196,9 +195,9 @@ impl RedisServer {
         Running::start(run(self.url(), owned(words)))
     }
 
-    /// Overwrites a key for 30 s, like another program.
+    /// Overwrites a key for 5 minutes, like another program.
     pub async fn rival_takes(&self, key: &str) {
-        let () = self.command(&["SET", key, RIVAL, "PX", "30000"]).await;
+        let () = self.command(&["SET", key, RIVAL, "PX", "300000"]).await;
     }
 
     /// The value of a string key.
@@ -298,6 +297,19 @@ impl Drop for RedisServer {
         self.process.kill();
         let _left_to_the_system = std::fs::remove_dir_all(&self.folder);
     }
+}
+
+/// Creates a folder for the files of a server, in memory if possible. Sentinels and cluster nodes
+/// answer no command while they sync their configuration, which takes seconds on a busy disk.
+pub(crate) fn new_folder() -> PathBuf {
+    let name = format!("tower-redis-lock-{}", uuid::Uuid::new_v4());
+    for parent in [PathBuf::from("/dev/shm"), std::env::temp_dir()] {
+        let folder = parent.join(&name);
+        if std::fs::create_dir(&folder).is_ok() {
+            return folder;
+        }
+    }
+    panic!("cannot create a temporary folder for redis-server");
 }
 
 /// The program of all servers and sentinels.

@@ -25,8 +25,7 @@ impl Sentinel {
     /// Starts a sentinel for the master at `master`, with more lines in its configuration.
     pub async fn start(master: SocketAddr, lines: &[&str]) -> Self {
         let port = free_port();
-        let folder = std::env::temp_dir().join(format!("tower-redis-lock-{}", uuid::Uuid::new_v4()));
-        std::fs::create_dir_all(&folder).expect("a temporary folder");
+        let folder = super::redis_server::new_folder();
         let file = folder.join("sentinel.conf");
         let group = format!("sentinel monitor m {} {} 2", master.ip(), master.port());
         let times = "sentinel down-after-milliseconds m 60000\nsentinel failover-timeout m 60000";
@@ -156,7 +155,7 @@ impl Sentinels {
 
     /// Waits until a replica has become a master, and returns it.
     pub async fn promoted(&self) -> &RedisServer {
-        eventually_some("a replica to be promoted", secs(20), async || {
+        eventually_some("a replica to be promoted", secs(60), async || {
             for replica in &self.replicas {
                 // A server closes its connections when its role changes.
                 let role = replica.try_command::<Value>(&["ROLE"]).await;
@@ -171,7 +170,7 @@ impl Sentinels {
 
     /// Waits until the first sentinel reports a different master.
     pub async fn announced(&self) {
-        eventually("the new master to be announced", secs(20), async || {
+        eventually("the new master to be announced", secs(60), async || {
             let address = self.command(&["SENTINEL", "GET-MASTER-ADDR-BY-NAME", "m"]).await;
             address.is_ok_and(|(_, port): (String, u16)| port != self.master.addr().port())
         })

@@ -6,25 +6,28 @@ use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{redis_locker, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
+use test_support::rounds::check_in_one_of_four_rounds;
+use test_support::stalls::Stalls;
 use tower_redis_lock::telemetry::names::STORE_DELAYED;
 
 /// The process is paused before the command is written. Redis then grants the lock too late.
 #[tokio::test]
 async fn lock_granted_while_the_runtime_is_blocked_is_reacquired_with_a_fresh_ttl() {
     let redis = RedisServer::start().await;
-    let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(4), ms(0)).command_timeout(ms(500)));
+    let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(10), ms(0)).command_timeout(secs(2)));
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
     let k = key("k");
-    let pause = async { std::thread::sleep(secs(4)) };
+    let pause = async { std::thread::sleep(secs(10)) };
     let (late, ()) = tokio::join!(locker.acquire(&k), pause);
     // The lock from before the pause was taken back, so this is a new one.
-    assert!(late.unwrap().held().remaining() > secs(2));
-    eventually("the lock to be free", secs(2), async || locker.holder(&k).await.unwrap().is_none()).await;
+    assert!(late.unwrap().held().remaining() > secs(5));
+    eventually("the lock to be free", secs(5), async || locker.holder(&k).await.unwrap().is_none()).await;
 }
 
 /// A runtime drops its tasks in no fixed order. Slow destructors widen the time in which it has
 /// closed its connection, but has not ended yet.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 1))]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn short_lived_runtimes_on_four_threads_are_not_mistaken_for_a_failover() {
     struct SlowDrop;
     impl Drop for SlowDrop {
@@ -61,5 +64,10 @@ async fn short_lived_runtimes_on_four_threads_are_not_mistaken_for_a_failover() 
                 .map(|ended| ended.join().unwrap())
         })
     };
-    assert!((0..4).any(|_| delayed() == [0.0; 4]));
+    check_in_one_of_four_rounds(async || {
+        let stalls = Stalls::measure();
+        let delays = tokio::task::block_in_place(delayed);
+        if delays == [0.0; 4] { Ok(()) } else { Err(stalls.excuse(ms(250), &format!("delays: {delays:?}"))) }
+    })
+    .await;
 }

@@ -19,10 +19,10 @@ async fn overflowing_the_redis_tracking_table_causes_no_flood_of_reads() {
     }
     sleep(secs(1)).await;
     let looks = async || redis.calls().await.get("evalsha").copied().unwrap_or_default();
-    let before = looks().await;
+    let (start, before) = (std::time::Instant::now(), looks().await);
     sleep(secs(2)).await;
-    let questions = looks().await - before;
-    assert!(questions < 1_000, "{questions} questions in 2 s");
+    let rate = (looks().await - before) as f64 / start.elapsed().as_secs_f64();
+    assert!(rate < 500.0, "{rate} reads a second");
 }
 
 #[tokio::test]

@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
+use test_support::lockers::{builder_on, tolerant};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::sleep;
 use tower_redis_lock::store::custom::*;
 use tower_redis_lock::store::{Holder, OwnerToken, StoreError};
-use tower_redis_lock::{LockKey, Locker, RedisStore};
+use tower_redis_lock::{LockKey, RedisStore};
 
 /// Never returns the answer to an attempt, like a store that writes it to a slow audit log.
 #[derive(Debug)]
@@ -63,7 +64,8 @@ impl LockStore for Audited {
 #[tokio::test]
 async fn request_cancelled_in_a_store_wrapper_after_redis_granted_it_leaves_no_lock() {
     let redis = RedisServer::start().await;
-    let locker = Locker::new(Audited(RedisStore::new(&redis.url()).unwrap()), "p:").unwrap();
+    let locker =
+        builder_on(Audited(RedisStore::new(&redis.url()).unwrap()), "p:", tolerant()).build().unwrap();
     for key in [key("k"), key("k").at_most(3.try_into().unwrap())] {
         let locker = locker.clone();
         let request = Running::start(async move { locker.acquire(&key).await.map(drop) });

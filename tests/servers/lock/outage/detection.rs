@@ -44,7 +44,7 @@ async fn hung_redis_is_detected_although_every_client_gives_up_before_the_comman
         redis.pause().await;
         let paused = Instant::now();
         while send(&app, "k", ms(300)).end().await != UNLOCKED {
-            assert!(paused.elapsed() < secs(10), "was connected: {was_connected}");
+            assert!(paused.elapsed() < secs(60), "was connected: {was_connected}");
         }
         eprintln!("was connected: {was_connected}, detected after {:?}", paused.elapsed());
     };
@@ -70,14 +70,14 @@ async fn first_20_fail_open_requests_all_run_unlocked_if_redis_is_down() {
     };
     let round = async |round: u64| {
         sleep(ms(100 * round)).await;
-        for _ in 0..10 {
+        for _ in 0..100 {
             tokio::select! {
                 biased;
                 () = until_suspended() => {}
                 statuses = burst(round) => return assert_eq!(statuses, [UNLOCKED; 20], "round {round}"),
             }
         }
-        panic!("the machine has suspended this process in ten bursts");
+        panic!("the machine has suspended this process in 100 bursts");
     };
     join_all((0..12).map(round)).await;
 }

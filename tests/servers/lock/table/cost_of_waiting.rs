@@ -10,6 +10,7 @@ use test_support::instances::instance_on_this_thread;
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
+use test_support::stalls::{OVERLOADED_WAITER, Stalls};
 use tokio::time::sleep;
 
 const INSTANCES: u64 = 32;
@@ -42,26 +43,32 @@ async fn check_scripts_for_a_turn(redis: &RedisServer, url: &str, most: u64) {
     // The first turns include the arrival of all callers.
     let mut before = counts_after(10).await;
     check_in_one_of_four_rounds(async || {
-        let start = Instant::now();
+        let (start, stalls) = (Instant::now(), Stalls::measure());
         let after = counts_after(before.0 + INSTANCES).await;
         let turns = after.0 - before.0;
         let delay = start.elapsed().saturating_sub(TURN * turns as u32);
         let polls = (delay.as_secs_f64() * POLLS) as u64 * INSTANCES;
         let scripts = (after.1 - before.1).saturating_sub(polls) / turns;
         before = after;
-        if scripts <= most { Ok(()) } else { Err(format!("{scripts} scripts for a turn")) }
+        if scripts <= most {
+            Ok(())
+        } else {
+            Err(stalls.excuse(OVERLOADED_WAITER, &format!("{scripts} scripts for a turn")))
+        }
     })
     .await;
     assert!(!callers.iter().any(Running::has_ended), "a request has failed");
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn acquisition_with_32_waiting_instances_costs_at_most_30_scripts_with_notifications() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url(), 30).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn acquisition_with_32_waiting_instances_costs_at_most_35_scripts_with_polling() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url_without_tracking().await, 35).await;

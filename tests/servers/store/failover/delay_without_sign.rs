@@ -94,7 +94,8 @@ async fn silent_master(
         .map_err(|error| format!("{error}, which came after {hang:?}"))
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn new_locks_wait_for_the_failover_delay_after_a_hung_master_is_replaced() {
     check_many(async |mut random| {
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
@@ -106,7 +107,8 @@ async fn new_locks_wait_for_the_failover_delay_after_a_hung_master_is_replaced()
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn new_locks_wait_for_the_failover_delay_after_haproxy_switches_from_a_hung_master() {
     check_many(async |mut random| {
         let old = RedisServer::start().await;

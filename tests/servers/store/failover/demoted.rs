@@ -86,7 +86,7 @@ async fn lock_reply_from_a_stale_replica_is_ignored_and_commands_go_to_the_maste
 async fn lock_is_renewed_and_released_even_if_some_connections_reach_a_stale_replica() {
     let servers = Servers::start().await;
     let settings =
-        LockSettings::builder().ttl(secs(6)).command_timeout(secs(2)).max_wait(secs(5)).build().unwrap();
+        LockSettings::builder().ttl(secs(6)).command_timeout(secs(2)).max_wait(secs(20)).build().unwrap();
     let store = RedisStore::new(&servers.proxy.url()).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     // Opens all connections.
@@ -98,7 +98,7 @@ async fn lock_is_renewed_and_released_even_if_some_connections_reach_a_stale_rep
     let kept = locker.acquire(&key("kept")).await.unwrap();
     // This lock does not expire during the test, so only its release removes it.
     let lasting = locker.with_settings(
-        LockSettings::builder().ttl(secs(300)).command_timeout(secs(2)).max_wait(secs(5)).build().unwrap(),
+        LockSettings::builder().ttl(secs(300)).command_timeout(secs(2)).max_wait(secs(20)).build().unwrap(),
     );
     drop(lasting.acquire(&key("dropped")).await.unwrap());
     servers.new.until_no_key("dropped", secs(10)).await;

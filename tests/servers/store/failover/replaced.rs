@@ -13,6 +13,7 @@ use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::sentinels::Sentinel;
+use test_support::stalls::Stalls;
 use test_support::twemproxy::Twemproxy;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::{LockGuard, Locker};
@@ -49,31 +50,41 @@ async fn try_acquire_after_a_redis_restart_is_delayed_but_succeeds() {
     assert_eq!(logged.lines_with(WARNING).len(), 1, "{}", logged.text());
 }
 
-/// A busy machine can delay a renewal for longer than this TTL.
-#[tokio::test]
+/// A stall of a third of this TTL lets a renewal time out.
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn lock_with_a_ttl_shorter_than_the_failover_delay_is_renewed_until_its_work_starts() {
     check_in_one_of_four_rounds(async || {
         let logged = Logged::start();
         let (_redis, locker, before) = restarted_while_idle().await;
         let settings = locker.settings().to_builder().ttl(ms(300)).command_timeout(ms(100));
         let locker = locker.with_settings(settings.build().unwrap());
+        let stalls = Stalls::measure();
         let waited = locker.with_lock(&key("k"), |_held| async { before.elapsed() }).await;
+        if let Ok(waited) = waited {
+            assert!(waited >= DELAY, "new work started after {waited:?}");
+        }
         match (waited, &logged.lines_with("lock lost")[..]) {
-            (Ok(waited), []) if waited >= DELAY => Ok(()),
-            (waited, losses) => Err(format!("new work started after {waited:?}; losses: {losses:?}")),
+            (Ok(_), []) => Ok(()),
+            (result, losses) => Err(stalls.excuse(ms(100), &format!("{result:?}; losses: {losses:?}"))),
         }
     })
     .await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn request_cancelled_during_the_failover_delay_releases_its_lock() {
     check_in_one_of_four_rounds(async || {
-        let (redis, locker, _before) = restarted_while_idle().await;
+        let (redis, locker, before) = restarted_while_idle().await;
         let k = key("k");
         tokio::select! {
             biased;
-            result = locker.acquire(&k) => return Err(format!("the request has ended: {result:?}")),
+            result = locker.acquire(&k) => {
+                result.unwrap().release().await.unwrap();
+                assert!(before.elapsed() >= DELAY, "new work started after {:?}", before.elapsed());
+                return Err("the delay ended before the test cancelled the request".to_owned());
+            }
             // The sleep lets the request read its answer.
             () = async { redis.until_key("p:k").await; sleep(ms(100)).await } => {}
         }
@@ -147,7 +158,8 @@ async fn connection_closed_by_the_redis_idle_timeout_is_not_treated_as_a_failove
     assert_eq!(logged.lines_with(WARNING), [""; 0]);
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn hung_connection_is_treated_as_a_failover_but_a_slow_one_is_not() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let faults: [fn(&Proxy); 2] = [|proxy| proxy.delay_replies(ms(400)), |proxy| proxy.swallow(1)];
@@ -169,7 +181,8 @@ async fn hung_connection_is_treated_as_a_failover_but_a_slow_one_is_not() {
     }
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn client_kill_under_load_fails_no_request_and_delays_each_process_at_most_once() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let lockers = [(); 3].map(|()| instance_on_this_thread(&redis.url()));

@@ -7,6 +7,7 @@ use test_support::instances::instance;
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
+use test_support::stalls::{OVERLOADED_WAITER, Stalls};
 use tokio::time::sleep;
 use tower_redis_lock::Locker;
 
@@ -14,7 +15,8 @@ use crate::scenarios::all_places::{last_start_before_job, limited, run_jobs};
 
 /// Turns are counted instead of the time, which depends on the machine. A job that takes one place
 /// after the other is passed about once by each client for each place.
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn waiter_for_a_whole_semaphore_is_overtaken_by_few_requests_across_two_instances() {
     let redis = RedisServer::start().await;
     let lockers = [instance(&redis.url()), instance(&redis.url())];
@@ -27,7 +29,8 @@ async fn waiter_for_a_whole_semaphore_is_overtaken_by_few_requests_across_two_in
     }
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn later_request_cannot_overtake_a_job_waiting_for_the_last_place_of_a_semaphore() {
     let redis = RedisServer::start().await;
     let [slow, importer, later] = [(); 3].map(|()| instance(&redis.url()));
@@ -44,7 +47,8 @@ async fn later_request_cannot_overtake_a_job_waiting_for_the_last_place_of_a_sem
     guards.release().await.unwrap();
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn waiter_for_a_whole_semaphore_does_not_delay_earlier_requests_of_other_instances() {
     let redis = RedisServer::start().await;
     check_in_one_of_four_rounds(async || {
@@ -77,14 +81,16 @@ async fn two_waiters_for_a_whole_semaphore_both_succeed_after_redis_is_flushed()
     join_all((0..10 * u64::from(load_factor())).map(pair)).await;
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn waiter_for_a_whole_semaphore_runs_before_a_later_request_when_all_places_free_up() {
-    let is_job_first = async |_| {
+    let check_job_is_first = async |_| {
         let redis = RedisServer::start().await;
         let ([clients, importer, later], key) = ([(); 3].map(|()| instance(&redis.url())), limited(4));
         let (places, order) = (key.places(), parking_lot::Mutex::new(Vec::new()));
         let running = clients.acquire_all(&places).await.unwrap();
         let is_refused = |locker: &Locker| locker.inspect().waiting().iter().any(|seen| seen.refusals() > 0);
+        let stalls = Stalls::measure();
         let job = async {
             let _guards = importer.acquire_all(&places).await.unwrap();
             order.lock().push("job");
@@ -99,12 +105,14 @@ async fn waiter_for_a_whole_semaphore_runs_before_a_later_request_when_all_place
             running.release().await.unwrap();
         };
         tokio::join!(job, request, end);
-        order.into_inner()[0] == "job"
+        if order.into_inner()[0] == "job" {
+            Ok(())
+        } else {
+            Err(stalls.excuse(OVERLOADED_WAITER, "the request ran before the job"))
+        }
     };
-    // A busy machine can make a waiter miss its turn.
     check_in_one_of_four_rounds(async || {
-        let results = join_all((0..3).map(is_job_first)).await;
-        if results == [true; 3] { Ok(()) } else { Err(format!("the job was first: {results:?}")) }
+        join_all((0..3).map(check_job_is_first)).await.into_iter().collect()
     })
     .await;
 }

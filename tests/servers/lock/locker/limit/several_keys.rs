@@ -75,6 +75,6 @@ async fn acquire_all_gets_two_semaphores_that_are_both_constantly_contended() {
     let _clients: Vec<_> = keys.iter().cycle().take(12).map(client).collect();
     for _ in 0..4 {
         sleep(ms(70)).await;
-        within("both keys", secs(10), locker.acquire_all(&keys)).await.unwrap().release().await.unwrap();
+        within("both keys", secs(30), locker.acquire_all(&keys)).await.unwrap().release().await.unwrap();
     }
 }

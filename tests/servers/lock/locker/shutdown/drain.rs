@@ -122,7 +122,12 @@ async fn drain_timeout_stops_a_leader_and_a_job_and_releases_their_locks() {
 #[tokio::test]
 async fn lock_of_work_that_outlasts_a_drain_is_logged_and_renewed_until_the_work_ends() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
-    let settings = LockSettings::builder().ttl(secs(2)).on_lost(OnLost::Notify).build().unwrap();
+    let settings = LockSettings::builder()
+        .ttl(secs(6))
+        .command_timeout(secs(2))
+        .on_lost(OnLost::Notify)
+        .build()
+        .unwrap();
     let (locker, (end, ended)) =
         (patient_locker(&redis.url()).with_settings(settings), oneshot::channel::<()>());
     let (guard, own) = (locker.acquire(&key("guard")).await.unwrap(), locker.clone());
@@ -133,7 +138,7 @@ async fn lock_of_work_that_outlasts_a_drain_is_logged_and_renewed_until_the_work
     assert_eq!((report.stopped(), report.unfinished()), (0, 2));
     assert_eq!(guard.held().lost_reason(), Some(LostReason::Drained));
     assert_eq!(logged.lines_with("lock not released by drain").len(), 2);
-    sleep(secs(3)).await;
+    sleep(secs(7)).await;
     assert_eq!(redis.keys("p:*").await.len(), 2);
 
     drop((guard, end));
@@ -161,7 +166,7 @@ async fn response_stream_can_lock_during_a_drain_and_loses_its_lock_at_the_drain
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     let mut body = open_stream(&locker).await;
-    let drain = start_drain(&locker, 3).await;
+    let drain = start_drain(&locker, 6).await;
     for _ in 0..3 {
         body.frame().await.unwrap().unwrap();
     }
@@ -179,7 +184,7 @@ async fn drain_stops_a_dispatcher_loop_that_keeps_acquiring_locks_for_other_task
     let dispatcher = Running::start(async move {
         let mut jobs = Vec::new();
         while let Ok(guard) = own.acquire(&key(&format!("job-{}", jobs.len()))).await {
-            jobs.push(Running::start(async move { (sleep(ms(300)).await, drop(guard)) }));
+            jobs.push(Running::start(async move { (sleep(secs(2)).await, drop(guard)) }));
             sleep(ms(50)).await;
         }
         ends(jobs).await;

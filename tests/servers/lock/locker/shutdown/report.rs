@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs, within};
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::sleep;
-use tower_redis_lock::{AcquireError, Locker, RedisStore};
+use tower_redis_lock::AcquireError;
 
 #[tokio::test]
 async fn drain_with_no_held_locks_returns_immediately_while_redis_is_down() {
     let mut redis = RedisServer::start().await;
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "p:").unwrap();
+    let locker = tolerant_locker(&redis.url(), "p:");
     locker.with_lock(&key("before"), async |_| ()).await.unwrap();
     redis.kill();
     // The store notices that its connection is closed, so no attempt is sent on it.

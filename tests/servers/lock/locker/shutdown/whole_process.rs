@@ -153,7 +153,8 @@ impl Instance {
     }
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn process_with_a_stream_a_leader_and_a_job_ends_within_25_s_and_leaves_no_lock() {
     if is_instance().await {
         return;

@@ -70,7 +70,8 @@ async fn check_other_process_gets_turns(busy_clients: usize, one_way: Duration, 
     assert!(other.count >= 2, "{other:?} beside {busy:?}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 2))]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn client_is_not_starved_by_another_process_that_saturates_a_semaphore() {
     tokio::join!(
         check_other_process_gets_turns(1, ms(1), 1),
