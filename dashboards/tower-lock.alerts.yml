@@ -441,7 +441,7 @@ groups:
         annotations:
           summary: Too many requests cannot lock because the store is failing.
           description: >-
-            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error in the last hour. The objective allows 0.1%. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - alert: TowerLockErrorBudgetBurn
         expr: |
@@ -466,7 +466,7 @@ groups:
         annotations:
           summary: Too many requests cannot lock because the store is failing.
           description: >-
-            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than 6 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error in the last 6 hours. The objective allows 0.1%. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - alert: TowerLockErrorBudgetBurn
         expr: |
@@ -485,7 +485,7 @@ groups:
         annotations:
           summary: Too many requests cannot lock because the store is failing.
           description: >-
-            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than 3 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error in the last day. The objective allows 0.1%. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - alert: TowerLockErrorBudgetBurn
         expr: |
@@ -504,5 +504,5 @@ groups:
         annotations:
           summary: Too many requests cannot lock because the store is failing.
           description: >-
-            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error, more than the 99.9 % objective allows. Check the panel 'Store errors'.
+            {{ $value | humanizePercentage }} of the requests for lock {{ $labels.lock }} in {{ $labels.job }} got a store error in the last 3 days. The objective allows 0.1%. Check the panel 'Store errors'.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn

@@ -64,7 +64,7 @@ groups:
         annotations:
           summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than 14.4 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms in the last hour. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
       - alert: TowerLockLatencyBudgetBurn
         expr: |
@@ -89,7 +89,7 @@ groups:
         annotations:
           summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than 6 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms in the last 6 hours. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
       - alert: TowerLockLatencyBudgetBurn
         expr: |
@@ -108,7 +108,7 @@ groups:
         annotations:
           summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than 3 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms in the last day. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
       - alert: TowerLockLatencyBudgetBurn
         expr: |
@@ -127,5 +127,5 @@ groups:
         annotations:
           summary: Too many requests wait over 250 ms for their lock.
           description: >-
-            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms, more than the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+            {{ $value | humanizePercentage }} of the requests that got lock {{ $labels.lock }} in {{ $labels.job }} waited over 250 ms in the last 3 days. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
           runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn

@@ -279,7 +279,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 1.5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 1.5% of the requests for lock orders in shop got a store error in the last hour. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: burn over six hours, 0.61 % against 0.6 %
     interval: 1m
@@ -296,7 +296,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 6h, short: 30m}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 0.61% of the requests for lock orders in shop got a store error, more than 6 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 0.61% of the requests for lock orders in shop got a store error in the last 6 hours. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   # ended: the long window is over the limit, the short one at 70 % of it; begun: the short window is over it,
   # the long one at 87 %.
@@ -337,7 +337,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 5% of the requests for lock orders in shop got a store error in the last hour. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - eval_time: 14m
         alertname: TowerLockErrorBudgetBurn
@@ -345,7 +345,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 5% of the requests for lock orders in shop got a store error in the last hour. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: errors on one of two instances are a share of both
     interval: 1m
@@ -361,7 +361,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 1.5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 1.5% of the requests for lock orders in shop got a store error in the last hour. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: a restart in the middle changes nothing
     interval: 1m
@@ -379,7 +379,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 1.5% of the requests for lock orders in shop got a store error, more than 14.4 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 1.5% of the requests for lock orders in shop got a store error in the last hour. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: no traffic gives neither NaN nor an alert
     interval: 1m
@@ -414,7 +414,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 1h, short: 5m}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 14.5% of the requests that got lock orders in shop waited over 250 ms, more than 14.4 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+              description: 14.5% of the requests that got lock orders in shop waited over 250 ms in the last hour. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: latency burn over six hours, 6.1 % against 6 %
     interval: 1m
@@ -431,7 +431,7 @@ tests:
           - exp_labels: {severity: critical, job: shop, lock: orders, long: 6h, short: 30m}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 6.1% of the requests that got lock orders in shop waited over 250 ms, more than 6 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+              description: 6.1% of the requests that got lock orders in shop waited over 250 ms in the last 6 hours. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   # After an hour, no request is locked. orders, more: those without a lock have replaced them. quiet, grown: they continue as before.
   # little: there are too few. mixed: some are still locked. rare: the last lock was long ago. never: no request was ever locked.

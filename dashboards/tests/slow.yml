@@ -105,7 +105,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 0.1171% of the requests for lock orders in shop got a store error, more than the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 0.1171% of the requests for lock orders in shop got a store error in the last 3 days. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
       - {eval_time: 115h, alertname: TowerLockErrorBudgetBurn}
   # ended: the long window is over the limit, the short one at 70 % of it; begun: the short window is over it,
@@ -183,7 +183,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 1d, short: 2h}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 0.31% of the requests for lock orders in shop got a store error, more than 3 times what the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 0.31% of the requests for lock orders in shop got a store error in the last day. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: burn over three days, 0.11 % against 0.1 %
     interval: 1m
@@ -200,7 +200,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
               summary: Too many requests cannot lock because the store is failing.
-              description: 0.11% of the requests for lock orders in shop got a store error, more than the 99.9 % objective allows. Check the panel 'Store errors'.
+              description: 0.11% of the requests for lock orders in shop got a store error in the last 3 days. The objective allows 0.1%. Check the panel 'Store errors'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockerrorbudgetburn
   - name: latency burn over a day, 3.1 % against 3 %
     interval: 1m
@@ -217,7 +217,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 1d, short: 2h}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 3.1% of the requests that got lock orders in shop waited over 250 ms, more than 3 times what the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+              description: 3.1% of the requests that got lock orders in shop waited over 250 ms in the last day. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: latency burn over three days, 1.1 % against 1 %
     interval: 1m
@@ -234,7 +234,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders, long: 3d, short: 6h}
             exp_annotations:
               summary: Too many requests wait over 250 ms for their lock.
-              description: 1.1% of the requests that got lock orders in shop waited over 250 ms, more than the 99 % objective allows. Check whether Redis is slow, or handlers hold the lock for too long.
+              description: 1.1% of the requests that got lock orders in shop waited over 250 ms in the last 3 days. The objective allows 1%. Check whether Redis is slow, or handlers hold the lock for too long.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlocklatencybudgetburn
   - name: pushes missing for more than a day are taken as the way it is
     interval: 1m
