@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Asserts that every series of the product has changed in the run, except those that exceptions.txt names.
+"""Asserts that every series of the product has a value other than 0 in the run, except those that exceptions.txt names.
 
 usage: moves.py PROMETHEUS_URL JOBS PHASES.json
 The same series of two instances or lock names counts as one; a histogram counts by its `_count`. An entry `later` fails as
