@@ -17,6 +17,7 @@ UP = f"up{{{INSTANCE}}}"
 LOCK = INSTANCE + ',lock=~"$lock"'
 WINDOW = "[$__rate_interval]"
 RANGE = "[$__range]"
+STEP = "$__interval"
 
 COLORS = {
     # acquisitions
@@ -104,15 +105,39 @@ def named(expr: str, *labels: str) -> str:
     return f'label_join({expr}, "name", " ", {", ".join(map(json.dumps, labels))})'
 
 
-def job_runs() -> str:
-    """increase() misses the run that a new series begins with. job_lock_outcome:tower_lock_job_runs:increase15m does the same as this."""
-    runs, earlier = metric("job_runs_total"), " offset $__rate_interval"
-    scraped = f"last_over_time({metric('build_info', INSTANCE)}{WINDOW}{earlier})"
-    before_a_gap = f"last_over_time({runs}[1d]{earlier}) unless on (cluster, namespace, job, instance) {scraped}"
-    before = f"last_over_time({runs}{WINDOW}{earlier}) or ({before_a_gap})"
-    restarted = f"increase({runs}{WINDOW}) and resets({runs}{WINDOW}) > 0"
-    now = f"last_over_time({runs}{WINDOW})"
-    return f"sum by (outcome) (({restarted}) or {now} - ({before}) >= 0 or {now})"
+def growth(name: str, selector: str = LOCK, span: str = STEP) -> str:
+    """How many events each series of a counter gained within `span`. verify/counts.py has an example of each case.
+
+    increase() cannot count for bars: over $__rate_interval, it shows an event in about four bars, and over $__interval, it misses
+    an event between the scrapes of two bars. This query subtracts the last value before the span instead.
+    """
+    counter, info = metric(name, selector), metric("build_info", INSTANCE)
+    lowest, highest, last = (f"{function}_over_time({counter}[{span}])" for function in ("min", "max", "last"))
+    restarted = f"resets({counter}[{span}]) > 0"
+    with_previous_scrape = counter + (WINDOW if span == STEP else f"[{span}]")
+
+    # If the instance was not scraped when the span began, its last scrape counts. If it was scraped without the series, the series is new.
+    before = (f"{counter} offset {span} or last_over_time({counter}[1d] offset {span}) "
+              f"unless on (cluster, namespace, job, instance) {info} offset {span}")
+    # The first stored scrape of a service can contain weeks of events, which would become one huge bar. Job runs count even then,
+    # because a job often runs before the first scrape.
+    if name != "job_runs_total":
+        before += f" or {lowest} unless on (cluster, namespace, job) last_over_time({info}[1d] offset {span})"
+
+    # The span is split at the last scrape before a restart, or else at its first scrape. If the value there is below `before`, or
+    # there is no `before`, the counter began at 0.
+    split = f"({highest} and {restarted} or {lowest})"
+    until_split = f"({split} - ({before}) >= 0 or {split})"
+    after_split = f"({last} and {restarted} or {last} - {lowest})"
+    # The split is unknown after several restarts, or if the new process has reached the count of the old one.
+    estimate = f"round(increase({with_previous_scrape})) and {restarted} and (resets({with_previous_scrape}) > 1 or {last} == {highest})"
+    without_a_scrape = f"0 * last_over_time({with_previous_scrape})"
+    return f"({estimate}) or ({until_split} + {after_split}) or {without_a_scrape}"
+
+
+def events(name: str, by: str = "", selector: str = LOCK) -> str:
+    """The number of events in each step of a graph."""
+    return summed(growth(name, selector), by)
 
 
 def outcome(value):
@@ -217,6 +242,18 @@ def lines(title, description, queries, unit, stack=False, bars=False, step=False
                    "placement": "bottom", "showLegend": True},
         "tooltip": {"mode": "multi", "sort": "desc"},
     }, overrides)
+
+
+def counts(title: str, description: str, queries: list[tuple[str, str]], total: str | None = None) -> dict[str, object]:
+    """Bars for queries made with `events`. The legend shows their sums."""
+    graph = lines(title, description + " Each event is in one bar.", queries, "short", stack=True, bars=True, total=total, legend="list")
+    graph["options"]["legend"]["calcs"] = ["sum"]
+    graph["fieldConfig"]["defaults"]["decimals"] = 0
+    if total == "all":
+        # A line along the tops of narrow bars would hide their colours.
+        graph["fieldConfig"]["overrides"][-1]["properties"] += [{"id": "custom.lineWidth", "value": 0}]
+        graph["fieldConfig"]["defaults"]["custom"]["showPoints"] = "never"
+    return graph
 
 
 LABEL_VALUES = {
@@ -423,7 +460,8 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
     def by_job(expr: str, suffix: str = "") -> tuple[str, str]:
         return named(expr, "namespace", "lock"), "{{name}}" + suffix
 
-    missed = f"max by ({job}) (increase({metric('job_missed_ticks_total')}{WINDOW}))"
+    # Bars would show a tick twice if two instances report it in different steps. The second term is for steps of over an hour.
+    missed = f"max by ({job}) (({growth('job_missed_ticks_total', span='1h')}) > 0 or {growth('job_missed_ticks_total')})"
     # A process without the job's record reports 0, so the success may be known only to one that has ended.
     last_success = metric("job_last_success_timestamp_seconds")
     success = f"max by ({job}) ({last_success}) > 0 or max by ({job}) (max_over_time({last_success}[7d])) > 0"
@@ -436,13 +474,14 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
                         "s", legend="list", red="B")
     del to_deadline["fieldConfig"]["defaults"]["min"]
     return [
-        (6, lines("Job runs by outcome", "Runs of run_on_schedule and run_once. failed: the work returned an error, or a scheduled "
-                  "run reached max_hold. stopped: by a shutdown or a lost lock. A run whose process has crashed is not counted. "
-                  "The panel is empty if the service has no job. Select a lock to see one job.",
-                  [(job_runs(), "{{outcome}}")], "short", stack=True, bars=True, legend="list")),
-        (6, lines("Missed ticks", "Scheduled runs (ticks) that had not succeeded when their start_within ended. A tick is not counted "
-                  "if no instance was running at that time.",
-                  [by_job(missed)], "short", bars=True, legend="list")),
+        (6, counts("Job runs by outcome", "Runs of run_on_schedule and run_once. failed: the work returned an error, or a scheduled "
+                   "run reached max_hold. stopped: by a shutdown or a lost lock. A run whose process has crashed is not counted. "
+                   "The panel is empty if the service has no job. Select a lock to see one job.",
+                   [(events("job_runs_total", "outcome"), "{{outcome}}")])),
+        (6, lines("Missed ticks in the last hour", "Scheduled runs (ticks) that had not succeeded when their start_within ended. Each "
+                  "point covers the hour before it, on the instance that counted the most. If points are over an hour apart, a tick "
+                  "between them still raises the line. A tick is not counted if no instance was running at that time.",
+                  [by_job(missed)], "short", step=True, fill=10, legend="list")),
         (6, lines("Time since a job's last success", "Time since the last successful run was due. For a healthy job, the line drops "
                   "once in each period. If the job runs for many keys, the line shows the key that is furthest behind.",
                   [by_job(f"time() - ({success}) and {deadline}")], "s", legend="list")),
@@ -450,11 +489,30 @@ def job_panels() -> list[tuple[int, dict[str, object]]]:
     ]
 
 
+def unlocked_tile() -> dict[str, object]:
+    """Only the second value has a colour, because many healthy services run some requests without a lock."""
+    # If the store fails, a request is also counted as a call.
+    requests = f"({rate('bypassed_total', more='reason!=' + json.dumps('fail_open'))} + {calls()})"
+    unlocked = ratio(rate("bypassed_total"), requests)
+    failed_open = ratio(rate("bypassed_total", more='reason="fail_open"'), requests)
+    tile = stat("Requests that ran unlocked", "all: the share of requests that ran without a lock, including those that need none "
+                "because they have no key or their method is not locked. store failed: the share that should have had a lock. "
+                "'Requests without a lock' shows each reason. Routes without a lock layer are not counted.",
+                unlocked, "percentunit", [("text", None)], 1)
+    tile["targets"] = targets([(unlocked, ""), (failed_open, "store failed")], **INSTANT)
+    tile["options"] |= {"textMode": "value_and_name", "wideLayout": False, "justifyMode": "center",
+                        "text": {"titleSize": 13, "valueSize": 24}}
+    colors = steps(("text", None), ("green", 0), ("yellow", 0.0001), ("red", 0.5))
+    tile["fieldConfig"]["overrides"] = [
+        {"matcher": {"id": "byFrameRefID", "options": "A"}, "properties": [{"id": "displayName", "value": "all"}]},
+        {"matcher": {"id": "byFrameRefID", "options": "B"}, "properties": [{"id": "thresholds", "value": colors}]},
+    ]
+    return tile
+
+
 def overview():
     grid = Grid()
     grid.row("Are requests affected?")
-    # If the store fails, a request is also counted as a call.
-    requests = f"({rate('bypassed_total', more='reason!=' + json.dumps('fail_open'))} + {calls()})"
     grid.line(
         4,
         (4, stat("Requests", "Requests per second that ask for a lock, through a layer or a direct call such as with_lock. A request "
@@ -515,11 +573,10 @@ def overview():
                    (summed(direct_busy()) + " > 1e-9", "busy (direct call)"),
                    (summed(direct_failed()) + " > 1e-9", "failed (direct call)")], "reqps",
                   stack=True, bars=True, total="all", legend="list")),
-        (8, lines("Lost locks by reason", "Locks that were lost while their work ran. expired: the TTL passed. deleted: the key "
-                  "disappeared before its TTL passed. taken_over: another owner has the key. unconfirmed: the store confirmed no "
-                  "renewal in time. max_hold: the handler ran too long. See TowerLockLost in the runbook.",
-                  parts(increase, "lost_total", "reason", window=WINDOW), "short", stack=True, bars=True, total="all",
-                  legend="list")),
+        (8, counts("Lost locks by reason", "Locks that were lost while their work ran. expired: the TTL passed. deleted: the key "
+                   "disappeared before its TTL passed. taken_over: another owner has the key. unconfirmed: the store confirmed no "
+                   "renewal in time. max_hold: the handler ran too long. See TowerLockLost in the runbook.",
+                   parts(events, "lost_total", "reason"), total="all")),
         (8, lines("Failed releases", "Failed releases per second. late: the lock's TTL had already passed. not_owned: the key was "
                   "gone, or had another owner. error: the store failed, so the key may stay locked until it expires.",
                   [(rate("releases_total", "outcome", FAILED_RELEASE), "{{outcome}}")], "ops",
@@ -536,10 +593,7 @@ def overview():
                  "see 'Store errors'.",
                  ratio(calls(more=outcome("error")), calls()), "percentunit",
                  [("green", None), ("yellow", 0.001), ("red", 0.01)], 1)),
-        (5, stat("Requests that ran unlocked", "Share of requests that ran without a lock because the store failed, they had no key, "
-                 "or their method is not locked. 'Requests without a lock' shows which. Routes without a lock layer are not counted.",
-                 ratio(rate("bypassed_total"), requests), "percentunit",
-                 [("green", None), ("yellow", 0.0001), ("red", 0.5)], 1)),
+        (5, unlocked_tile()),
         (4, stat("Oldest held lock", "How long the oldest lock has been held. The value is updated at each renewal, so it is 0 while "
                  "all locks are younger than a third of their TTL. Scheduled jobs and leaders are not counted.",
                  f"max ({metric('oldest_hold_seconds')} unless {metric('job_period_seconds')})", "s",
@@ -561,11 +615,10 @@ def overview():
                   "is not counted. Click a line to open that lock's dashboard.",
                   [(busy_ratio("lock"), "{{lock}} busy"), (failed_ratio("lock"), "{{lock}} 5xx")], "percentunit",
                   links=DETAIL_LINK, legend="list", red="B")),
-        (4, lines("Lost locks by instance", "Locks that each instance lost. If all instances lose locks at the same time, check the "
-                  "store, and look for another program that changes the keys. If only one does, check that instance for pauses and "
-                  "network problems.",
-                  parts(increase, "lost_total", "instance", window=WINDOW), "short", stack=True, bars=True, total="all",
-                  legend="list")),
+        (4, counts("Lost locks by instance", "Locks that each instance lost. If all instances lose locks at the same time, check the "
+                   "store, and look for another program that changes the keys. If only one does, check that instance for pauses and "
+                   "network problems.",
+                   parts(events, "lost_total", "instance"), total="all")),
         (5, lines("Instances that do not answer", "Instances that did not answer a Prometheus scrape. If such an instance is running "
                   "and has not restarted, a handler is probably blocking its runtime.",
                   [(f"sum (1 - {UP})", "all"), (f"1 - min by (instance) ({UP}) > 0", "{{instance}}")], "short", stack=True,
@@ -583,10 +636,9 @@ def overview():
         (6, lines("Requests without a lock", "Requests per second that ran without a lock. fail_open: the store failed. no_key: the "
                   "key extractor found nothing to lock. disabled: the layer does not lock the request's method.",
                   [(rate("bypassed_total", "reason"), "{{reason}}")], "reqps", stack=True)),
-        (6, lines("Keys without expiry", "Lock attempts that were refused because another program set the key without an expiry. The "
-                  "key blocks requests until it is deleted: see TowerLockKeyWithoutExpiry in the runbook.",
-                  parts(increase, "keys_without_expiry_total", "lock", window=WINDOW), "short", stack=True, bars=True,
-                  total="all")),
+        (6, counts("Keys without expiry", "Lock attempts that were refused because another program set the key without an expiry. The "
+                   "key blocks requests until it is deleted: see TowerLockKeyWithoutExpiry in the runbook.",
+                   parts(events, "keys_without_expiry_total", "lock"), total="all")),
     )
     grid.row("Held locks", collapsed=True)
     grid.line(
@@ -602,20 +654,17 @@ def overview():
     )
     grid.line(
         9,
-        (8, lines("Handlers stopped", "Handlers that were stopped because their lock was lost.",
-                  parts(increase, "handlers_aborted_total", "lock", window=WINDOW), "short", stack=True, bars=True,
-                  total="all")),
-        (8, lines("Handlers cancelled", "Handlers dropped while they held a lock, by a client disconnect or an outer timeout. "
-                  "A write that was already sent can complete after the release, so handlers that write need OnDisconnect::RunToEnd.",
-                  parts(increase, "handlers_cancelled_total", "lock", window=WINDOW), "short", stack=True, bars=True,
-                  total="all")),
-        (8, lines("Handlers that outlived their client", "Handlers that OnDisconnect::RunToEnd kept running after their client left, "
-                  "counted when they end. No client saw these results, so look up failures in the log. rejected: the handler returned "
-                  "a 4xx. failed: the handler returned a 5xx, an Err or a gRPC server error. stopped: the lock was lost, or a drain "
-                  "timed out. abandoned: the runtime ended, and the lock was left to expire; use serve_until. Handlers that end after "
-                  "the last scrape of their process are missing.",
-                  parts(increase, "handlers_detached_total", "outcome", window=WINDOW), "short", stack=True, bars=True,
-                  total="all", legend="list")),
+        (8, counts("Handlers stopped", "Handlers that were stopped because their lock was lost.",
+                   parts(events, "handlers_aborted_total", "lock"), total="all")),
+        (8, counts("Handlers cancelled", "Handlers dropped while they held a lock, by a client disconnect or an outer timeout. "
+                   "A write that was already sent can complete after the release, so handlers that write need OnDisconnect::RunToEnd.",
+                   parts(events, "handlers_cancelled_total", "lock"), total="all")),
+        (8, counts("Handlers that outlived their client", "Handlers that OnDisconnect::RunToEnd kept running after their client left, "
+                   "counted when they end. No client saw these results, so look up failures in the log. rejected: the handler returned "
+                   "a 4xx. failed: the handler returned a 5xx, an Err or a gRPC server error. stopped: the lock was lost, or a drain "
+                   "timed out. abandoned: the runtime ended, and the lock was left to expire; use serve_until. Handlers that end after "
+                   "the last scrape of their process are missing.",
+                   parts(events, "handlers_detached_total", "outcome"), total="all")),
     )
     grid.line(
         9,
@@ -655,14 +704,14 @@ def overview():
     )
     grid.line(
         9,
-        (8, lines("Store reconnects", "How many times each instance reconnected, because its connection broke or the master changed. "
-                  "If all instances reconnect at the same time, the store probably restarted or failed over.",
-                  [(increase("store_reconnects_total", "store, instance", selector=INSTANCE, window=WINDOW),
-                    "{{store}} {{instance}}")], "short", stack=True, bars=True)),
-        (8, lines("Delayed acquisitions", "Acquisitions whose work waited up to 0.5 s after a restart or failover of the store, "
-                  "so that former holders could stop first.",
-                  [(increase("store_delayed_acquisitions_total", "store, instance", selector=INSTANCE, window=WINDOW),
-                    "{{store}} {{instance}}")], "short", stack=True, bars=True)),
+        (8, counts("Store reconnects", "How many times each instance reconnected, because its connection broke or the master changed. "
+                   "If all instances reconnect at the same time, the store probably restarted or failed over.",
+                   [(events("store_reconnects_total", "store, instance", selector=INSTANCE),
+                     "{{store}} {{instance}}")])),
+        (8, counts("Delayed acquisitions", "Acquisitions whose work waited up to 0.5 s after a restart or failover of the store, "
+                   "so that former holders could stop first.",
+                   [(events("store_delayed_acquisitions_total", "store, instance", selector=INSTANCE),
+                     "{{store}} {{instance}}")])),
         (8, lines("Changes are pushed", "Whether the store notifies each instance when a lock key changes. While the value is Off, "
                   "waiting requests poll, and a lost lock is noticed only at its next renewal. The panel is empty until an instance "
                   "first asks for notifications.",
@@ -710,10 +759,11 @@ def detail():
         (8, lines("Acquire p99 by outcome", "99th percentile of how long requests waited, by how the wait ended. The value is "
                   "estimated from histogram buckets. Schedules and leaders are not counted.",
                   [(quantile("0.99", "acquire_duration_seconds", "outcome"), "{{outcome}}")], "s", legend="list")),
-        (8, heatmap("Time to get the lock", "How many successful requests waited for how long. Schedules and leaders are not counted.",
-                    increase("acquire_duration_seconds_bucket", "le", outcome("acquired"), window=WINDOW), "s")),
-        (8, heatmap("Hold time", "How many locks were held for how long.",
-                    increase("hold_duration_seconds_bucket", "le", window=WINDOW), "s")),
+        (8, heatmap("Time to get the lock", "Successful requests per second, by how long they waited. Schedules and leaders are not "
+                    "counted.",
+                    rate("acquire_duration_seconds_bucket", "le", outcome("acquired")), "s")),
+        (8, heatmap("Hold time", "Locks per second, by how long they were held.",
+                    rate("hold_duration_seconds_bucket", "le"), "s")),
     )
     grid.row("By instance")
     grid.line(
@@ -735,9 +785,9 @@ def detail():
                   "the number of holders is close to 1, that key is always locked and cannot serve more requests.",
                   [(rate("hold_duration_seconds_sum"), "mean holders"),
                    (rate("acquire_duration_seconds_sum"), "mean waiters")], "short")),
-        (8, heatmap("Queue depth by arrivals", "For each request that had to queue, how many requests of the same instance already "
-                    "held or waited for its key. High values mean that many requests use the same key.",
-                    increase("queue_depth_bucket", "le", window=WINDOW), "short")),
+        (8, heatmap("Queue depth by arrivals", "Queued requests per second, by how many requests of the same instance already "
+                    "held or waited for their key. High values mean that many requests use the same key.",
+                    rate("queue_depth_bucket", "le"), "short")),
         (8, lines("Responses by status", "Responses per second that the layer sent instead of the handler. Direct calls such as "
                   "with_lock are not counted.",
                   [(rate("rejections_total", "status"), "{{status}}")], "reqps", stack=True, legend="list")),
@@ -757,11 +807,10 @@ def detail():
     grid.row("Losses and failures")
     grid.line(
         9,
-        (6, lines("Losses and stopped handlers", "Lost locks by reason, and the handlers that were stopped because they lost their "
-                  "lock.",
-                  [(increase("lost_total", "reason", window=WINDOW), "{{reason}}"),
-                   (increase("handlers_aborted_total", window=WINDOW), "handlers stopped")], "short", stack=True,
-                  bars=True, total="handlers stopped", legend="list")),
+        (6, counts("Losses and stopped handlers", "Lost locks by reason, and the handlers that were stopped because they lost their "
+                   "lock.",
+                   [(events("lost_total", "reason"), "{{reason}}"),
+                    (events("handlers_aborted_total"), "handlers stopped")], total="handlers stopped")),
         (6, lines("Failed renewals and releases", "Renewals and releases per second that did not succeed.",
                   [(rate("renewals_total", "outcome", 'outcome!="renewed"'), "renewal {{outcome}}"),
                    (rate("releases_total", "outcome", FAILED_RELEASE), "release {{outcome}}")], "ops",
@@ -771,11 +820,10 @@ def detail():
                   [(rate("bypassed_total", "reason"), "bypassed {{reason}}"),
                    (rate("cleanups_total", "outcome"), "cleanup {{outcome}}")], "ops", stack=True, bars=True,
                   legend="list")),
-        (6, lines("Releases by force", "An operator's attempts to release a lock by force. released: the lock was removed, possibly "
-                  "while its holder was running. missing: the lock was already free. not_owned: the lock had another token, and was "
-                  "left alone. error: the store failed.",
-                  [(increase("forced_releases_total", "outcome", window=WINDOW), "{{outcome}}")], "short", stack=True,
-                  bars=True, legend="list")),
+        (6, counts("Releases by force", "An operator's attempts to release a lock by force. released: the lock was removed, possibly "
+                   "while its holder was running. missing: the lock was already free. not_owned: the lock had another token, and was "
+                   "left alone. error: the store failed.",
+                   [(events("forced_releases_total", "outcome"), "{{outcome}}")])),
     )
     return dashboard("tower-lock-detail", "Request locks / One lock",
                      "One lock in depth: service level, latency, instances, queue, losses and failures.", grid,

@@ -89,6 +89,7 @@ fetch "http://127.0.0.1:$leader_port/metrics" | grep tower_lock_leader >>"$work/
 fetch "http://127.0.0.1:$job_port/metrics" | grep tower_lock_job_ >>"$work/cold.txt"
 check "names" python3 "$tools/names.py" "$root" "$work/cold.txt"
 check "dashboard lint" python3 "$tools/lint.py" "$prometheus" "$work/cold.txt" "${boards[@]}"
+check "each event counts once" python3 "$tools/counts.py" "$work/cold.txt" "${boards[@]}"
 
 # The checks must detect deliberate defects.
 if [ -n "${MUTANTS:-}" ]; then

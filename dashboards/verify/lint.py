@@ -161,7 +161,7 @@ def check_target(panel, target, variables, say):
         # A burn rate is defined by its own windows.
         if window != "$__rate_interval" and not panel["title"].startswith("Error budget"):
             say(f"target-rate-interval-rule: {window}")
-    for name in re.findall(r"(\w+_total)\{[^{}]*\}(?!\[)", expr):
+    for name in re.findall(r"(\w+_total)\{[^{}]*\}(?!\[| offset )", expr):
         say(f"target-counter-agg-rule: {name}")
     if "histogram_quantile" in expr and "by (le" not in expr:
         say("quantile without le")

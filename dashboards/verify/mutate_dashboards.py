@@ -64,7 +64,7 @@ MUTATIONS = {
     "no job variable": lambda b: b["templating"]["list"].pop(3),
     "missing __requires": lambda b: b.update(__requires=b["__requires"][:2]),
     "mark prints a label that some alerts lack": lambda b: b["annotations"]["list"][1].update(textFormat="{{name}} {{reason}}"),
-    "legend prints an optional label": at("Missed ticks", "targets", 0, legendFormat="{{namespace}} {{lock}}"),
+    "legend prints an optional label": at("Missed ticks in the last hour", "targets", 0, legendFormat="{{namespace}} {{lock}}"),
     "quantile without le": expr("Store round trip by instance", "by (le, ", "by ("),
 }
 

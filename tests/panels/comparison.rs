@@ -4,7 +4,7 @@ use test_support::eventually::ms;
 use tower_redis_lock::telemetry::names::ACQUIRE_BUCKETS;
 
 use crate::clients::Seen::{self, *};
-use crate::promtool::{assert_empty, outside, panel_query};
+use crate::promtool::{assert_empty, outside, panel_query, tile_warnings};
 use crate::simulation::{Finished, MINUTE, Service};
 
 const TOLERANCE: f64 = 0.05;
@@ -83,11 +83,19 @@ impl Comparison {
             .panel("Failed (5xx), now", "", failed)
             .panel("Requests failed by the store, now", "", store_failed)
             .panel("Requests that ran unlocked, now", "", unlocked)
+            .colour_of_unlocked_tile()
             .panel("Refused and failed requests", "all", unserved)
             .panel("Refused and failed by lock", "{{lock}} busy", busy)
             .panel("Refused and failed by lock", "{{lock}} 5xx", failed)
             .rule("acquisitions:rate5m", rate)
             .rule("refused_per_acquisitions:ratio_rate5m", busy)
+    }
+
+    /// The tile has to be yellow or red exactly if a request ran without a lock that it needed.
+    pub(crate) fn colour_of_unlocked_tile(self) -> Self {
+        let warnings = tile_warnings("Requests that ran unlocked, now", self.lock).join(" or ");
+        let expected = self.service.count(NOW, &[FailedOpen]).min(1.0);
+        self.near("the unlocked tile warns", &format!("group({warnings}) or vector(0)"), expected)
     }
 
     fn error_budget(mut self) -> Self {
@@ -146,7 +154,7 @@ impl Comparison {
         self.near(name, &query, expected)
     }
 
-    fn near(mut self, subject: &str, query: &str, expected: f64) -> Self {
+    pub(crate) fn near(mut self, subject: &str, query: &str, expected: f64) -> Self {
         let margin = expected * TOLERANCE + 1e-9;
         self.checks.push(outside(subject, query, expected - margin..=expected + margin));
         self

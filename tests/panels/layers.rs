@@ -9,7 +9,7 @@ use http::{Method, StatusCode};
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
 use tokio::time::sleep;
-use tower_redis_lock::{KeyError, LockLayer, OnDisconnect, OnStoreError};
+use tower_redis_lock::{KeyError, Keys, LockLayer, OnDisconnect, OnStoreError};
 
 use crate::clients::Seen::*;
 use crate::clients::{give_up_after, handler, post};
@@ -149,6 +149,31 @@ fn alert_fires_if_all_requests_of_a_six_key_route_start_to_bypass_the_lock() {
     service
         .clients_saw(100, Unlocked)
         .panel("Requests that ran unlocked, now", "", 1.0)
+        .assert_with_alerts(&["NotLocking"]);
+}
+
+#[test]
+fn backup_of_unlocked_reads_colours_no_tile_and_the_runbooks_line_excludes_it_from_the_alert() {
+    let service = Service::default().process("a", Version::Current, 0..24, async |turn| {
+        let is_read = turn.minute() >= 12 || turn.is_one_in(4);
+        let key = turn.keys(1).remove(0);
+        let keys =
+            move || std::future::ready(if is_read { Keys::unlocked() } else { Keys::new(key.clone()) });
+        post(handler(Duration::ZERO).layer(LockLayer::from_fn(turn.locker, keys).name("notes"))).await
+    });
+    let alerts = include_str!("../../dashboards/tower-lock.alerts.yml");
+    let alert = alerts.split_once("alert: TowerLockNotLocking").unwrap().1;
+    let expression = alert.split_once("expr: |\n").unwrap().1.split_once("for: ").unwrap().0;
+    let other_lines = expression.split_once('\n').unwrap().1;
+    let runbook = include_str!("../../dashboards/RUNBOOK.md");
+    let first_line = runbook.lines().find(|line| line.contains(r#"lock!="notes""#)).unwrap();
+    let alerts_without =
+        |lock| format!("count({}\n{other_lines}) or vector(0)", first_line.replace("notes", lock));
+    service
+        .clients_saw(100, Unlocked)
+        .colour_of_unlocked_tile()
+        .near("alerts if this lock is excluded", &alerts_without("notes"), 0.0)
+        .near("alerts if another lock is excluded", &alerts_without("carts"), 1.0)
         .assert_with_alerts(&["NotLocking"]);
 }
 

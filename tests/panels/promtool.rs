@@ -34,10 +34,37 @@ pub(crate) fn panel_query(title: &str, legend: &str, lock: &str) -> String {
     let panel = PANELS.iter().find(|panel| panel["title"] == title).expect(title);
     let targets = panel["targets"].as_array().unwrap();
     let target = targets.iter().find(|target| target["legendFormat"] == legend).expect(legend);
+    query_of(target, lock)
+}
+
+/// Queries that return a series if a value of the tile is yellow or red.
+pub(crate) fn tile_warnings(title: &str, lock: &str) -> Vec<String> {
+    let panel = PANELS.iter().find(|panel| panel["title"] == title).expect(title);
+    let config = &panel["fieldConfig"];
+    let mut queries = Vec::new();
+    for target in panel["targets"].as_array().unwrap() {
+        let overrides = config["overrides"].as_array().unwrap().iter();
+        let thresholds = overrides
+            .filter(|entry| entry["matcher"]["options"] == target["refId"])
+            .flat_map(|entry| entry["properties"].as_array().unwrap())
+            .find(|property| property["id"] == "thresholds")
+            .map_or(&config["defaults"]["thresholds"], |property| &property["value"]);
+        for step in thresholds["steps"].as_array().unwrap() {
+            if step["color"] == "yellow" || step["color"] == "red" {
+                queries.push(format!("({}) >= {}", query_of(target, lock), step["value"]));
+            }
+        }
+    }
+    queries
+}
+
+fn query_of(target: &Value, lock: &str) -> String {
     let mut query = target["expr"].as_str().unwrap().to_owned();
     for variable in ["$cluster", "$namespace", "$job", "$instance"] {
         query = query.replace(variable, ".*");
     }
+    // A bar covers exactly five scrapes.
+    query = query.replace("$__interval", &format!("{}ms", 5 * INTERVAL_MS));
     query.replace("$lock", lock).replace("$__rate_interval", "5m").replace("$__range", "1d")
 }
 

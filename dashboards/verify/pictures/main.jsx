@@ -80,10 +80,14 @@ function Stat({ panel, frames, width, height, range }) {
     data: frames, fieldConfig: panel.fieldConfig, reduceOptions: panel.options.reduceOptions,
     replaceVariables: (s) => s, theme, sparkline: panel.options.graphMode === 'area', timeZone: 'utc',
   });
-  const [{ display, sparkline }] = values;
-  return <BigValue value={{ ...display, title: '' }} width={width} height={height} theme={theme} textMode="value"
-    sparkline={sparkline && { ...sparkline, timeRange: range }} colorMode={panel.options.colorMode}
-    graphMode={panel.options.graphMode} justifyMode="auto" />;
+  const named = values.length > 1;
+  return <div style={{ display: 'flex' }}>
+    {values.map(({ display, sparkline }, i) => <BigValue key={i} value={named ? display : { ...display, title: '' }}
+      width={width / values.length} height={height} theme={theme} textMode={named ? 'value_and_name' : 'value'}
+      sparkline={sparkline && { ...sparkline, timeRange: range }} colorMode={panel.options.colorMode}
+      graphMode={panel.options.graphMode} justifyMode={panel.options.justifyMode} text={panel.options.text}
+      disableWideLayout={!panel.options.wideLayout} />)}
+  </div>;
 }
 
 function Table({ panel, frames }) {
