@@ -32,7 +32,8 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &[
             "lock/background/",
             "http/request/run_to_end.rs",
-            "http/unread/",
+            "http/body/discard.rs",
+            "http/body/read_ahead.rs",
             "jobs/fill.rs",
             "log.rs",
             "store/redis/connection/transport/task.rs",

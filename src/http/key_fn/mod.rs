@@ -3,20 +3,8 @@
 //! These steps come first so that unauthenticated requests, oversized key lists and slow uploads do
 //! not tie up a lock. There is one exception: a body that does not fit into memory is uploaded
 //! while the lock is held, provided that the key function does not need it.
-//!
-//! ```text
-//! keys           what a key function returns
-//! upload         reads a body into memory
-//! request_body   the body that the handler gets
-//! limited_body   the limits of size and time
-//! memory         max_buffered, and which upload ends when it is full
-//! ```
 
 pub(super) mod keys;
-pub(super) mod upload;
-pub(super) mod request_body;
-pub(super) mod limited_body;
-mod memory;
 
 use std::fmt;
 use std::sync::Arc;
@@ -26,10 +14,10 @@ use futures_util::future::BoxFuture;
 use http::request::Parts;
 
 use self::keys::{DistinctKeys, Keys, MAX_LISTED};
-use self::limited_body::{Failure, SizeLimit};
-use self::memory::Memory;
-use self::request_body::RequestBody;
-use self::upload::{Upload, UploadLimits};
+use crate::http::body::limited_body::{Failure, SizeLimit};
+use crate::http::body::memory::Memory;
+use crate::http::body::request_body::RequestBody;
+use crate::http::body::upload::{Upload, UploadLimits};
 use crate::http::options::LayerState;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::Refusal;

@@ -7,10 +7,10 @@ use bytes::Bytes;
 use http::request::Parts;
 
 use super::LockLayer;
+use crate::http::body::limited_body::SizeLimit;
+use crate::http::body::request_body::RequestBody;
 use crate::http::key_fn::FromFn;
 use crate::http::key_fn::keys::IntoKeys;
-use crate::http::key_fn::limited_body::SizeLimit;
-use crate::http::key_fn::request_body::RequestBody;
 use crate::lock::Locker;
 
 /// Default of `body_limit`, the same as in axum.

@@ -14,9 +14,9 @@ use http_body::Body as _;
 
 use super::LockLayer;
 use super::from_body_fn::BODY_LIMIT;
+use crate::http::body::limited_body::SizeLimit;
+use crate::http::body::upload::Upload;
 use crate::http::key_fn::keys::IntoKeys;
-use crate::http::key_fn::limited_body::SizeLimit;
-use crate::http::key_fn::upload::Upload;
 use crate::http::key_fn::{FromFn, KeysFuture};
 use crate::http::rejection::custom::IntoErrorResponse;
 use crate::lock::Locker;

@@ -12,8 +12,8 @@ use super::acquire::Unguarded;
 use super::cancelled::{Cancellable, Report};
 use super::disconnect::while_connected;
 use super::locks::RequestLocks;
-use super::open_body::{BodyAccess, DiscardWhen, OpenBody};
 use super::run_to_end::RunToEnd;
+use crate::http::body::open_body::{BodyAccess, DiscardWhen, OpenBody};
 use crate::http::options::LayerState;
 use crate::http::options::policy::OnDisconnect;
 use crate::http::rejection::Rejection;
@@ -68,7 +68,7 @@ where
     S: Service<Request<B>, Response = Response<R>, Future: Send + 'static>,
 {
     if let Some(body) = OpenBody::of(&mut body, access) {
-        body.discard_later(DiscardWhen::LockLost, &head, layer_state);
+        body.discard_later(DiscardWhen::LockLost, &head, &layer_state.discarder);
     }
     let running = match layer_state.on_disconnect.unwrap_or_default() {
         OnDisconnect::Stop => {
@@ -109,7 +109,7 @@ where
     // other unlocked requests pass through as if the layer were not there.
     let is_unguarded = head.extensions.get::<Unguarded>().is_some();
     if is_unguarded && let Some(body) = OpenBody::of(&mut body, access) {
-        body.discard_later(DiscardWhen::Dropped, &head, layer_state);
+        body.discard_later(DiscardWhen::Dropped, &head, &layer_state.discarder);
     }
     let client = is_unguarded.then_some(&head.extensions);
     while_connected(client, poll_fn(|cx| inner.poll_ready(cx))).await?.map_err(Failure::Service)?;

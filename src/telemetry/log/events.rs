@@ -108,7 +108,7 @@ events! {
         "invalid lock key, or lock key missing in request: the request was rejected";
     StoreUnusable: INFO, OneInAMinute, "request refused: lock store cannot be used";
     ShuttingDown: INFO, OneInAMinute, "request refused: locker is shutting down";
-    Detached: WARN, OneInAMinute,
+    TooManyHandlers: WARN, OneInAMinute,
         "request refused: too many handlers are still running after their clients disconnected";
     Disconnected: INFO, OneInAMinute, "request refused: client has disconnected";
     KeyFunction: INFO, OneInAMinute,

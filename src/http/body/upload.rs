@@ -6,11 +6,11 @@ use bytes::Bytes;
 use http_body::Body;
 use http_body_util::BodyExt;
 
+use super::discard::Discarder;
 use super::limited_body::{Failure, LimitedBody, SizeLimit};
 use super::memory::{Memory, Reservation};
 use super::request_body::RequestBody;
 use crate::http::rejection::Rejection;
-use crate::http::unread::discard::Discarder;
 use crate::telemetry::{Event, LockMetrics};
 
 /// A body that the layer may read, and its limits.
@@ -29,14 +29,14 @@ pub struct Upload {
     metrics: LockMetrics,
 }
 
-pub(super) struct UploadLimits {
-    pub(super) size: SizeLimit,
-    pub(super) timeout: Duration,
-    pub(super) max_buffered: usize,
+pub(crate) struct UploadLimits {
+    pub(crate) size: SizeLimit,
+    pub(crate) timeout: Duration,
+    pub(crate) max_buffered: usize,
 }
 
 impl Upload {
-    pub(super) fn new(
+    pub(crate) fn new(
         body: RequestBody,
         is_wanted: bool,
         limits: UploadLimits,
@@ -72,7 +72,7 @@ impl Upload {
 
     /// Buffers the body if the key function has not read it, so that a slow upload holds no lock.
     /// What does not fit into memory is streamed to the handler.
-    pub(super) async fn read_ahead(&mut self) -> Result<(), Rejection> {
+    pub(crate) async fn read_ahead(&mut self) -> Result<(), Rejection> {
         let Some(mut body) = self.start(self.limits.size)? else { return Ok(()) };
         if !self.reservation.has_room(body.size_hint().lower()) || !self.buffer(&mut body, false).await? {
             self.streamed = Some(body.failure.clone());
@@ -83,19 +83,19 @@ impl Upload {
 
     /// Reserves `bytes` of the `max_buffered` budget for data other than the body, such as the
     /// index list for a request's keys.
-    pub(super) fn reserve(&self, bytes: usize) -> Result<(), Rejection> {
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<(), Rejection> {
         let is_reserved = self.reservation.grow(bytes, true) && self.reservation.finish();
         if is_reserved { Ok(()) } else { Err(self.overloaded()) }
     }
 
     /// Returns the body for the handler and, if the body is streamed, a shared slot that records
     /// any later read error.
-    pub(super) fn into_body(self) -> (RequestBody, Option<Failure>) {
+    pub(crate) fn into_body(self) -> (RequestBody, Option<Failure>) {
         (RequestBody { reservation: Some(self.reservation), ..self.body }, self.streamed)
     }
 
     /// Discards the unread remainder of a rejected request's body.
-    pub(super) fn discard(&mut self) {
+    pub(crate) fn discard(&mut self) {
         if let (Some(body), Some(discarder)) = (self.body.unread.take(), &self.discarder) {
             discarder.discard(body);
         }

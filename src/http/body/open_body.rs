@@ -1,5 +1,5 @@
-//! Decides when the body of a request is [checked](crate::http::cut_off), [read ahead or
-//! discarded](crate::http::unread).
+//! Decides when the body of a request is [checked](super::cut_off), [read ahead](super::read_ahead)
+//! or [discarded](super::discard).
 //!
 //! `LockService` accepts any body type and must pass the same type to the inner service. To read or
 //! discard a body, the layer has to replace it with another value of that type. This is possible
@@ -23,20 +23,19 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tower::BoxError;
 
+use super::cut_off::declared::DeclaredLength;
+use super::cut_off::stream::{CheckedStream, Witness};
+use super::discard::Discarder;
+use super::expect::awaits_continue;
+use super::read_ahead::{MAX_BODY, ReadAhead};
+use super::request_body::RequestBody;
 use super::taken_body::TakenBody;
-use crate::http::cut_off::declared::DeclaredLength;
-use crate::http::cut_off::stream::{CheckedStream, Witness};
 use crate::http::is_grpc;
-use crate::http::key_fn::request_body::RequestBody;
-use crate::http::options::LayerState;
-use crate::http::unread::discard::Discarder;
-use crate::http::unread::expect::awaits_continue;
-use crate::http::unread::read_ahead::{MAX_BODY, ReadAhead};
 use crate::lock::{is_being_stopped, until_first_wait};
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
-const READ_AFTER: Duration = Duration::from_millis(5);
+const READ_AHEAD_DELAY: Duration = Duration::from_millis(5);
 /// A body of up to this many bytes blocks neither a proxy nor its HTTP/2 connection: 200 of them
 /// (hyper's stream limit) fill a fifth of the flow control window. It needs no [`DiscardOnDrop`], and
 /// no timer until the lock turns out to be busy. The two would add 5 % to its request's cost.
@@ -105,7 +104,7 @@ impl<'a> OpenBody<'a> {
         }
     }
 
-    /// Wraps the body so that it fails if it is [cut off](crate::http::cut_off). The caller must let
+    /// Wraps the body so that it fails if it is [cut off](super::cut_off). The caller must let
     /// a returned witness observe the request's future.
     pub(crate) fn fail_if_cut_off(mut self, head: &Parts) -> Option<Witness> {
         let length = self.size_hint().exact();
@@ -125,12 +124,12 @@ impl<'a> OpenBody<'a> {
 
     /// Whether to buffer the body while the request waits. A body that is too large to buffer
     /// completely is skipped: its remainder would fill the HTTP/2 flow control window anyway.
-    pub(super) fn is_worth_reading_ahead(&self, head: &Parts) -> bool {
+    pub(crate) fn is_worth_reading_ahead(&self, head: &Parts) -> bool {
         self.size_hint().lower() <= MAX_BODY as u64 && !awaits_continue(head)
     }
 
-    /// Awaits `acquiring`, and buffers the body meanwhile if that takes longer than [`READ_AFTER`].
-    pub(super) async fn read_during<F: Future + Unpin>(
+    /// Awaits `acquiring`, and buffers the body meanwhile if that takes longer than [`READ_AHEAD_DELAY`].
+    pub(crate) async fn read_during<F: Future + Unpin>(
         mut self,
         mut acquiring: F,
         budget: &Arc<Semaphore>,
@@ -144,7 +143,7 @@ impl<'a> OpenBody<'a> {
         let reading = async {
             // `sleep` panics without a runtime.
             if Handle::try_current().is_ok() {
-                sleep(READ_AFTER).await;
+                sleep(READ_AHEAD_DELAY).await;
                 buffer.insert(ReadAhead::new(self.take().into_boxed())).read(budget).await;
             }
         };
@@ -162,17 +161,17 @@ impl<'a> OpenBody<'a> {
 
     /// Discards the body of a request that is refused before its handler is called.
     #[cold]
-    pub(super) fn discard(mut self, head: &Parts, layer_state: &LayerState) {
-        if let Some(discarder) = layer_state.discarder.for_request(head) {
+    pub(crate) fn discard(mut self, head: &Parts, discarder: &Discarder) {
+        if let Some(discarder) = discarder.for_request(head) {
             discarder.discard(self.take().into_boxed());
         }
     }
 
     /// Wraps the body, so that it can still be discarded if the request is refused after the
     /// handler received it.
-    pub(super) fn discard_later(mut self, when: DiscardWhen, head: &Parts, layer_state: &LayerState) {
+    pub(crate) fn discard_later(mut self, when: DiscardWhen, head: &Parts, discarder: &Discarder) {
         if !self.is_small()
-            && let Some(discarder) = layer_state.discarder.for_request(head)
+            && let Some(discarder) = discarder.for_request(head)
         {
             let body = self.take();
             self.put(DiscardOnDrop { body, is_arriving: true, when, discarder });
@@ -181,7 +180,7 @@ impl<'a> OpenBody<'a> {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiscardWhen {
+pub(crate) enum DiscardWhen {
     /// Discard the body if the handler is stopped because a lock was lost. If the handler itself
     /// drops the body, the upload ends as it does without the layer.
     LockLost,

@@ -31,7 +31,7 @@ use crate::http::{BoxBody, NextFrame, content_length, data_length, is_grpc};
 /// How long the body waits for the server's decision before it passes on its end unchanged. A
 /// handler that reads in `block_in_place` keeps the request's future from yielding, and would wait
 /// forever.
-const MAX_WAIT: Duration = Duration::from_secs(1);
+const MAX_WAIT_FOR_DECISION: Duration = Duration::from_secs(1);
 /// The most memory for the frames that arrived before a gRPC call ended. The server's flow control
 /// normally allows less, but an outer layer could supply frames without end.
 const MAX_ARRIVED: u64 = 64 * 1024 * 1024;
@@ -129,7 +129,7 @@ impl State {
         if Handle::try_current().is_err() {
             return Poll::Pending;
         }
-        self.timer.get_or_insert_with(|| Box::pin(sleep(MAX_WAIT))).poll_unpin(cx).map(Ok)
+        self.timer.get_or_insert_with(|| Box::pin(sleep(MAX_WAIT_FOR_DECISION))).poll_unpin(cx).map(Ok)
     }
 
     /// Ends a gRPC stream after the frames that have arrived so far, because its call is over.

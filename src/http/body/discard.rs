@@ -29,10 +29,10 @@ const MAX_BYTES_IF_UNKNOWN: u64 = 8 * 1024 * 1024;
 const MIN_FRAME: u64 = 256;
 /// The maximum time spent discarding one body. Discarding only has to last until a reverse proxy
 /// has read our response, because the proxy then stops uploading.
-const MAX_TIME: Duration = Duration::from_secs(2);
-/// A shorter [`MAX_TIME`] for shutdown, when open connections delay the server's exit. Must not be
+const MAX_DISCARD_TIME: Duration = Duration::from_secs(2);
+/// A shorter [`MAX_DISCARD_TIME`] for shutdown, when open connections delay the server's exit. Must not be
 /// zero, or a proxy would see a connection reset and return 502 instead of our 503.
-const MAX_TIME_IN_SHUTDOWN: Duration = Duration::from_millis(250);
+const MAX_DISCARD_TIME_IN_SHUTDOWN: Duration = Duration::from_millis(250);
 
 /// Discards bodies for one layer and its clones.
 #[derive(Clone)]
@@ -84,13 +84,13 @@ impl Discarder {
         runtime.spawn(async move {
             let shutdown = async {
                 shutdown.cancelled().await;
-                sleep(MAX_TIME_IN_SHUTDOWN).await;
+                sleep(MAX_DISCARD_TIME_IN_SHUTDOWN).await;
             };
             let mut shutdown = pin!(shutdown);
             if let Some(responded) = responded {
                 tokio::select! {
                     () = &mut shutdown => return,
-                    () = sleep(MAX_TIME) => return,
+                    () = sleep(MAX_DISCARD_TIME) => return,
                     () = responded.cancelled() => {}
                 }
             }
@@ -98,7 +98,7 @@ impl Discarder {
             // a timer polled after the body would never fire.
             tokio::select! {
                 biased;
-                () = sleep(MAX_TIME) => {}
+                () = sleep(MAX_DISCARD_TIME) => {}
                 () = shutdown => {}
                 () = read_to_end(body, limit) => {}
             }

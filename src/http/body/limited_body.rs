@@ -14,9 +14,9 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::LengthLimitError;
 use tokio::time::{Sleep, sleep};
 
+use super::discard::Discarder;
 use crate::http::BoxBody;
 use crate::http::rejection::Rejection;
-use crate::http::unread::discard::Discarder;
 use crate::telemetry::{Event, LockMetrics};
 
 /// The largest size that a request body may have.
