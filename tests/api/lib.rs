@@ -1,5 +1,5 @@
 //! Uses every public item of commits e6190f8, 7b3d18b, ee4acef, 774e89d and b405415, and of versions
-//! 0.1.5 and 0.1.6: paths, signatures, variants, fields, trait implementations and metric names, each
+//! 0.1.5 to 0.1.7: paths, signatures, variants, fields, trait implementations and metric names, each
 //! with no more features than it needed then.
 //!
 //! Nothing here runs. If it no longer compiles, some program of a user does not either: change the
@@ -62,6 +62,7 @@ mod metric_names;
 mod monitor_and_recorders;
 mod other_crates;
 mod schedules_and_serving;
+mod shared_requests;
 mod stores;
 mod tenants_and_tries;
 mod values;

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use tower::BoxError;
 
 use super::limited_body::with_more;
@@ -19,14 +20,34 @@ use crate::http::BoxBody;
 ///
 /// With hyper or tonic, you can also wrap a body in this type before it reaches
 /// [`LockLayer::new`](crate::LockLayer::new), so that the layer
-/// [can read it](crate::LockLayer#request-bodies) while the request waits, and fail it if the upload
-/// is cut off.
+/// [can read and check it](crate::guide::uploads#hyper-and-tonic).
+///
+/// # Rare cases
+///
+/// These add to the [guide](crate::guide::uploads), and apply to axum's body too.
+///
+/// - The layer does not trigger `100 Continue` for a waiting request. After a refusal, it discards
+///   what such a client sends anyway, and closes the connection.
+/// - The stream of a refused gRPC call is reset instead of discarded.
+/// - Discarding stops 0.25 s after the locker begins shutting down, and does not delay
+///   `Locker::drain`.
+/// - Buffering begins after a wait of 5 ms, and starts the timer of an outer
+///   `RequestBodyTimeoutLayer`. A body whose declared length is over the limit is not buffered.
+/// - An outer `RequestBodyTimeoutLayer` hides the end of an HTTP/2 body without a length, as
+///   decompression does.
+/// - If the last byte of an HTTP/1 body with a length arrives after the response to a timeout,
+///   hyper does not report the end. The handler sees a stalled upload.
+/// - After a timeout or a disconnect, even a complete HTTP/2 body of unknown length fails if 8 MiB
+///   of it are unread (64 MiB for gRPC). hyper's default flow control admits only 1 MiB.
 #[derive(Default)]
 pub struct RequestBody {
     pub(super) data: Bytes,
     pub(super) trailers: Option<HeaderMap>,
     /// The part of the body that the layer has not read. The handler gets it after `data`.
-    pub(super) unread: Option<BoxBody>,
+    ///
+    /// The mutex only makes this type `Sync`, so that a handler can borrow its request across an
+    /// await, as it can with hyper's own body.
+    pub(super) unread: Mutex<Option<BoxBody>>,
     /// Counts `data` towards `max_buffered`, until the handler first polls the body or drops it.
     pub(super) reservation: Option<Reservation>,
 }
@@ -34,11 +55,11 @@ pub struct RequestBody {
 impl RequestBody {
     /// Wraps another body, for example to call a handler without the layer.
     pub fn new(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Self {
-        Self { unread: Some(body.map_err(Into::into).boxed_unsync()), ..Self::default() }
+        Self { unread: Mutex::new(Some(body.map_err(Into::into).boxed_unsync())), ..Self::default() }
     }
 
-    pub(crate) fn is_in_memory(&self) -> bool {
-        self.unread.is_none()
+    pub(crate) fn is_in_memory(&mut self) -> bool {
+        self.unread.get_mut().is_none()
     }
 }
 
@@ -54,7 +75,7 @@ impl Body for RequestBody {
         if !self.data.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.data)))));
         }
-        match &mut self.unread {
+        match self.unread.get_mut() {
             Some(body) => Pin::new(body).poll_frame(cx),
             None => Poll::Ready(self.trailers.take().map(Frame::trailers).map(Ok)),
         }
@@ -63,11 +84,11 @@ impl Body for RequestBody {
     fn is_end_stream(&self) -> bool {
         self.data.is_empty()
             && self.trailers.is_none()
-            && self.unread.as_ref().is_none_or(Body::is_end_stream)
+            && self.unread.lock().as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        match (&self.unread, &self.trailers) {
+        match (&*self.unread.lock(), &self.trailers) {
             (Some(body), _) => with_more(&body.size_hint(), self.data.len()),
             // Hide the exact size. Otherwise a handler forwarding this body over HTTP/1 would use
             // `content-length` instead of chunked encoding, and lose the trailers.

@@ -76,7 +76,7 @@ impl Upload {
         let Some(mut body) = self.start(self.limits.size)? else { return Ok(()) };
         if !self.reservation.has_room(body.size_hint().lower()) || !self.buffer(&mut body, false).await? {
             self.streamed = Some(body.failure.clone());
-            self.body.unread = Some(body.map_err(Into::into).boxed_unsync());
+            *self.body.unread.get_mut() = Some(body.map_err(Into::into).boxed_unsync());
         }
         Ok(())
     }
@@ -96,7 +96,7 @@ impl Upload {
 
     /// Discards the unread remainder of a rejected request's body.
     pub(crate) fn discard(&mut self) {
-        if let (Some(body), Some(discarder)) = (self.body.unread.take(), &self.discarder) {
+        if let (Some(body), Some(discarder)) = (self.body.unread.get_mut().take(), &self.discarder) {
             discarder.discard(body);
         }
     }
@@ -105,11 +105,11 @@ impl Upload {
     /// to read, and fails immediately if the announced length is too large.
     fn start(&mut self, size: SizeLimit) -> Result<Option<LimitedBody>, Rejection> {
         let is_pending = std::mem::take(&mut self.is_pending);
-        let Some(body) = self.body.unread.take_if(|_| is_pending) else { return Ok(None) };
+        let Some(body) = self.body.unread.get_mut().take_if(|_| is_pending) else { return Ok(None) };
         let body =
             LimitedBody::new(body, size, self.limits.timeout, self.discarder.clone(), self.metrics.clone());
         if let Err(rejection) = body.check_size(body.size_hint().lower()) {
-            self.body.unread = Some(body.into_inner());
+            *self.body.unread.get_mut() = Some(body.into_inner());
             return Err(rejection);
         }
         Ok(Some(body))

@@ -33,7 +33,7 @@ impl<B> LockLayer<FromFn<B>> {
     }
 
     /// The maximum size of a request body. A larger body gets 413, and the remainder is
-    /// [discarded](LockLayer#request-bodies). Default 2 MiB.
+    /// [discarded](crate::guide::uploads#unread-bodies). Default 2 MiB.
     ///
     /// With [`from_fn`](LockLayer::from_fn), the default is taken from any `DefaultBodyLimit`
     /// outside this layer. Setting a limit here also sets it for axum's extractors.
@@ -78,7 +78,8 @@ impl<B> LockLayer<FromFn<B>> {
     /// Return `false` for large uploads and gRPC client streams when the key does not depend on the
     /// body. The key function then sees an empty body, and the handler reads the real one under the
     /// lock. The layer applies no size or time limit to such a body. While the request is waiting,
-    /// the layer [buffers what arrives](LockLayer#request-bodies), without waiting for the end.
+    /// the layer [buffers what arrives](crate::guide::uploads#unread-bodies), without waiting for
+    /// the end.
     #[must_use]
     pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
         self.change_keys(|source| source.limits.read_body_if = Some(Arc::new(condition)))

@@ -85,66 +85,8 @@ use crate::lock::Locker;
 ///
 /// # Request bodies
 ///
-/// An unread body blocks other uploads on its HTTP/2 connection, and makes a proxy such as nginx
-/// answer 502 instead of the layer's 409 or 503. The layer therefore reads such bodies itself,
-/// within these limits:
-///
-/// | if the request … | its body is | for one request | for a layer and its clones |
-/// |---|---|---|---|
-/// | has waited for 5 ms | buffered for the handler | 8 MiB of memory | 64 MiB of memory each for HTTP/1 and HTTP/2 |
-/// | is refused | discarded in the background | 2 s and 64 MiB, or 8 MiB if the length is unknown | 1,024 bodies at a time |
-///
-/// When a limit is reached, the rest of the body stays unread. Reaching a limit never causes a
-/// rejection or delays a response. The handler gets the same frames, trailers and errors as without
-/// the layer. The limits exclude the server's per-connection memory, so also limit the number of
-/// connections.
-///
-/// - A body whose declared length is over 8 MiB is not buffered, and blocks its HTTP/2 connection
-///   while the request is waiting.
-/// - If an HTTP/1.1 client sends `Expect: 100-continue`, the layer does not trigger `100 Continue`,
-///   so it does not buffer the body. After a refusal, it discards what the client sends anyway, and
-///   closes the connection.
-/// - Over HTTP/1, the server notices a disconnect only after the body. If the body is not buffered
-///   completely, the handler can start although the client left while waiting.
-/// - The stream of a refused gRPC call is reset instead of discarded.
-/// - Discarding stops 0.25 s after the locker begins shutting down, and does not delay
-///   `Locker::drain`.
-/// - The timer of a `RequestBodyTimeoutLayer` outside this layer starts when buffering begins.
-/// - A layer with a key function reads the body before waiting for the lock, within
-///   [`max_buffered`](Self::max_buffered). The limits for buffering above apply only to bodies
-///   that [`read_body_if`](Self::read_body_if) excludes.
-///
-/// **If an upload is cut off, the handler reads an error,** even where hyper or tonic would report
-/// a normal end. For HTTP/2 bodies without a `content-length`, this has three limits:
-///
-/// - The check ends when the handler returns its response, as in a bidirectional stream.
-/// - A gRPC stream counts as cut off unless its end arrived before the call was cancelled or timed
-///   out.
-/// - Some outer layers, such as decompression, hide whether the client has ended the body. If the
-///   handler reaches the end only after a disconnect or an outer timeout, even a complete body then
-///   counts as cut off. Read the body before the work, or use a key function.
-///
-/// [`new`](Self::new) accepts any type of body, but reads and checks only `axum::body::Body` and
-/// [`RequestBody`](crate::RequestBody). With hyper or tonic, or after a layer in the same
-/// `ServiceBuilder` that changes the type, convert the body first:
-///
-/// ```
-/// use http::{Request, Response};
-/// use hyper::body::Incoming; // with tonic: tonic::body::Body
-/// use tower::{BoxError, ServiceBuilder};
-/// use tower_redis_lock::RequestBody;
-/// # use tower_redis_lock::{LockLayer, Locker, MemoryStore, lock_key};
-/// # let locks = LockLayer::new(Locker::new(MemoryStore::new(), "shop:")?, lock_key!("stock")?);
-/// # async fn handler(_: Request<RequestBody>) -> Result<Response<String>, BoxError> { Ok(Response::default()) }
-///
-/// let service = ServiceBuilder::new()
-///     .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
-///     .layer(locks)
-///     .service_fn(handler);
-/// # fn check(_: impl tower::Service<Request<Incoming>>) {}
-/// # check(service);
-/// # Ok::<_, BoxError>(())
-/// ```
+/// If a handler saves an upload, or if you use hyper or tonic, read the
+/// [guide to uploads](crate::guide::uploads).
 #[derive(Clone)]
 pub struct LockLayer<K = FromHead> {
     setup: Arc<Setup<K>>,

@@ -23,7 +23,11 @@ impl<K: Clone> LockLayer<K> {
     /// [`Locker::with_name`](crate::Locker::with_name).
     #[must_use]
     pub fn name(self, name: impl Into<Cow<'static, str>>) -> Self {
-        self.change(|layer_state| layer_state.locker = layer_state.locker.with_name(name))
+        self.change(|layer_state| {
+            layer_state.locker = layer_state.locker.with_name(name);
+            // The warning names its lock, so a renamed clone needs its own.
+            layer_state.has_warned_of_body = Arc::default();
+        })
     }
 
     /// How long a request waits for its locks. Overrides `max_wait` in the settings. With zero, the
@@ -66,9 +70,9 @@ impl<K: Clone> LockLayer<K> {
     ///
     /// Code that locks the same key without `at_most` does not get exclusive access: it takes just
     /// one of the places. To exclude all other holders, follow the
-    /// [exclusive import recipe](crate::guide::layers#exclusive-imports).
+    /// [exclusive import recipe](crate::guide::recipes#exclusive-imports).
     ///
-    /// The [guide](crate::guide::layers#semaphores) has an example. For per-tenant limits, call
+    /// The [guide](crate::guide::recipes#semaphores) has an example. For per-tenant limits, call
     /// `LockKey::at_most` in the extractor instead.
     #[must_use]
     #[doc(alias = "semaphore")]

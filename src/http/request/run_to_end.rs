@@ -1,11 +1,13 @@
 //! A handler that continues when its client disconnects.
 
+use std::any::type_name;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
-use http::Request;
 use http::request::Parts;
+use http::{Request, Version};
 use tokio::runtime::Handle;
 use tower::Service;
 use tracing::{Instrument, Span};
@@ -14,6 +16,7 @@ use super::cancelled::{poll_handler, settle_for_outer_layers};
 use super::detached::{Detached, HandlerResult, finish};
 use super::disconnect::Client;
 use super::locks::{RequestLocks, locks_of, stops_on_loss};
+use crate::http::body::open_body::OpenBody;
 use crate::http::options::LayerState;
 use crate::lock::{HeldLock, KeptLock, Locks, MustFinish};
 
@@ -44,7 +47,7 @@ impl AllLocks<'_> {
 impl<'a, F: Future<Output: HandlerResult> + Send + 'static> RunToEnd<'a, F> {
     /// Calls the inner service. `own` contains this layer's locks. It is `None` if the request is
     /// running unlocked during a store outage.
-    pub(crate) fn call<S, B>(
+    pub(crate) fn call<S, B: 'static>(
         inner: &mut S,
         mut head: Parts,
         body: B,
@@ -54,6 +57,9 @@ impl<'a, F: Future<Output: HandlerResult> + Send + 'static> RunToEnd<'a, F> {
     where
         S: Service<Request<B>, Future = F>,
     {
+        if !OpenBody::supports::<B>() && may_end_early_without_error(&head) {
+            warn_of_unchecked_body(type_name::<B>(), layer_state);
+        }
         let locks = match own {
             Some(own) if !own.is_nested => AllLocks { own: &own.locks, nested: Vec::new() },
             _ => AllLocks { own: &[], nested: locks_of(&head.extensions).cloned().collect() },
@@ -103,5 +109,25 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F>
         } else if let Some(held) = self.locks.iter().next() {
             held.hold().context().metrics.handler_cancelled();
         }
+    }
+}
+
+/// Whether the request can be an upload that needs the layer's check. Over HTTP/1, the server itself
+/// fails the body after a disconnect.
+#[inline]
+fn may_end_early_without_error(head: &Parts) -> bool {
+    head.version >= Version::HTTP_2 && !head.method.is_safe()
+}
+
+fn warn_of_unchecked_body(body_type: &str, layer_state: &LayerState) {
+    let has_warned = layer_state.has_warned_of_body.swap(true, Ordering::Relaxed);
+    if !has_warned {
+        tracing::warn!(
+            lock = layer_state.locker.metrics().name(),
+            body_type,
+            "request body cannot be checked: with OnDisconnect::RunToEnd, a handler can save a part of a \
+             cancelled upload. Add `.map_request(|request: Request<_>| request.map(RequestBody::new))` \
+             directly before the LockLayer"
+        );
     }
 }

@@ -6,9 +6,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use test_support::eventually::secs;
 use test_support::guide::check_is_pasted;
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
-use tower_redis_lock::{ConfigError, HeldLock, Locker, OnLost, RedisStore, lock_key};
+use tower_redis_lock::{ConfigError, HeldLock, Locker, OnLost, lock_key};
 
 #[test]
 fn token_refresh_recipe_matches_the_code_in_the_guide() {
@@ -26,7 +27,7 @@ fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigErro
 /// Returns what the database contains afterwards.
 async fn refresh_token_while_redis_restarts(configure: fn(Locker) -> Locker) -> Option<&'static str> {
     let mut redis = RedisServer::start().await;
-    let locker = configure(Locker::new(RedisStore::new(&redis.url()).unwrap(), "shop:").unwrap());
+    let locker = configure(tolerant_locker(&redis.url(), "shop:"));
     let database = Arc::new(Mutex::new(None));
     let (started, has_started) = tokio::sync::oneshot::channel();
     let look_up = || async { Ok::<_, Error>(*database.lock()) };

@@ -5,14 +5,16 @@ use std::num::NonZeroU8;
 
 use redis::Value;
 use test_support::cluster::Cluster;
+use test_support::doubles::Tune;
 use test_support::eventually::{ms, secs};
+use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{LockKey, LockSettings, Locker, RedisStore};
+use tower_redis_lock::{LockKey, Locker};
 
 fn locker(url: &str) -> Locker {
-    // Renewed at least every 500 ms, and watched from the age of 250 ms.
-    let settings = LockSettings::builder().ttl(ms(1500)).max_wait(secs(20)).build().unwrap();
-    Locker::builder(RedisStore::new(url).unwrap(), "shop:prod:").settings(settings).build().unwrap()
+    // Renewed every 500 ms, and watched from the age of 250 ms.
+    let settings = ttl_and_wait(secs(60), secs(60)).tuned(|tuning| tuning.renew_every = Some(ms(500)));
+    redis_locker(url, "shop:prod:", settings)
 }
 
 #[tokio::test]
@@ -108,12 +110,8 @@ async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {
 /// The example is compiled and called by a tonic client in its own package.
 #[test]
 fn tonic_code_in_the_guide_matches_the_grpc_example() {
-    let guide = include_str!("../../../guide/layers.md");
-    let example = include_str!("../../../examples/grpc/src/main.rs");
+    let guide = include_str!("../../../guide/uploads.md");
+    let example = include_str!("../../../examples/grpc/src/import.rs");
     let block = guide.split("```rs\n").last().unwrap().split("```").next().unwrap();
-    let indented: String = block.lines().map(|line| format!("    {line}\n")).collect();
-    assert!(block.contains("Server::builder()"), "{block}");
-    for line in indented.lines() {
-        assert!(example.contains(line), "{line}");
-    }
+    assert!(block.contains("is_last") && example.contains(block), "{block}");
 }

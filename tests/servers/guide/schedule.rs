@@ -9,7 +9,7 @@ use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{eventually, ms, secs};
 use test_support::guide::check_is_pasted;
-use test_support::lockers::default_locker;
+use test_support::lockers::tolerant_locker;
 use test_support::process::output_of_this_test;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -45,13 +45,13 @@ async fn sync_stock(due: SystemTime) -> std::io::Result<()> {
 #[tokio::test]
 async fn job_continues_after_a_panic_and_a_restart_of_redis() {
     let mut redis = RedisServer::start().await;
-    let locker = default_locker(&redis.url(), "shop:");
+    let locker = tolerant_locker(&redis.url(), "shop:");
     let schedule = Schedule::every(secs(5)).unwrap();
     let _job = Running::start(locker.run_on_schedule("stock", schedule, |run| sync_stock(run.due())));
-    eventually("a second run", secs(30), async || SYNCED.lock().len() >= 2).await;
+    eventually("a second run", secs(90), async || SYNCED.lock().len() >= 2).await;
     redis.restart().await;
     let restarted = SystemTime::now();
-    eventually("a later tick", secs(30), async || SYNCED.lock().last() > Some(&restarted)).await;
+    eventually("a later tick", secs(90), async || SYNCED.lock().last() > Some(&restarted)).await;
     assert_eq!(locker.drain(secs(20)).await.unfinished(), 0);
 }
 

@@ -1,4 +1,4 @@
-//! **A request body that was cut off never ends normally.**
+//! Fails a request body that the server knows to be cut off.
 //!
 //! hyper and tonic assume that a handler is dropped with its client, so they report some broken
 //! uploads as complete:
@@ -9,6 +9,9 @@
 //!
 //! A handler that outlives its client would then save a part of an upload as the whole. The layer
 //! wraps the body before anything reads it, and turns such an end into the error [`CutOff`].
+//!
+//! A client or proxy can also give up by ending its body normally. No server can tell that from a
+//! complete upload, so the handler has to check a declared length or a marked last message.
 
 pub(super) mod declared;
 pub(super) mod stream;

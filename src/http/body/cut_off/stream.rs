@@ -32,9 +32,12 @@ use crate::http::{BoxBody, NextFrame, content_length, data_length, is_grpc};
 /// handler that reads in `block_in_place` keeps the request's future from yielding, and would wait
 /// forever.
 const MAX_WAIT_FOR_DECISION: Duration = Duration::from_secs(1);
-/// The most memory for the frames that arrived before a gRPC call ended. The server's flow control
-/// normally allows less, but an outer layer could supply frames without end.
-const MAX_ARRIVED: u64 = 64 * 1024 * 1024;
+/// The most memory for the frames that arrived before a request was dropped. The server's flow
+/// control normally allows less, but an outer layer can decompress them to gigabytes.
+const MAX_ARRIVED: u64 = 8 * 1024 * 1024;
+/// A higher [`MAX_ARRIVED`] for gRPC, whose servers often have large flow control windows, and
+/// decompress only after this check.
+const MAX_ARRIVED_FOR_GRPC: u64 = 64 * 1024 * 1024;
 
 /// The body for the handler.
 pub(crate) struct CheckedStream(Arc<Mutex<State>>);
@@ -132,14 +135,16 @@ impl State {
         self.timer.get_or_insert_with(|| Box::pin(sleep(MAX_WAIT_FOR_DECISION))).poll_unpin(cx).map(Ok)
     }
 
-    /// Ends a gRPC stream after the frames that have arrived so far, because its call is over.
+    /// Ends the body after the frames that have arrived so far, because its request is over.
     ///
     /// A later end proves nothing. After a deadline, a tonic client gets an error and drops its
-    /// sender, which ends the stream normally although rows are missing.
+    /// sender, which ends the stream normally although rows are missing. curl does the same after
+    /// a 504.
     fn keep_arrived(&mut self) {
+        let limit = if self.is_grpc { MAX_ARRIVED_FOR_GRPC } else { MAX_ARRIVED };
         let mut memory = 0;
         while self.end.is_none()
-            && memory < MAX_ARRIVED
+            && memory < limit
             && let Some(next) = unconstrained(self.source.frame()).now_or_never()
             && let Some(Ok(frame)) = self.receive(next)
         {
@@ -224,7 +229,8 @@ impl Drop for Witness {
             return;
         }
         state.request = Request::Dropped;
-        if state.is_grpc {
+        // A body with a declared length may continue, because that length proves its end.
+        if state.is_grpc || state.declared.is_none() {
             // The source can be application code, and a panic in a destructor can abort the process.
             let _ = catch_unwind(AssertUnwindSafe(|| state.keep_arrived()));
             state.end.get_or_insert(End::InDoubt(None));

@@ -105,7 +105,7 @@ fn key_function_examples_match_the_guide_and_have_at_most_ten_lines() {
     let words = |text: &str| text.split_whitespace().collect::<String>();
     // The first block has the imports.
     let blocks: Vec<_> = include_str!("../../../../guide/keys.md").split("```rust").skip(2).collect();
-    assert_eq!(blocks.len(), 7);
+    assert_eq!(blocks.len(), 6);
     for block in blocks.iter().map(|rest| rest.split("```").next().unwrap().trim()) {
         assert!(words(include_str!("guide.rs")).contains(&words(block)), "{block}");
         assert!(block.lines().count() <= 10, "{block}");

@@ -1,7 +1,9 @@
 //! The layer, its options, and its place among other layers.
 
 mod axum_routers;
+mod body_types;
 mod inner_service;
+mod large_futures;
 mod limit;
 mod mistakes;
 mod nested;

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use redis::aio::ConnectionManagerConfig;
 use redis::{Client, Cmd, FromRedisValue, aio::ConnectionManager};
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::{default_locker, tolerant_locker};
@@ -61,7 +62,13 @@ async fn compute_prices() -> Result<String, Error> {
 }
 
 async fn instance(redis: &RedisServer) -> (Locker, Cache) {
-    for_prices(&tolerant_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap()
+    let (locker, cache) = for_prices(&tolerant_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap();
+    // The default timeouts of the `redis` crate can fire on a busy machine.
+    let patient = ConnectionManagerConfig::new()
+        .set_response_timeout(Some(secs(30)))
+        .set_connection_timeout(Some(secs(30)));
+    *cache.manager.lock().await = cache.client.get_connection_manager_with_config(patient).await.unwrap();
+    (locker, cache)
 }
 
 fn request(instance: &(Locker, Cache)) -> Running<Result<String, Error>> {

@@ -1,4 +1,4 @@
-//! "Cooldowns" in `guide/layers.md`.
+//! "Cooldowns" in `guide/recipes.md`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, RouteKey, lock_key};
 
-use super::{End, LAYERS, Server, Work, check_recipe};
+use super::{End, RECIPES, Server, Work, check_recipe};
 
 async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
     send_text_message().await?; // after an error, the client can retry immediately
@@ -43,7 +43,7 @@ async fn check_cools_down(server: &Server) {
 
 #[test]
 fn cooldown_recipe_matches_the_code_in_the_guide() {
-    check_recipe(LAYERS, "fn send_code", include_str!("cooldown.rs"));
+    check_recipe(RECIPES, "fn send_code", include_str!("cooldown.rs"));
 }
 
 #[tokio::test]
@@ -51,7 +51,7 @@ async fn cooldown_outlasts_a_drain_and_ends_when_redis_loses_its_data() {
     let mut redis = RedisServer::start().await;
     let ((old, before), (_, after)) = (instance(&redis).await, instance(&redis).await);
     Work::end(End::Success);
-    assert_eq!(before.retry(CODE).await.status, 200);
+    assert_eq!(before.http.post(CODE).await.status, 200);
     assert_eq!(old.drain(secs(60)).await.unfinished(), 0);
     check_cools_down(&after).await;
     redis.restart().await;
@@ -77,7 +77,7 @@ async fn handler_error_or_panic_starts_no_cooldown() {
     let redis = RedisServer::start().await;
     let (_, server) = instance(&redis).await;
     Work::end(End::Error);
-    assert_eq!(server.retry(CODE).await.status, 502);
+    assert_eq!(server.http.post(CODE).await.status, 502);
     redis.until_no_key("shop:code:7", secs(10)).await;
     Work::end(End::Panic);
     assert!(server.http.send(Method::POST, CODE).await.is_err());

@@ -1,4 +1,4 @@
-//! "Exclusive imports" in `guide/layers.md`.
+//! "Exclusive imports" in `guide/recipes.md`.
 
 use std::{num::NonZeroU8, time::Duration};
 
@@ -9,7 +9,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, OnDisconnect, lock_key};
 
-use super::{End, LAYERS, Server, Work, check_recipe};
+use super::{End, RECIPES, Server, Work, check_recipe};
 
 /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
 const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
@@ -71,7 +71,7 @@ async fn until_all_places_are_free(redis: &RedisServer) {
 
 #[test]
 fn import_recipe_matches_the_code_in_the_guide() {
-    check_recipe(LAYERS, "fn import_as_job", include_str!("import.rs"));
+    check_recipe(RECIPES, "fn import_as_job", include_str!("import.rs"));
 }
 
 /// `start` begins an import on another instance than that of the bookings.

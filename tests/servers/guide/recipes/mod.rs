@@ -7,11 +7,13 @@ mod cache;
 mod cooldown;
 mod debug_locks;
 mod errors;
+mod file_server;
 mod handler;
 mod import;
 mod last_scrape;
 mod leader;
 mod nightly;
+mod partial_upload;
 mod payment;
 mod pool;
 mod stack;
@@ -41,6 +43,8 @@ use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore};
 
 const JOBS: &str = include_str!("../../../../guide/jobs.md");
 const LAYERS: &str = include_str!("../../../../guide/layers.md");
+const RECIPES: &str = include_str!("../../../../guide/recipes.md");
+const UPLOADS: &str = include_str!("../../../../guide/uploads.md");
 
 /// Asserts that `source` contains the recipe, up to the stubs that stand for the user's code.
 fn check_recipe(page: &str, needle: &str, source: &str) {
@@ -173,7 +177,8 @@ impl Server {
         within("the server to drop the request", secs(60), ended.cancelled()).await;
     }
 
-    /// Repeats a request while it is refused with `Retry-After`, as a client should.
+    /// Repeats a request while it is refused with `Retry-After`, as a client should. Gives up before
+    /// the TTL, so that a leftover lock fails the test.
     async fn retry(&self, path: &str) -> Answer {
         let repeat = async {
             loop {
@@ -184,6 +189,6 @@ impl Server {
                 tokio::time::sleep(secs(1) / 20).await;
             }
         };
-        within("a request that is not refused", secs(60), repeat).await
+        within("a request that is not refused", secs(20), repeat).await
     }
 }

@@ -1,4 +1,4 @@
-//! "Payments and other critical work" in `guide/layers.md`.
+//! "Payments and other critical work" in `guide/recipes.md`.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
 
-use super::{End, LAYERS, Server, Service, Work, at, check_recipe};
+use super::{End, RECIPES, Server, Service, Work, at, check_recipe};
 
 pub(super) fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
@@ -68,7 +68,7 @@ async fn instance(redis: &RedisServer) -> (Locker, Server) {
 
 #[test]
 fn payment_recipe_matches_the_code_in_the_guide() {
-    check_recipe(LAYERS, "fn payments", include_str!("payment.rs"));
+    check_recipe(RECIPES, "fn payments", include_str!("payment.rs"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,6 +1,6 @@
 //! "If you already have a Redis client" in `guide/redis.md`.
 
-use test_support::eventually::{eventually, secs};
+use test_support::lockers::tolerant;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::{Locker, RedisStore, lock_key};
@@ -25,10 +25,8 @@ async fn locking_succeeds_while_the_applications_redis_connection_pool_is_exhaus
     let from_pool = Locker::new(RedisStore::from_pool(pool.clone()), "shop:prod:")?;
     let key = lock_key!("order", 42)?;
     for locker in [locker, from_pool] {
-        // The default command timeout can fire on a busy machine, so the call is repeated.
-        let read_lock = |_held| redis.get("shop:prod:order:42");
-        let is_stored = async || matches!(locker.with_lock(&key, read_lock).await, Ok(Some(_)));
-        eventually("a lock in Redis", secs(60), is_stored).await;
+        let locker = locker.with_settings(tolerant().build()?);
+        assert!(locker.with_lock(&key, |_held| redis.get("shop:prod:order:42")).await?.is_some());
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! "Request bodies" in `guide/layers.md`: a client loses its network in the middle of a POST.
+//! "Stalled uploads" in `guide/uploads.md`: a client loses its network in the middle of a POST.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, lock_key};
 
-use super::{LAYERS, Service, at};
+use super::{Service, UPLOADS, at};
 
 async fn upload(_lock: HeldLock, _body: String) {}
 
@@ -42,7 +42,7 @@ async fn retry_after(pause: Duration, route: MethodRouter) -> u16 {
 
 #[test]
 fn stalled_upload_recipe_matches_the_code_in_the_guide() {
-    let recipe = LAYERS.split('`').find(|code| code.starts_with("post(upload)")).unwrap();
+    let recipe = UPLOADS.split('`').find(|code| code.starts_with("post(upload)")).unwrap();
     assert!(include_str!("stalled_upload.rs").contains(recipe), "{recipe}");
 }
 

@@ -1,20 +1,25 @@
 //! The application: an upload handler in axum or tonic, which reports what it does.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
+use std::panic::Location;
 
 use axum::body::Body;
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::serve::ListenerExt;
 use axum::{Router, routing::post};
-use futures_util::{Stream, TryStreamExt};
-use http::StatusCode;
-use test_support::eventually::secs;
+use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use http::{HeaderMap, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyStream, StreamBody};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use test_support::eventually::{secs, within};
 use test_support::running::Running;
-use tokio::net::TcpListener;
+use tokio::io::{DuplexStream, duplex};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
-use tokio::time::timeout;
 use tonic::transport::server::TcpIncoming;
 use tonic::{Status, Streaming};
 use tower::util::MapRequestLayer;
@@ -22,7 +27,7 @@ use tower::{Layer, service_fn};
 use tower_http::trace::TraceLayer;
 use tower_redis_lock::{LockKey, LockLayer, Locker, OnDisconnect, OnStoreError, RequestBody};
 
-use super::client::{Rows, Wire};
+use super::client::{Fields, Rows, Wire};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Keys {
@@ -48,6 +53,7 @@ pub(super) struct Events {
     pub(super) started: bool,
     /// The body, if it ended without an error.
     pub(super) body: Option<Vec<u8>>,
+    pub(super) fields: Fields,
     pub(super) read_error: Option<String>,
     /// The span in which the handler committed.
     pub(super) committed_in: Option<&'static str>,
@@ -76,9 +82,10 @@ impl App {
         self.0.borrow().clone()
     }
 
-    /// Gives up after a while, so that the comparison shows what the missing event leads to.
-    pub(super) async fn until(&self, has_happened: fn(&Events) -> bool) {
-        let _missing = timeout(secs(15), self.0.subscribe().wait_for(has_happened)).await.is_err();
+    #[track_caller]
+    pub(super) fn until(&self, has_happened: fn(&Events) -> bool) -> impl Future<Output = ()> {
+        let what = format!("the wait for an event at {}", Location::caller());
+        async move { drop(within(&what, secs(120), self.0.subscribe().wait_for(has_happened)).await) }
     }
 
     async fn import<E: ToString>(self, body: impl Stream<Item = Result<Vec<u8>, E>>) -> Result<String, E> {
@@ -112,8 +119,24 @@ impl App {
 
     fn axum(&self, locks: Option<Locks>) -> Router {
         let app = self.clone();
-        let handler = async move |body: Body| {
-            app.import(body.into_data_stream().map_ok(Vec::from)).await.map_err(|_| StatusCode::BAD_REQUEST)
+        let handler = async move |headers: HeaderMap, body: Body| {
+            app.set(|events| events.fields.headers = headers);
+            let data = BodyStream::new(body).map_ok(|frame| {
+                if let Some(trailers) = frame.trailers_ref() {
+                    app.set(|events| events.fields.trailers = Some(trailers.clone()));
+                }
+                Vec::from(frame.into_data().unwrap_or_default())
+            });
+            let Ok(reply) = app.clone().import(data).await else { return Err(StatusCode::BAD_REQUEST) };
+            // Echoes the trailers, so that both sized and streamed responses are compared.
+            let body = match app.events().fields.trailers {
+                Some(trailers) => {
+                    let frames = [Frame::data(reply.into()), Frame::trailers(trailers)];
+                    Body::new(StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>))))
+                }
+                None => Body::from(reply),
+            };
+            Ok(([("etag", "7"), ("trailer", "checksum")], body))
         };
         let router = Router::new().route("/", post(handler));
         let Some(Locks { locker, key, keys, on_disconnect }) = locks else { return router };
@@ -128,6 +151,7 @@ impl App {
     fn tonic(&self, locks: Option<Locks>) -> Router {
         let app = self.clone();
         let method = service_fn(move |call: tonic::Request<Streaming<Vec<u8>>>| {
+            app.set(|events| events.fields.headers = call.metadata().clone().into_headers());
             let reply = app.clone().import(call.into_inner());
             async { Ok::<_, Status>(tonic::Response::new(reply.await?.into_bytes())) }
         });
@@ -153,7 +177,8 @@ fn options<K: Clone>(locks: LockLayer<K>, on_disconnect: OnDisconnect) -> LockLa
     locks.on_disconnect(on_disconnect).on_store_error(OnStoreError::Proceed)
 }
 
-pub(super) async fn serve(wire: Wire, router: Router) -> (SocketAddr, Running<()>) {
+/// Returns a connection to the new server.
+pub(super) async fn serve(wire: Wire, router: Router) -> (TcpStream, Running<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let server = Running::start(async move {
@@ -164,5 +189,24 @@ pub(super) async fn serve(wire: Wire, router: Router) -> (SocketAddr, Running<()
             axum::serve(listener.tap_io(|socket| drop(socket.set_nodelay(true))), router).await.unwrap();
         }
     });
-    (address, server)
+    let socket = TcpStream::connect(address).await.unwrap();
+    socket.set_nodelay(true).unwrap();
+    (socket, server)
+}
+
+/// Like [`serve`], for paused time. Without a socket, a sleep ends only after both sides have
+/// handled all that was sent.
+pub(super) fn serve_in_memory(wire: Wire, router: Router) -> (DuplexStream, Running<()>) {
+    let (client, socket) = duplex(64 * 1024);
+    let server = Running::start(async move {
+        if wire == Wire::Grpc {
+            let incoming = stream::iter([Ok::<_, Infallible>(socket)]).chain(stream::pending());
+            tonic::transport::Server::builder().serve_with_incoming(router, incoming).await.unwrap();
+        } else {
+            let server = auto::Builder::new(TokioExecutor::new());
+            // Some clients close the connection in the middle of a request.
+            let _ = server.serve_connection(TokioIo::new(socket), TowerToHyperService::new(router)).await;
+        }
+    });
+    (client, server)
 }

@@ -1,18 +1,18 @@
 //! Clients that upload a body piece by piece, and can leave at any point.
 
 use std::convert::Infallible;
-use std::net::SocketAddr;
 
-use axum::body::Body;
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::{Stream, StreamExt, stream};
 use h2::Reason;
-use http::Request;
-use http_body_util::BodyExt;
+use http::response::Parts;
+use http::{HeaderMap, Request};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use test_support::running::Running;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -28,25 +28,56 @@ pub(super) enum Wire {
     Grpc,
 }
 
+pub(super) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send + 'static> Socket for T {}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Fields {
+    pub(super) headers: HeaderMap,
+    pub(super) trailers: Option<HeaderMap>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Reply {
+    /// The body of a success, or the status of an error.
+    pub(super) text: String,
+    pub(super) fields: Fields,
+}
+
+impl Reply {
+    fn success(body: &[u8], mut headers: HeaderMap, trailers: Option<HeaderMap>) -> Self {
+        headers.remove("date");
+        Self { text: String::from_utf8_lossy(body).into_owned(), fields: Fields { headers, trailers } }
+    }
+
+    pub(super) fn error(status: &str) -> Self {
+        Self { text: status.to_owned(), fields: Fields::default() }
+    }
+}
+
 pub(super) struct Client {
     wire: Wire,
     upload: Option<Upload>,
-    response: Option<Running<String>>,
+    response: Option<Running<Reply>>,
     connection: Option<Running<()>>,
 }
 
 enum Upload {
-    Channel(UnboundedSender<Vec<u8>>),
+    Channel(UnboundedSender<Frame<Bytes>>),
     /// hyper's client cannot choose the reason of a reset.
     Stream(h2::SendStream<Bytes>),
 }
 
 impl Client {
     /// Sends the head of a request. gRPC declares no `length`, and only gRPC has a `deadline`.
-    pub(super) async fn start(wire: Wire, server: SocketAddr, length: Option<usize>, deadline: &str) -> Self {
-        let socket = TcpStream::connect(server).await.unwrap();
-        socket.set_nodelay(true).unwrap();
-        let mut head = Request::post("http://shop/");
+    pub(super) async fn start(
+        wire: Wire,
+        socket: impl Socket,
+        length: Option<usize>,
+        deadline: &str,
+    ) -> Self {
+        let mut head = Request::post("http://shop/").header("te", "trailers").header("trailer", "checksum");
         if let Some(length) = length {
             head = head.header("content-length", length);
         }
@@ -55,10 +86,12 @@ impl Client {
         let (upload, response, connection) = match wire {
             Wire::Http1 => {
                 let (mut client, connection) = http1::handshake(TokioIo::new(socket)).await.unwrap();
-                let request = head.body(Body::from_stream(pieces.map(Ok::<_, Infallible>))).unwrap();
+                let request = head.body(StreamBody::new(pieces.map(Ok::<_, Infallible>))).unwrap();
                 let response = Running::start(async move {
                     let (head, body) = client.send_request(request).await.unwrap().into_parts();
-                    describe(head.status.as_str(), &body.collect().await.unwrap().to_bytes())
+                    let body = body.collect().await.unwrap();
+                    let trailers = body.trailers().cloned();
+                    describe(head, &body.to_bytes(), trailers)
                 });
                 (Upload::Channel(sender), response, drive(connection))
             }
@@ -66,15 +99,19 @@ impl Client {
                 let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
                 let (response, upload) = client.send_request(head.body(()).unwrap(), false).unwrap();
                 let response = Running::start(async move {
-                    let Ok(mut response) = response.await else { return "reset".to_owned() };
-                    let body = response.body_mut().data().await.transpose().unwrap().unwrap_or_default();
-                    describe(response.status().as_str(), &body)
+                    let Ok(response) = response.await else { return Reply::error("reset") };
+                    let ((head, mut body), mut data) = (response.into_parts(), Vec::new());
+                    while let Some(Ok(chunk)) = body.data().await {
+                        data.extend(chunk);
+                    }
+                    describe(head, &data, body.trailers().await.unwrap_or_default())
                 });
                 (Upload::Stream(upload), response, drive(async move { (connection.await, client) }))
             }
             Wire::Grpc => {
                 let (client, connection) = connect_grpc(socket).await;
-                (Upload::Channel(sender), call(client, pieces, deadline), connection)
+                let rows = pieces.map(|frame: Frame<Bytes>| frame.into_data().unwrap().into());
+                (Upload::Channel(sender), call(client, rows, deadline), connection)
             }
         };
         Self { wire, upload: Some(upload), response: Some(response), connection: Some(connection) }
@@ -84,7 +121,7 @@ impl Client {
         for piece in bytes.chunks(10_000) {
             // Sending fails if the server has refused the request already.
             match self.upload.as_mut().unwrap() {
-                Upload::Channel(sender) => drop(sender.send(piece.to_vec())),
+                Upload::Channel(sender) => drop(sender.send(Frame::data(piece.to_vec().into()))),
                 Upload::Stream(stream) => drop(stream.send_data(piece.to_vec().into(), false)),
             }
         }
@@ -94,6 +131,17 @@ impl Client {
         match &mut self.upload {
             Some(Upload::Stream(stream)) => drop(stream.send_data(Bytes::new(), true)),
             _ => self.upload = None,
+        }
+    }
+
+    pub(super) fn end_with_trailers(&mut self) {
+        let trailers = HeaderMap::from_iter([("checksum".parse().unwrap(), 42.into())]);
+        match self.upload.as_mut().unwrap() {
+            Upload::Stream(stream) => drop(stream.send_trailers(trailers)),
+            Upload::Channel(sender) => {
+                drop(sender.send(Frame::trailers(trailers)));
+                self.upload = None;
+            }
         }
     }
 
@@ -107,7 +155,7 @@ impl Client {
     }
 
     /// `None` if the client has left.
-    pub(super) async fn response(&mut self) -> Option<String> {
+    pub(super) async fn response(&mut self) -> Option<Reply> {
         Some(self.response.take()?.end().await)
     }
 }
@@ -116,13 +164,17 @@ fn drive(connection: impl Future + Send + 'static) -> Running<()> {
     Running::start(async { drop(connection.await) })
 }
 
-fn describe(status: &str, body: &[u8]) -> String {
-    if status == "200" { String::from_utf8_lossy(body).into_owned() } else { status.to_owned() }
+fn describe(head: Parts, body: &[u8], trailers: Option<HeaderMap>) -> Reply {
+    if head.status == 200 {
+        Reply::success(body, head.headers, trailers)
+    } else {
+        Reply::error(head.status.as_str())
+    }
 }
 
 type GrpcClient = http2::SendRequest<tonic::body::Body>;
 
-pub(super) async fn connect_grpc(socket: TcpStream) -> (GrpcClient, Running<()>) {
+pub(super) async fn connect_grpc(socket: impl Socket) -> (GrpcClient, Running<()>) {
     let (client, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(socket)).await.unwrap();
     let keeps_open = client.clone();
     (client, drive(async move { (connection.await, keeps_open) }))
@@ -133,15 +185,16 @@ pub(super) fn call(
     mut client: GrpcClient,
     rows: impl Stream<Item = Vec<u8>> + Send + 'static,
     deadline: &str,
-) -> Running<String> {
+) -> Running<Reply> {
     let mut call = tonic::Request::new(rows);
     call.metadata_mut().insert("grpc-timeout", deadline.parse().unwrap());
     Running::start(async move {
         let transport = service_fn(move |request| client.send_request(request));
         let mut grpc = tonic::client::Grpc::with_origin(transport, "http://shop".parse().unwrap());
         match grpc.client_streaming(call, "/".parse().unwrap(), Rows).await {
-            Ok(reply) => String::from_utf8(reply.into_inner()).unwrap(),
-            Err(status) => format!("{:?}", status.code()),
+            // tonic merges the headers and the trailers.
+            Ok(reply) => Reply::success(reply.get_ref(), reply.metadata().clone().into_headers(), None),
+            Err(status) => Reply::error(&format!("{:?}", status.code())),
         }
     })
 }

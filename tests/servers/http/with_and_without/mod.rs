@@ -1,12 +1,13 @@
 //! Runs the same application with and without the layer, on real sockets, and compares the results.
 //!
-//! Every difference must be one of [`INTENDED`]. Pauses are random, so that repeated runs try other
-//! races.
+//! Every difference must be one of [`INTENDED`]. Pauses and bodies are random. Set `UPLOAD_SEED`
+//! to try other races.
 
 mod app;
 mod client;
 mod streams;
 
+use fastrand::Rng;
 use futures_util::{StreamExt, stream};
 use h2::Reason;
 use test_support::doubles::{key, subscribe};
@@ -17,7 +18,7 @@ use tokio::time::sleep;
 use tower_redis_lock::{Locker, OnDisconnect};
 
 use self::app::{App, Keys, Locks, serve};
-use self::client::{Client, Wire};
+use self::client::{Client, Fields, Reply, Wire};
 
 const NO_DEADLINE: &str = "1H";
 
@@ -25,13 +26,13 @@ const NO_DEADLINE: &str = "1H";
 type Difference = (&'static str, fn(&Case, &mut Seen));
 
 const INTENDED: [Difference; 4] = [
-    ("A body that was cut off never ends normally", |_, seen| {
+    ("If a client resets its upload or disconnects, the handler reads an error", |_, seen| {
         if seen.read == Read::PartAsIfWhole {
             seen.read = Read::Unfinished;
         }
     }),
     ("The handler then finishes under its lock", |case, seen| {
-        if case.on_disconnect == OnDisconnect::RunToEnd && seen.read == Read::Whole {
+        if case.on_disconnect == OnDisconnect::RunToEnd && matches!(seen.read, Read::Whole(_)) {
             seen.committed_in = Some("request");
         }
     }),
@@ -43,7 +44,8 @@ const INTENDED: [Difference; 4] = [
     ("| 409 | another request holds the lock", |case, seen| {
         if case.key == Key::StaysBusy {
             let refusal = if case.upload.wire == Wire::Grpc { "Aborted" } else { "409" };
-            *seen = Seen { read: Read::Unfinished, committed_in: None, response: Some(refusal.to_owned()) };
+            *seen =
+                Seen { read: Read::Unfinished, committed_in: None, response: Some(Reply::error(refusal)) };
         }
     }),
 ];
@@ -54,6 +56,7 @@ struct Upload {
     wire: Wire,
     /// Without a declared length, the client sends 50 kB.
     length: Option<usize>,
+    has_trailers: bool,
     leaves: Leaves,
 }
 
@@ -89,24 +92,28 @@ struct Case {
 struct Seen {
     read: Read,
     committed_in: Option<&'static str>,
-    response: Option<String>,
+    response: Option<Reply>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 enum Read {
-    Whole,
+    Whole(Box<Fields>),
     PartAsIfWhole,
     /// The handler got an error, was dropped, or never started.
     Unfinished,
 }
 
 /// Ends before or after the layer begins to read ahead.
-async fn pause() {
-    sleep(ms(fastrand::u64(..12))).await;
+async fn pause(random: &mut Rng) {
+    sleep(ms(random.u64(..12))).await;
 }
 
-async fn run(Upload { wire, length, leaves }: Upload, layer: Option<(&Locker, Case)>) -> Seen {
-    let (app, key) = (App::default(), key(&fastrand::u64(..).to_string()));
+async fn run(
+    Upload { wire, length, has_trailers, leaves }: Upload,
+    layer: Option<(&Locker, Case)>,
+    random: &mut Rng,
+) -> Seen {
+    let (app, key) = (App::default(), key(&random.u64(..).to_string()));
     let (mut locks, mut rival, mut _lasting_rival) = (None, None, None);
     if let Some((locker, Case { key: state, keys, on_disconnect, .. })) = layer {
         let mut settings = locker.settings().to_builder();
@@ -115,25 +122,25 @@ async fn run(Upload { wire, length, leaves }: Upload, layer: Option<(&Locker, Ca
             Key::Busy => rival = Some(locker.acquire(&key).await.unwrap()),
             Key::StaysBusy => {
                 _lasting_rival = Some(locker.acquire(&key).await.unwrap());
-                settings = settings.max_wait(ms(fastrand::u64(..12)));
+                settings = settings.max_wait(ms(random.u64(..12)));
             }
         }
         let locker = locker.with_settings(settings.build().unwrap());
         locks = Some(Locks { locker, key: key.clone(), keys, on_disconnect });
     }
-    let (address, _server) = serve(wire, app.router(wire, locks)).await;
+    let (socket, _server) = serve(wire, app.router(wire, locks)).await;
     let mut body = vec![0; length.unwrap_or(50_000)];
-    fastrand::fill(&mut body);
+    random.fill(&mut body);
 
-    let mut client = Client::start(wire, address, length, NO_DEADLINE).await;
+    let mut client = Client::start(wire, socket, length, NO_DEADLINE).await;
     if matches!(leaves, Leaves::Uploading | Leaves::UploadingToHandler) {
         client.send(&body[..body.len() * 2 / 5]);
     } else {
         client.send(&body);
-        client.end_body();
+        if has_trailers { client.end_with_trailers() } else { client.end_body() }
     }
     app.until(|events| events.arrived).await;
-    pause().await;
+    pause(random).await;
     if leaves != Leaves::Waiting {
         rival = None;
     }
@@ -158,7 +165,7 @@ async fn run(Upload { wire, length, leaves }: Upload, layer: Option<(&Locker, Ca
     let events = app.events();
     assert_eq!(events.started, events.handler_ended, "the handler outlives its lock: {layer:?}");
     let read = match events.body {
-        Some(read) if read == body => Read::Whole,
+        Some(read) if read == body => Read::Whole(events.fields.into()),
         Some(_) => Read::PartAsIfWhole,
         None => Read::Unfinished,
     };
@@ -166,9 +173,13 @@ async fn run(Upload { wire, length, leaves }: Upload, layer: Option<(&Locker, Ca
 }
 
 /// Returns the unintended differences that any kind of layer makes to this upload.
-async fn differences(upload: Upload, locker: &Locker) -> Vec<String> {
-    let without = run(upload, None).await;
+async fn differences(upload: Upload, locker: &Locker, mut random: Rng) -> Vec<String> {
+    let without = run(upload, None, &mut random).await;
     assert_eq!(without.committed_in, (upload.leaves == Leaves::Never).then_some("request"), "{upload:?}");
+    if let Some(reply) = &without.response {
+        assert!(!reply.fields.headers.is_empty(), "{upload:?}: {reply:?}");
+        assert_eq!(reply.fields.trailers.is_some(), upload.has_trailers, "{upload:?}");
+    }
     let states: &[Key] = match upload.leaves {
         Leaves::Never => &[Key::Free, Key::Busy, Key::StaysBusy],
         Leaves::Waiting => &[Key::Busy],
@@ -182,7 +193,7 @@ async fn differences(upload: Upload, locker: &Locker) -> Vec<String> {
                 for (_, apply) in INTENDED {
                     apply(&case, &mut expected);
                 }
-                let with = run(upload, Some((locker, case))).await;
+                let with = run(upload, Some((locker, case)), &mut random).await;
                 if with != expected {
                     differences.push(format!("{case:?}: {with:?} instead of {expected:?}"));
                 }
@@ -206,17 +217,29 @@ async fn requests_behave_the_same_with_and_without_the_lock_layer_except_as_docu
             if length != Some(0) {
                 moments.extend([Leaves::Uploading, Leaves::UploadingToHandler]);
             }
-            uploads.extend(moments.into_iter().map(|leaves| Upload { wire, length, leaves }));
+            uploads.extend(moments.into_iter().map(|leaves| Upload {
+                wire,
+                length,
+                has_trailers: false,
+                leaves,
+            }));
+        }
+        if wire != Wire::Grpc {
+            let moments = [Leaves::Never, Leaves::Served];
+            uploads.extend(moments.map(|leaves| Upload { wire, length: None, has_trailers: true, leaves }));
         }
     }
-    let found = stream::iter(uploads).map(|upload| differences(upload, &locker));
+    let seed = std::env::var("UPLOAD_SEED").map_or(0, |seed| seed.parse().unwrap());
+    let mut random = Rng::with_seed(seed);
+    let found = stream::iter(uploads).map(|upload| differences(upload, &locker, random.fork()));
     let found = found.buffer_unordered(4).concat().await;
-    assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
+    assert!(found.is_empty(), "seed {seed}, {} differences:\n{}", found.len(), found.join("\n"));
 }
 
 #[test]
 fn guide_documents_each_intended_behaviour_change_caused_by_the_lock_layer() {
+    let pages = [include_str!("../../../../guide/layers.md"), include_str!("../../../../guide/uploads.md")];
     for (words, _) in INTENDED {
-        assert!(include_str!("../../../../guide/layers.md").contains(words), "{words}");
+        assert!(pages.concat().contains(words), "{words}");
     }
 }
