@@ -2,6 +2,10 @@
 //!
 //! `cargo run --example hyper`, and then twice at the same time:
 //! `curl -i -X POST http://127.0.0.1:3000/accounts/7/transfer`
+//!
+//! Set `HALF_CLOSE=1` only for clients that close their sending side after the request, such as
+//! `nc -N`, which otherwise get no response. hyper then cannot notice that a client has left, so a
+//! transfer that was abandoned while waiting for its lock still runs.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
@@ -46,17 +50,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     // A disconnect must not release the lock in the middle of a transfer.
     let locks = LockLayer::new(locker.clone(), per_account).on_disconnect(OnDisconnect::RunToEnd);
     let service = ServiceBuilder::new()
-        // The layer cannot read hyper's body type. An unread body can block an HTTP/2 connection, or
-        // turn a 409 into a proxy's 502.
+        // The layer cannot read or check hyper's body type. An unread body can block an HTTP/2
+        // connection, and a cancelled upload can look complete.
         .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
         .layer(locks)
         .service(service_fn(transfer));
     let service = TowerToHyperService::new(service);
 
     let mut server = auto::Builder::new(TokioExecutor::new());
-    // Some clients close their sending side after the request (`nc -N`). Without this, hyper takes them for disconnected and
-    // sends no response. With it, hyper notices a disconnected client only when it writes the response.
-    server.http1().half_close(true);
+    server.http1().half_close(std::env::var("HALF_CLOSE").is_ok_and(|value| value == "1"));
 
     let address = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:3000".to_owned());
     let listener = TcpListener::bind(address).await?;
