@@ -81,7 +81,7 @@ async fn refusal_of_a_4_mb_upload_reaches_the_client_through_nginx_with_http_1_1
 #[tokio::test]
 async fn uploads_for_one_key_on_one_http2_connection_all_get_200() {
     let redis = RedisServer::start().await;
-    let (addr, _server) = serve(app(waiting_locker(&redis.url(), secs(20)))).await;
+    let (addr, _server) = serve(app(patient_locker(&redis.url()))).await;
     let client = HttpClient::new(addr, Version::H2);
     for (requests, bytes) in [(6, 300_000), (6, 2_000_000), (60, 40_000)] {
         let body = "a".repeat(bytes);

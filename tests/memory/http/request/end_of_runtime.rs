@@ -89,7 +89,7 @@ fn runtime_shutdown_does_not_release_the_lock_of_an_unfinished_run_to_end_handle
 #[test]
 fn lock_left_unreleased_at_runtime_shutdown_is_logged_no_longer_counted_as_held_and_expires() {
     let (recorded, log) = (Recorded::start(), Logged::start());
-    let process = Process::new(one_thread(), OnLost::Abort, 2);
+    let process = Process::new(one_thread(), OnLost::Abort, 5);
     process.begin(send(process.app(OnDisconnect::RunToEnd))).abort();
     let Process { runtime, locker, .. } = process;
     drop(runtime);

@@ -6,9 +6,10 @@ use axum::routing::get;
 use http::{Request, StatusCode};
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
+use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
-use tower_redis_lock::{LockKey, LockLayer, Locker, RedisStore, ReleaseMode};
+use tower_redis_lock::{LockKey, LockLayer, Locker, ReleaseMode};
 
 async fn send(locker: &Locker, key: &LockKey) -> StatusCode {
     send_with(ReleaseMode::Background, locker, key).await
@@ -25,7 +26,7 @@ fn next_request_is_not_refused_if_the_runtime_of_the_last_one_stops_during_the_r
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (first, second) = (runtime(), runtime());
     let mut redis = second.block_on(RedisServer::start());
-    let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "p:").unwrap();
+    let locker = tolerant_locker(&redis.url(), "p:");
     // Loads the script.
     first.block_on(send_with(ReleaseMode::BeforeResponse, &locker, &key("other")));
     assert_eq!(first.block_on(send(&locker, &key("k"))), StatusCode::OK);

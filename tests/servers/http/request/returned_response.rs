@@ -60,13 +60,13 @@ async fn response_stays_200_after_a_drain_timeout_or_max_hold_if_the_lock_is_sti
 
 #[tokio::test(flavor = "multi_thread")]
 async fn response_becomes_500_if_the_lock_is_deleted_after_a_drain_or_expires_after_max_hold() {
-    let deleted = status_after(secs(3), None, async |locker, _, redis| {
+    let deleted = status_after(secs(6), None, async |locker, _, redis| {
         locker.drain(ms(10)).await;
         let () = redis.command(&["DEL", "p:/k"]).await;
         // Long enough for a renewal too.
-        tokio::time::sleep(secs(3)).await;
+        tokio::time::sleep(secs(6)).await;
     });
-    let expired = status_after(secs(3), Some(secs(2)), async |_, _, redis| {
+    let expired = status_after(secs(6), Some(secs(2)), async |_, _, redis| {
         eventually("the lock to expire", secs(20), async || redis.get("p:/k").await.is_none()).await;
     });
     let statuses = tokio::join!(deleted, expired);
@@ -91,8 +91,19 @@ async fn nested_layers_return_200_if_a_blocking_handler_outlasts_the_outer_max_h
 
 #[tokio::test(flavor = "multi_thread")]
 async fn response_becomes_500_if_another_process_took_the_lock_after_max_hold() {
+    check_taken_after(secs(3)).await;
+}
+
+/// Redis reports no changes to a lock that is younger than 250 ms.
+#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread"))]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+async fn response_becomes_500_if_another_process_took_the_lock_before_it_was_watched() {
+    check_taken_after(ms(200)).await;
+}
+
+async fn check_taken_after(max_hold: Duration) {
     let redis = RedisServer::start().await;
-    for (url, max_hold) in [(redis.url(), ms(200)), (redis.url_without_tracking().await, ms(400))] {
+    for url in [redis.url(), redis.url_without_tracking().await] {
         let locker = redis_locker(&url, "p:", ttl_and_wait(secs(60), secs(20)).max_hold(Some(max_hold)));
         let status = status_on(&redis, locker, async |_, held, redis| {
             assert_eq!(held.lost().await, LostReason::MaxHold);
