@@ -30,9 +30,25 @@ pub struct Entry {
     #[prost(int64, tag = "1")]
     pub amount: i64,
 }
+#[allow(clippy::all)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportRow {
+    #[prost(int64, tag = "1")]
+    pub amount: i64,
+    /// Marks the final row. The server commits nothing without it, and reads nothing after it.
+    #[prost(bool, tag = "2")]
+    pub is_last: bool,
+}
 /// Generated client implementations.
 pub mod accounts_client {
-    #![allow(unused_variables, dead_code, missing_docs, clippy::wildcard_imports, clippy::let_unit_value)]
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use
+    )]
     use tonic::codegen::http::Uri;
     use tonic::codegen::*;
     /// The accounts of a transfer are in its message. Other calls have theirs in the metadata "account".
@@ -156,11 +172,33 @@ pub mod accounts_client {
             req.extensions_mut().insert(GrpcMethod::new("accounts.Accounts", "Export"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Adds all rows to the account, or none.
+        pub async fn import(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ImportRow>,
+        ) -> std::result::Result<tonic::Response<super::DebitReply>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/accounts.Accounts/Import");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("accounts.Accounts", "Import"));
+            self.inner.client_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
 pub mod accounts_server {
-    #![allow(unused_variables, dead_code, missing_docs, clippy::wildcard_imports, clippy::let_unit_value)]
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use
+    )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccountsServer.
     #[async_trait]
@@ -182,6 +220,11 @@ pub mod accounts_server {
             &self,
             request: tonic::Request<super::ExportRequest>,
         ) -> std::result::Result<tonic::Response<Self::ExportStream>, tonic::Status>;
+        /// Adds all rows to the account, or none.
+        async fn import(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ImportRow>>,
+        ) -> std::result::Result<tonic::Response<super::DebitReply>, tonic::Status>;
     }
     /// The accounts of a transfer are in its message. Other calls have theirs in the metadata "account".
     #[derive(Debug)]
@@ -353,6 +396,43 @@ pub mod accounts_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/accounts.Accounts/Import" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportSvc<T: Accounts>(pub Arc<T>);
+                    impl<T: Accounts> tonic::server::ClientStreamingService<super::ImportRow> for ImportSvc<T> {
+                        type Response = super::DebitReply;
+                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<tonic::Streaming<super::ImportRow>>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move { <T as Accounts>::import(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use accounts::accounts_client::AccountsClient;
-use accounts::{DebitReply, DebitRequest, ExportRequest, TransferRequest};
+use accounts::{DebitReply, DebitRequest, ExportRequest, ImportRow, TransferRequest};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
@@ -147,4 +147,16 @@ async fn grpc_message_of_4_mib_is_accepted_through_the_lock_layer() {
     let path = PathAndQuery::from_static("/accounts.Accounts/Debit");
     let codec = ProstCodec::<Padded, DebitReply>::default();
     client.unary(for_account("7", message), path, codec).await.unwrap();
+}
+
+#[tokio::test]
+async fn import_is_committed_only_if_its_last_row_arrives() {
+    let service = Service::start();
+    let mut client = service.client().await;
+    let rows = |count| tokio_stream::iter((1..=count).map(|row| ImportRow { amount: 1, is_last: row == 10 }));
+    for count in [0, 3] {
+        let status = client.import(for_account("7", rows(count))).await.unwrap_err();
+        assert_eq!(status.code(), Code::InvalidArgument);
+    }
+    assert_eq!(client.import(for_account("7", rows(10))).await.unwrap().into_inner().balance, 10);
 }
