@@ -9,6 +9,9 @@
 //! curl -X POST 127.0.0.1:3000/orders/42/ship & curl -X POST 127.0.0.1:3000/orders/42/ship; wait
 //! ```
 
+#[path = "../../common/signals.rs"]
+mod signals;
+
 use std::env;
 use std::error::Error;
 use std::time::Duration;
@@ -127,7 +130,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let locker = locker.settings(settings).build()?;
     locker.check().await?;
     let per_order = RouteKey::new("order:{id}")?.typed::<i64>("id")?;
-    let locks = LockLayer::new(locker, per_order)
+    let locks = LockLayer::new(locker.clone(), per_order)
         // Records a booked parcel even if the client has disconnected. Otherwise, a second click would book another one.
         .on_disconnect(OnDisconnect::RunToEnd);
 
@@ -137,6 +140,11 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with_state(database);
     let address = env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:3000".to_owned());
     let listener = tokio::net::TcpListener::bind(address).await?;
+    let terminated = signals::termination()?;
     println!("listening on http://{}", listener.local_addr()?);
-    Ok(axum::serve(listener, app).await?)
+    // axum alone does not wait for a handler whose client has left, so the exit could come between
+    // booking a parcel and recording it.
+    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    locker.serve_until(terminated, Duration::from_secs(20), server).await?;
+    Ok(())
 }

@@ -9,6 +9,8 @@ use std::process::Command;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use sqlx::{Connection, PgConnection};
+use test_support::eventually::{eventually_some, secs};
 use test_support::redis_server::RedisServer;
 
 use self::servers::{Postgres, Process, SlowCommits, redis_reply, send, start};
@@ -43,6 +45,27 @@ async fn retry_gets_409_while_the_disconnected_first_request_is_still_committing
     drop(commits);
     let (status, body) = second.ship(1);
     assert!(status == 200 && body.starts_with("order 1 was shipped before"), "{status} {body}");
+}
+
+#[tokio::test]
+async fn sigterm_between_booking_and_recording_books_one_parcel() {
+    let (database, redis) = (Postgres::start(), RedisServer::start().await);
+    let [mut first, second] = [(); 2].map(|()| Shop::start(&database.url, &redis.url()));
+    let mut connection = PgConnection::connect(&database.url).await.unwrap();
+    first.create(1);
+    let client = start(&first.address, "POST /orders/1/ship");
+    // The handler stores its fencing token just before the booking, and names the parcel after it.
+    let fence: i64 = eventually_some("the booking", secs(60), async || {
+        let fence = sqlx::query_scalar("SELECT fence FROM orders WHERE fence > 0");
+        fence.fetch_optional(&mut connection).await.unwrap()
+    })
+    .await;
+    // The server's own graceful shutdown would wait for a client that is still connected.
+    drop(client);
+    first.process.signal("-TERM");
+    let exit = first.process.until_exit().await;
+    assert_eq!(second.ship(1), (200, format!("order 1 was shipped before, as 1-{fence}\n")));
+    assert!(exit.success(), "{exit}");
 }
 
 async fn check_shop(database: &str) {

@@ -2,11 +2,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use sqlx::{Connection, Executor, PgConnection};
-use test_support::eventually::{eventually, secs};
+use test_support::eventually::{eventually, eventually_some, secs};
 
 /// Returns the status and the body.
 pub fn send(address: &str, request: &str) -> (u16, String) {
@@ -46,6 +46,10 @@ impl Process {
         let lines = BufReader::new(self.0.stdout.as_mut().unwrap()).lines();
         let found = lines.map_while(Result::ok).find_map(|line| line.strip_prefix(prefix).map(str::to_owned));
         found.unwrap_or_else(|| panic!("the process has ended without a line that starts with {prefix:?}"))
+    }
+
+    pub async fn until_exit(&mut self) -> ExitStatus {
+        eventually_some("the process to exit", secs(60), async || self.0.try_wait().unwrap()).await
     }
 
     pub fn signal(&self, signal: &str) {
