@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use rustix::process::Signal;
-use test_support::eventually::{eventually, eventually_some, ms, secs};
+use test_support::eventually::{eventually, eventually_some, secs};
 use test_support::process::Process;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
@@ -135,7 +135,7 @@ async fn instance_whose_clock_is_behind_or_is_set_back_repeats_no_run() {
     clock.jump("-1h");
     workers[1].stderr.until("clock was set").await;
     let before = redis.calls().await;
-    sleep(ms(2000)).await;
+    sleep(secs(2)).await;
     let scripts = |calls: &std::collections::BTreeMap<String, u64>| calls["evalsha"];
     assert!(scripts(&redis.calls().await) - scripts(&before) < 10, "the job spins");
     check_none_has_run_twice(&workers);

@@ -6,6 +6,7 @@ use http::StatusCode;
 use test_support::cluster::Cluster;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::orders_process::{Orders, key_of};
+#[cfg(target_os = "linux")]
 use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinels;

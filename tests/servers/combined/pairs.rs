@@ -1,11 +1,11 @@
 //! Two features at a time.
+#![cfg(target_os = "linux")] // reads /proc
 
 use test_support::doubles::key;
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 
 /// Counts in a process of its own, because other tests open files too.
-#[cfg(target_os = "linux")]
 #[test]
 fn runtimes_that_have_ended_leave_no_open_files() {
     const NAME: &str = "combined::pairs::runtimes_that_have_ended_leave_no_open_files";
