@@ -49,7 +49,7 @@ print_totals() {
 # Runs the same tests as `cargo test`, in less time. The programs that keep the CPU busy run first,
 # one after the other, because they would starve the servers. The others mostly wait, and run together.
 step_tests() {
-  local programs program name servers processes job jobs=() status=0
+  local programs program name servers processes job jobs=() status=0 threads=${TEST_THREADS:-8}
   start_progress
   cargo test --no-run # also builds the examples
   programs=$(test_program --tests)
@@ -61,13 +61,13 @@ step_tests() {
       *) counted "${name%-*}" "$program" --test-threads 3 || status=1 ;;
     esac
   done <<<"$programs"
-  counted documentation cargo test --doc || status=1
   set -m
-  counted servers "$servers" --test-threads "${threads:?}" &
+  counted servers "$servers" --test-threads "$threads" &
   jobs+=($!)
   counted processes "$processes" --test-threads $((threads / 2 + 1)) &
   jobs+=($!)
   set +m
+  counted documentation cargo test --doc -- --test-threads 1 || status=1
   for job in "${jobs[@]}"; do
     wait "$job" || status=1
   done
@@ -97,7 +97,7 @@ step_timing() {
     program=$(timing_program "$selection")
     mapfile -t names < <(comm -13 <(echo "$usual") <(test_names "$program"))
     [ ${#names[@]} -gt 0 ] || { echo "$folder has no timing test" >&2 && return 1; }
-    counted "${folder#tests/}" "$program" --test-threads "${TEST_THREADS:-2}" --exact "${names[@]}" || status=1
+    counted "${folder#tests/}" "$program" --test-threads "${TEST_THREADS:-3}" --exact "${names[@]}" || status=1
   done
   return "$status"
 }
