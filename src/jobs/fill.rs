@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::error::LostReason;
-use crate::lock::{HeldLock, MustFinish};
+use crate::lock::{HeldLock, MustFinish, boxed_work};
 use crate::telemetry::Event;
 
 /// A cache fill is logged as slow after this duration or `max_wait`, whichever is longer. The value
@@ -71,7 +71,7 @@ where
     // Give the task shared ownership of the lock, so that dropping the caller does not release it.
     // `add_reference` cannot fail here, because the caller still holds the guard.
     let reference = held.hold().add_reference().ok_or(LostReason::Expired)?;
-    let fill = fill(held);
+    let fill = boxed_work(|| fill(held));
     let task = async move {
         let held = reference.held();
         let mut work = pin!(held.run_as_set(reported(held, fill)));

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::standby::Standby;
 use crate::key::LockKey;
-use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker};
+use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker, boxed_work};
 use crate::telemetry::Event;
 
 /// How often a leader candidate polls the lock if the store does not send change notifications. A
@@ -99,7 +99,7 @@ impl Locker {
             let _term = Term::begin(held);
             candidate.metrics().log().of_key(Event::Leading, held.key());
             let ended = tokio::select! {
-                ended = held.run(work(Leadership { held: held.clone() })) => ended,
+                ended = held.run_until_lost(boxed_work(|| work(Leadership { held: held.clone() }))) => ended,
                 never = candidate.report_slow_stop(held.key()) => match never {},
             };
             if let Ok(output) = ended {

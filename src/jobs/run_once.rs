@@ -7,7 +7,7 @@ use tokio::task::yield_now;
 
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, Locker};
+use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, Locker, boxed_work};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 impl Locker {
@@ -96,7 +96,7 @@ impl Locker {
             guard => guard?,
         };
         let mut counted = CountedRun::new(self.metrics());
-        let work = work(guard.held().clone());
+        let work = boxed_work(|| work(guard.held().clone()));
         let result = guard.held().run_as_set(work).await.map_err(AcquireError::Lost)?;
         counted.ended(if result.is_ok() { RunOutcome::Succeeded } else { RunOutcome::Failed });
         match result {

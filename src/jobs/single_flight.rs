@@ -13,7 +13,7 @@ use super::fill::{reported, to_end};
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::{Filled, HeldLock, Locker, Woken, until_vacant};
+use crate::lock::{Filled, HeldLock, Locker, Woken, boxed_work, until_vacant};
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
 /// How often a caller waiting for a cache fill polls the lock if the store does not send change
@@ -86,7 +86,9 @@ impl Locker {
         L: Future<Output = Result<Option<T>, E>>,
         F: Future<Output = Result<T, E>>,
     {
-        self.fly(key, look_up, |held| async move { Ok(reported(&held, fill(held.clone())).await) }).await
+        let fill =
+            |held: HeldLock| async move { Ok(reported(&held, boxed_work(|| fill(held.clone()))).await) };
+        self.fly(key, look_up, fill).await
     }
 
     /// Like [`single_flight`](Self::single_flight), but `fill` keeps running even if the caller is
@@ -161,6 +163,7 @@ impl Locker {
         L: Future<Output = Result<Option<T>, E>>,
         F: Future<Output = Result<Result<T, E>, LostReason>>,
     {
+        let mut look_up = move || boxed_work(&mut look_up);
         let result = match look_up().await.transpose() {
             Some(found) => Ok(found),
             // The future for a cache miss is boxed, so that it does not enlarge the future of every

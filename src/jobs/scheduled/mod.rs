@@ -78,7 +78,7 @@ use self::job::Job;
 use super::schedule::Schedule;
 use crate::clock::WallTime;
 use crate::key::LockKey;
-use crate::lock::{HeldLock, Locker};
+use crate::lock::{HeldLock, Locker, boxed_work};
 
 /// The maximum tolerated clock skew between instances. It is used in two ways.
 ///
@@ -241,7 +241,8 @@ impl Locker {
     {
         // Convert the error to a string immediately, so that the error type does not have to be
         // `Send`.
-        let work = move |run| work(run).map(|result| result.map_err(|error| describe(&error.into())));
+        let work =
+            move |run| boxed_work(|| work(run)).map(|result| result.map_err(|error| describe(&error.into())));
         Job::new(self.clone(), key, schedule).run(work)
     }
 }

@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{Locker, ShutdownReport};
+use crate::lock::hold::boxed_work;
 use crate::telemetry::{Details, Event};
 
 impl Locker {
@@ -68,7 +69,19 @@ impl Locker {
     /// Dropping the future drops the server, but does not undo a shutdown in progress. If the
     /// shutdown signal has arrived, jobs and standby leaders do not resume. If the drain has begun,
     /// the locker keeps rejecting new work.
-    pub async fn serve_until<S, E>(
+    pub fn serve_until<S, E>(
+        &self,
+        signal: impl Future,
+        limit: Duration,
+        server: impl FnOnce(StopSignal) -> S,
+    ) -> impl Future<Output = Result<ShutdownReport, E>>
+    where
+        S: IntoFuture<Output = Result<(), E>>,
+    {
+        self.serve(boxed_work(|| signal), limit, server)
+    }
+
+    async fn serve<S, E>(
         &self,
         signal: impl Future,
         limit: Duration,
@@ -78,7 +91,7 @@ impl Locker {
         S: IntoFuture<Output = Result<(), E>>,
     {
         let (is_serving, stop) = oneshot::channel();
-        let mut server = Box::pin(maybe_done(server(StopSignal(Some(stop))).into_future()));
+        let mut server = boxed_work(|| maybe_done(server(StopSignal(Some(stop))).into_future()));
         tokio::select! {
             _ = signal => {}
             () = &mut server => {}

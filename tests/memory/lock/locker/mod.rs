@@ -3,6 +3,7 @@
 mod acquire;
 mod acquire_all;
 mod holder;
+mod large_work;
 mod limit;
 mod shutdown;
 mod yielding;
