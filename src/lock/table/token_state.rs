@@ -171,7 +171,7 @@ impl TokenState {
                 traces.may_arrive |= has_unanswered;
                 traces.is_queued = is_queued;
             }
-            AttemptEnd::NotExecuted => {}
+            AttemptEnd::NotExecuted => traces.may_arrive |= has_unanswered,
             AttemptEnd::Unanswered => traces.may_arrive = true,
         }
         let clean_up = state.attempt_ended.take();

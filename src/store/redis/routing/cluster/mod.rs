@@ -160,7 +160,9 @@ impl Cluster {
             let result = tokio::select! {
                 biased;
                 result = server.run(budget.for_command(), &request) => result,
-                () = self.replaced(slot, &server, pause) => {
+                // A node that imports the slot does not own it yet, so it would always look
+                // replaced, and no reply that takes longer than `pause` would ever be read.
+                () = self.replaced(slot, &server, pause), if !request.is_asking => {
                     may_be_executed = true;
                     continue;
                 }
