@@ -33,6 +33,11 @@ impl HomeRuntime {
         Self(Handle::try_current().ok())
     }
 
+    /// Spawns an empty task, which finishes only if the runtime is not blocked.
+    pub(crate) fn ping(&self) -> Option<JoinHandle<()>> {
+        self.0.as_ref().map(|runtime| runtime.spawn(async {}))
+    }
+
     /// Whether the runtime has begun to shut down. A runtime refuses new tasks before it drops any
     /// existing one. Watching an existing task would race with the drop of the connection's task.
     pub(crate) fn has_ended(&self) -> bool {
