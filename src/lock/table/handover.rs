@@ -94,9 +94,9 @@ impl<H> KeyQueue<H> {
         }
         if result != Handover::Unanswered {
             update.deferred().token_states.extend(claim.token_state.hand_over_answered());
+            // Reserve the lock for this waiter. Without this, a new request with a zero `max_wait`
+            // would send its own attempt and could overtake this waiter.
+            wait.set_refusal(Some(held_in_this_process()), update);
         }
-        // Record that the lock is held. Without this, a new request with a zero `max_wait` would
-        // send its own attempt and could overtake this waiter.
-        wait.set_refusal(Some(held_in_this_process()), update);
     }
 }

@@ -22,7 +22,7 @@ use super::state::{ClaimState, Phase};
 use super::step::{Next, Step};
 use super::token_state::{Disposal, TokenState};
 use super::{ClaimId, State, Table, Update};
-use crate::clock::Moment;
+use crate::clock::{Moment, OptionalMoment};
 
 /// The minimum interval between scans for requests that are no longer being polled. Each scan
 /// visits every key in the table, so requests that stall close together are handled in one scan.
@@ -54,9 +54,9 @@ pub(crate) struct Left {
 /// How a held lock ended.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HoldEnd {
-    /// Whether the lock must outlive its work, for example to mark a job as finished. If so, the
-    /// background cleanup extends the lock instead of releasing it.
-    pub(crate) is_kept: bool,
+    /// Until when the lock must outlive its work, for example to mark a job as finished. If set,
+    /// the background cleanup extends the lock instead of releasing it.
+    pub(crate) kept_until: Option<Moment>,
     /// The outcome of the initial release command, if one was sent.
     pub(crate) answer: Option<ReleaseAnswer>,
 }
@@ -123,6 +123,7 @@ impl<H> Table<H> {
                 // Make the request wait until its old token has been removed, or it could find the
                 // lock held by its own old token.
                 wait.token_since = update.counts.next_sequence();
+                wait.awaits_removals_from = options.since;
                 wait.handed_over_at = None;
                 wait.set_refusal(None, update);
             }
@@ -186,11 +187,13 @@ impl<H> KeyQueue<H> {
         hold: Option<HoldEnd>,
         update: &mut Update<'_>,
     ) -> Left {
-        let HoldEnd { is_kept, answer } = hold.unwrap_or(HoldEnd { is_kept: false, answer: None });
-        let claim = &self.claims[index];
+        let HoldEnd { kept_until, answer } = hold.unwrap_or(HoldEnd { kept_until: None, answer: None });
+        let is_kept = kept_until.is_some();
+        let claim = &mut self.claims[index];
         let (presence, left) = match claim.token_state.abandon(is_kept) {
             Disposal::Nothing(task) => (Presence::Gone, Left { abandoned: None, task }),
             Disposal::StartCleanup => {
+                claim.kept_until = kept_until.map_or(OptionalMoment::NONE, OptionalMoment::of);
                 let abandoned = claim.abandoned(id.clone());
                 let presence = if is_kept { Presence::Lingering } else { Presence::Leaving };
                 (presence, Left { abandoned: Some(abandoned), task: None })
@@ -201,6 +204,9 @@ impl<H> KeyQueue<H> {
             }
         };
         self.leave(index, presence, answer, update);
+        if presence != Presence::Gone {
+            self.announce_leftover(index, update.now);
+        }
         left
     }
 
@@ -245,6 +251,7 @@ impl<H> KeyQueue<H> {
                 let entry = self.claims[index].leaving(update.counts.next_sequence());
                 let abandoned = entry.abandoned(entry.id(key));
                 self.claims.push(entry);
+                self.announce_leftover(self.claims.len() - 1, update.now);
                 Left { abandoned: Some(abandoned), task: None }
             }
             Disposal::CleanupRuns => {

@@ -6,10 +6,11 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
-use super::options::{AcquireOptions, GRACE};
+use super::leftovers::Leftovers;
+use super::options::{AcquireOptions, GRACE, IfHeld};
 use super::token_state::TokenState;
 use super::{Sequence, Update};
-use crate::clock::Moment;
+use crate::clock::{Moment, OptionalMoment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::background::Wakeups;
@@ -33,6 +34,8 @@ pub(super) struct ClaimState<H> {
     /// The held lock. It is set when the lock is granted, and stays set if the lock is lost. It is
     /// cleared when the work has ended and only the token's cleanup remains.
     pub(super) holder: Option<Weak<H>>,
+    /// The end of the `hold_at_least` period, if a cleanup still has to store that period.
+    pub(super) kept_until: OptionalMoment,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,9 +77,12 @@ pub(super) enum Places {
 /// The state of a request that is still acquiring its lock.
 pub(super) struct WaitState {
     pub(super) options: AcquireOptions,
-    /// When this request entered the table or last restarted, as a sequence number. This request
-    /// waits for the pending releases of requests that ended before that point.
+    /// When this request entered the table, last restarted or met a leftover, as a sequence number.
+    /// This request waits for the pending releases of requests that ended before that point.
     pub(super) token_since: Sequence,
+    /// The wait for those releases ends one [`overtime`](AcquireOptions::overtime) after this time.
+    pub(super) awaits_removals_from: Moment,
+    pub(super) leftovers: Option<Box<Leftovers>>,
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// The time by which the request's future must be polled again, or the request counts as
@@ -88,7 +94,7 @@ pub(super) struct WaitState {
     ///
     /// The error usually comes from the last attempt of this request or of the one before it. After
     /// a local release or handover, it is set to "held in this process", which keeps new requests
-    /// from jumping the queue.
+    /// from jumping the queue until this request has sent its attempt.
     pub(super) refusal: Option<AcquireError>,
     pub(super) refusals: u32,
     /// This process may have released the lock since the last attempt was sent, so `refusal` may no
@@ -147,6 +153,8 @@ impl<H> ClaimState<H> {
         let wait = WaitState {
             options: *options,
             token_since: number,
+            awaits_removals_from: options.since,
+            leftovers: None,
             is_admitted: false,
             overdue_at: options.since,
             refusal: None,
@@ -168,6 +176,7 @@ impl<H> ClaimState<H> {
             phase: Phase::Waiting,
             wait: Some(Box::new(wait)),
             holder: None,
+            kept_until: OptionalMoment::NONE,
         }
     }
 
@@ -184,6 +193,7 @@ impl<H> ClaimState<H> {
             phase: Phase::Leaving,
             wait: None,
             holder: None,
+            kept_until: OptionalMoment::NONE,
         }
     }
 
@@ -203,6 +213,24 @@ impl<H> ClaimState<H> {
     /// left to a background cleanup to retry.
     pub(super) fn has_lock(&self) -> bool {
         matches!(self.phase, Phase::Holding | Phase::Releasing { .. })
+    }
+
+    /// Whether `claim` has to wait for the removal of this claim's token (rule 3 in `mod.rs`).
+    ///
+    /// A client's next request can arrive before its previous lock is released, and must not get
+    /// HTTP 409 as a result. The table cannot identify clients, so the wait covers every request
+    /// that ended before `claim` arrived.
+    pub(super) fn is_predecessor_of(&self, claim: &Self) -> bool {
+        let Some(wait) = &claim.wait else { return false };
+        let has_ended_before = match self.phase {
+            // A job normally gives up if the lock is held, but it does wait for a local release in
+            // progress. The lock may be about to become free, and only the store's reply shows
+            // that.
+            Phase::Releasing { .. } if wait.options.if_held != IfHeld::Wait => true,
+            Phase::Lingering => false,
+            _ => self.detached_at.is_some_and(|detached_at| detached_at < wait.token_since),
+        };
+        has_ended_before && self.competes_for(claim.wants)
     }
 
     pub(super) fn waits_for(&self, places: Places) -> bool {
@@ -296,4 +324,9 @@ impl WaitState {
 /// Builds the "lock is held" error for a lock that another local request holds or is about to hold.
 pub(super) fn held_in_this_process() -> AcquireError {
     AcquireError::Contended(Holder::from_value(&[], None).in_this_process(true))
+}
+
+/// Whether `error` comes from [`held_in_this_process`], and not from a reply of the store.
+pub(super) fn is_reservation(error: &AcquireError) -> bool {
+    matches!(error, AcquireError::Contended(holder) if holder.is_in_this_process() && holder.token().is_none())
 }

@@ -5,4 +5,5 @@ mod claim;
 mod hold;
 mod locker;
 mod outage;
+mod refusals;
 mod table;

@@ -8,16 +8,17 @@
 //! Its [`Claim`] records each attempt before sending, and the claim's destructor removes any token
 //! that may have been stored.
 
+mod results;
 mod telemetry;
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::Weak;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 
+use self::results::{end_of, held_by, stuck_leftover};
 use super::Locker;
 use super::first_wait::note_wait;
 use super::wait::{RetryState, SHORTEST_INTERVAL, until_woken};
@@ -28,10 +29,10 @@ use crate::lock::claim::{Claim, ProvisionalLocks};
 use crate::lock::engine::LockContext;
 use crate::lock::hold::{Hold, LockGuard};
 use crate::lock::table::{
-    AcquireOptions, AttemptEnd, Grant, IfDown, IfHeld, Interruption, Next, Refusal, Step, WaitReason,
+    AcquireOptions, Grant, IfDown, IfHeld, Interruption, Next, Obstacle, Refusal, Step, WaitReason,
 };
 use crate::store::queue::QueueEntry;
-use crate::store::{Acquire, AcquirePlace, Attempt, Holder, StoreError, StoreErrorKind};
+use crate::store::{Acquire, AcquirePlace, Attempt, StoreError, StoreErrorKind};
 use crate::telemetry::{AcquisitionMetrics, Details, Event, WakeCause};
 
 /// Selects whether `acquire` or its caller sleeps for the *start delay*.
@@ -52,8 +53,9 @@ struct Acquisition<'a> {
     locker: &'a Locker,
     options: AcquireOptions,
     start_delay: StartDelay,
-    /// When the request sent its first attempt, or queued behind another request.
-    entered: Moment,
+    /// When the request sent its first attempt, or queued behind another request. `None` if a
+    /// release was pending when the request arrived, see `Availability::is_outage`.
+    entered: Option<Moment>,
     attempts: u32,
     was_contended: bool,
     was_queued: bool,
@@ -79,7 +81,7 @@ pub(super) fn acquire(
         metrics: AcquisitionMetrics::new(&locker.context.metrics, &key, options.since),
         options,
         start_delay,
-        entered: options.since,
+        entered: Some(options.since),
         attempts: 0,
         was_contended: false,
         was_queued: false,
@@ -136,7 +138,8 @@ impl<'a> Acquisition<'a> {
                 Claim::new(&self.locker.context, key.clone(), self.locker.new_token(), &self.options, now);
             // The request ahead may have begun after this one, see `Availability::is_outage`.
             if !matches!(next.step, Step::Ask) {
-                self.entered = engine.clock.now();
+                let entered = engine.clock.now();
+                self.entered = (!engine.table.has_predecessors(&claim.id, entered)).then_some(entered);
             }
             let (guard, delay) = loop {
                 let grant = self.take_steps(&mut claim, next, &mut now).await?;
@@ -349,6 +352,15 @@ impl<'a> Acquisition<'a> {
     fn refused(&mut self, claim: &Claim, error: AcquireError, sent: Moment, now: Moment) -> Next<Hold> {
         let LockContext { engine, settings, metrics, .. } = self.context();
         let options = self.options;
+        let error = match error {
+            AcquireError::Contended(holder) => match engine.table.obstacle(&claim.id, &holder, now) {
+                Obstacle::Other => AcquireError::Contended(holder),
+                Obstacle::LocalRequest => AcquireError::Contended(holder.in_this_process(true)),
+                Obstacle::Leftover => return engine.table.step(&claim.id, now),
+                Obstacle::StuckLeftover => stuck_leftover(),
+            },
+            error => error,
+        };
         if let AcquireError::Contended(holder) = &error
             && holder.remaining().is_none()
         {
@@ -391,23 +403,4 @@ impl<'a> Acquisition<'a> {
             self.metrics.woken(cause);
         }
     }
-}
-
-/// Classifies an attempt's result by what it may have left in the store, which determines whether a
-/// cleanup is needed. `expiry` is the latest time at which a granted lock expires if it is not
-/// renewed.
-fn end_of(result: &Result<Option<LockKey>, AcquireError>, expiry: Moment) -> AttemptEnd {
-    match result {
-        Ok(_) => AttemptEnd::Granted { until: expiry },
-        Err(AcquireError::Contended(holder)) => AttemptEnd::Refused { is_queued: holder.position > 0 },
-        Err(AcquireError::Store(error)) if !error.is_unresolved() => AttemptEnd::NotExecuted,
-        Err(_) => AttemptEnd::Unanswered,
-    }
-}
-
-/// Builds the error for a lock held by another request in this process. If that request has since
-/// released the lock, the error does not identify a holder.
-fn held_by(hold: &Weak<Hold>) -> AcquireError {
-    let holder = hold.upgrade().map_or_else(|| Holder::from_value(&[], None), |hold| hold.holder());
-    AcquireError::Contended(holder.in_this_process(true))
 }

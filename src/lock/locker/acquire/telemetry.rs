@@ -41,12 +41,9 @@ impl Acquisition<'_> {
         let engine = &self.context().engine;
         match error {
             AcquireError::Store(cause) => {
-                let is_outage = engine.availability.is_outage(
-                    &cause,
-                    self.options.arrived,
-                    self.entered,
-                    engine.clock.now(),
-                );
+                let now = engine.clock.now();
+                let entered = self.entered.unwrap_or(now);
+                let is_outage = engine.availability.is_outage(&cause, self.options.arrived, entered, now);
                 error = AcquireError::Store(cause.during_outage(is_outage));
             }
             AcquireError::Contended(_) | AcquireError::QueueFull => self.found_held(key),

@@ -1,0 +1,127 @@
+//! Tells a holder from a *leftover*: a token of this process under which no work runs, and which
+//! is still being removed. A leftover keeps the store from granting the lock, but the lock is not
+//! busy. A caller that was told "busy" would skip work that no other caller does (rule 6 in
+//! [`super`]).
+
+use super::key_queue::KeyQueue;
+use super::state::{ClaimState, Phase};
+use super::{ClaimId, Table, Update};
+use crate::clock::Moment;
+use crate::store::{Holder, OwnerToken};
+
+/// The leftovers that an attempt in flight can meet. They are noted in advance, because a token
+/// can be removed, and its claim be gone from the table, before the reply that names it is read.
+#[derive(Default)]
+pub(super) struct Leftovers {
+    tokens: Vec<OwnerToken>,
+    /// The request has already waited in vain for the removal of a token that may hold the lock.
+    is_removal_overdue: bool,
+}
+
+/// What has kept the store from granting a lock.
+pub(crate) enum Obstacle {
+    /// A holder that the table does not know, an offer, a cooldown or a pause.
+    Other,
+    /// Another request of this process, which holds the lock or is about to.
+    LocalRequest,
+    /// A leftover. The request's next step waits for its removal.
+    Leftover,
+    /// A leftover whose removal takes too long, which is a failure of the store.
+    StuckLeftover,
+}
+
+impl<H> Table<H> {
+    /// Whether the removal of a token has been pending since before the claim `id` arrived.
+    pub(crate) fn has_predecessors(&self, id: &ClaimId, now: Moment) -> bool {
+        self.update(id, now, |queue, index, _| queue.has_predecessors(index)).unwrap_or(false)
+    }
+
+    /// Examines the `holder` with which the store has refused the last attempt of the claim `id`.
+    pub(crate) fn obstacle(&self, id: &ClaimId, holder: &Holder, now: Moment) -> Obstacle {
+        let examine =
+            |queue: &mut KeyQueue<H>, index, update: &mut Update<'_>| queue.obstacle(index, holder, update);
+        self.update(id, now, examine).unwrap_or(Obstacle::Other)
+    }
+}
+
+impl<H> ClaimState<H> {
+    /// Whether only a cleanup still uses the token. A lost lock whose work is running has a holder,
+    /// and a lock that `hold_at_least` keeps is meant to refuse other requests.
+    fn is_leftover(&self, now: Moment) -> bool {
+        let is_kept = self.kept_until.get().is_some_and(|until| now < until);
+        matches!(self.phase, Phase::Leaving | Phase::Lingering) && self.holder.is_none() && !is_kept
+    }
+}
+
+impl<H> KeyQueue<H> {
+    /// Returns the leftovers for the attempt that the claim at `index` is about to send.
+    #[cold]
+    pub(super) fn leftovers_for(&self, index: usize, now: Moment) -> Option<Box<Leftovers>> {
+        let claim = &self.claims[index];
+        let mut leftovers: Option<Box<Leftovers>> = None;
+        for other in &self.claims {
+            let is_predecessor = other.is_predecessor_of(claim);
+            // A full semaphore nearly always has a release in flight, and is busy nevertheless.
+            let is_being_released =
+                other.has_lock() && other.detached_at.is_some() && !claim.wants.has_limit();
+            if is_predecessor || is_being_released || other.is_leftover(now) {
+                let leftovers = leftovers.get_or_insert_default();
+                leftovers.tokens.push(other.token_state.token.clone());
+                leftovers.is_removal_overdue |= is_predecessor && other.token_state.traces().may_hold_lock();
+            }
+        }
+        leftovers
+    }
+
+    /// If the claim at `index` has just become a leftover, notes it for the attempts in flight.
+    pub(super) fn announce_leftover(&mut self, index: usize, now: Moment) {
+        if !self.claims[index].is_leftover(now) {
+            return;
+        }
+        let token = self.claims[index].token_state.token.clone();
+        // A request that is never polled again must not collect tokens forever.
+        let is_in_flight = |other: &&mut ClaimState<H>| {
+            other.phase == Phase::Asking
+                && other.token_state.traces().is_asking
+                && !other.token_state.is_abandoned()
+        };
+        for wait in self.claims.iter_mut().filter(is_in_flight).filter_map(|other| other.wait.as_mut()) {
+            wait.leftovers.get_or_insert_default().tokens.push(token.clone());
+        }
+    }
+
+    fn obstacle(&mut self, index: usize, holder: &Holder, update: &mut Update<'_>) -> Obstacle {
+        let named = self.claims.iter().position(|other| holder.token() == Some(&other.token_state.token));
+        let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {
+            return Obstacle::Other;
+        };
+        let Leftovers { tokens, is_removal_overdue } =
+            wait.leftovers.take().map(|boxed| *boxed).unwrap_or_default();
+        // The store names only one holder of a semaphore, so the leftover may have another place.
+        if is_removal_overdue && wants.has_limit() {
+            return Obstacle::StuckLeftover;
+        }
+        if !holder.token().is_some_and(|token| tokens.contains(token)) {
+            // One local holder says nothing about the other places of a semaphore.
+            return if named.is_some() && !wants.has_limit() {
+                Obstacle::LocalRequest
+            } else {
+                Obstacle::Other
+            };
+        }
+        // The request may wait for a removal beyond its `max_wait`, but only for one `overtime`.
+        let from = update.now.min(wait.options.give_up.max(wait.options.since));
+        if is_removal_overdue || update.now >= from + wait.options.overtime() {
+            return Obstacle::StuckLeftover;
+        }
+        // Make the leftover a predecessor, as if this request had arrived just now (rule 3).
+        wait.token_since = update.counts.next_sequence();
+        wait.awaits_removals_from = from;
+        wait.set_refusal(None, update);
+        // A late attempt has stored the token again, and its cleanup will repeat the release.
+        if let Some(named) = named.filter(|named| self.claims[*named].is_leftover(update.now)) {
+            self.claims[named].phase = Phase::Leaving;
+        }
+        Obstacle::Leftover
+    }
+}

@@ -1,0 +1,117 @@
+//! A token that this process is still removing is no evidence of a holder.
+
+use futures_util::FutureExt;
+use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
+use test_support::doubles::{key, locker};
+use test_support::eventually::{ms, secs};
+use tokio::time::{sleep, timeout};
+use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, Locker};
+
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    CancelledAttempt,
+    CancelledWork,
+    Stall,
+}
+
+/// Calls `next` while the removal of an earlier call's token takes 4 s.
+async fn after_each_cause(key: &LockKey, next: impl AsyncFn(&Locker, Cause)) {
+    for cause in [Cause::CancelledAttempt, Cause::CancelledWork, Cause::Stall] {
+        let store = ScriptedStore::new();
+        // The rival's place expires first, so the store never names the leftover token.
+        let rival = locker(store.clone(), LockSettings::builder().ttl(secs(20)));
+        let _place = if key.places().len() > 1 { Some(rival.acquire(key).await.unwrap()) } else { None };
+        let locker = locker(store.clone(), LockSettings::builder());
+        store.next(Op::Acquire, [Act::LateReply(ms(10))]);
+        for op in [Op::Release, Op::HandOver, Op::CleanUp] {
+            store.always(op, Act::Slow(secs(4)));
+        }
+        let mut earlier = Box::pin(locker.acquire(key));
+        assert!((&mut earlier).now_or_never().is_none());
+        match cause {
+            Cause::CancelledAttempt => drop(earlier),
+            Cause::CancelledWork => drop(earlier.await),
+            Cause::Stall => sleep(ms(2200)).await,
+        }
+        next(&locker, cause).await;
+    }
+}
+
+/// An outage would let `OnStoreError::Proceed` run handlers unlocked, although the store works.
+fn check_is_store_error_but_no_outage(error: Option<LockError>, cause: Cause) {
+    let is_right =
+        matches!(&error, Some(LockError::Acquire(AcquireError::Store(error))) if !error.is_outage());
+    assert!(is_right, "{cause:?}: {error:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_gets_a_store_error_while_the_removal_of_an_own_token_is_slow() {
+    for key in [key("k"), key("k").at_most(2.try_into().unwrap())] {
+        let work = |_| async { Ok::<(), ()>(()) };
+        after_each_cause(&key, async |locker, cause| {
+            check_is_store_error_but_no_outage(locker.try_with_lock(&key, work).await.err(), cause);
+        })
+        .await;
+        after_each_cause(&key, async |locker, cause| {
+            check_is_store_error_but_no_outage(locker.with_lock(&key, work).await.err(), cause);
+        })
+        .await;
+        after_each_cause(&key, async |locker, cause| {
+            let error = locker.run_once(&key, secs(60), work).await.err();
+            check_is_store_error_but_no_outage(error.map(Into::into), cause);
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_once_runs_if_its_max_wait_outlasts_the_removal_of_an_own_token() {
+    after_each_cause(&key("k"), async |locker, cause| {
+        let locker = locker.with_settings(LockSettings::builder().max_wait(secs(10)).build().unwrap());
+        let result = locker.run_once(&key("k"), secs(60), async |_| Ok::<(), ()>(())).await;
+        assert!(matches!(result, Ok(Some(_))), "{cause:?}: {result:?}");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_with_lock_runs_after_a_late_attempt_has_stored_an_own_token_again() {
+    let store = ScriptedStore::new();
+    let locker = locker(store.clone(), LockSettings::builder());
+    store.next(Op::Acquire, [Act::HoldBack]);
+    locker.try_acquire(&key("k")).await.unwrap_err();
+    sleep(ms(2100)).await;
+    store.deliver_held_back().unwrap();
+    assert_eq!(locker.try_with_lock(&key("k"), async |_| ()).await.unwrap(), Some(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_with_lock_runs_if_the_attempt_that_won_the_race_is_cancelled() {
+    let store = ScriptedStore::new();
+    store.always(Op::Acquire, Act::LateReply(ms(10)));
+    let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
+    let (_, second) =
+        tokio::join!(timeout(ms(5), locker.acquire(&key)), locker.try_with_lock(&key, async |_| ()));
+    assert_eq!(second.unwrap(), Some(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_once_is_skipped_during_a_cooldown_that_the_store_has_not_confirmed() {
+    let store = ScriptedStore::new();
+    store.always(Op::HandOver, Act::Hang);
+    let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
+    let run = async || locker.run_once(&key, secs(60), async |_| Ok::<(), ()>(())).await.unwrap();
+    assert_eq!([run().await, run().await], [Some(Ok(())), None]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_is_busy_if_a_rival_holds_the_key_while_an_own_cleanup_hangs() {
+    let store = ScriptedStore::new();
+    let (locker, key) = (locker(store.clone(), LockSettings::builder()), key("k"));
+    store.rival_takes(&key);
+    store.next(Op::Acquire, [Act::LateReply(ms(10))]);
+    store.always(Op::CleanUp, Act::Hang);
+    store.always(Op::Release, Act::Slow(secs(4)));
+    timeout(ms(5), locker.acquire(&key)).await.unwrap_err();
+    assert_eq!(locker.try_with_lock(&key, async |_| ()).await.unwrap(), None);
+}

@@ -1,0 +1,4 @@
+//! Faults of Redis or of the caller cause no false "busy", no false outage and no leftover lock.
+
+mod migrating_slot;
+mod silence;
