@@ -170,18 +170,24 @@ impl Journal {
 
     pub(super) fn reported(&self, instance: usize, holder: &Holder) {
         let mut state = self.0.lock();
-        if holder.is_finished() || !holder.token().is_some_and(|token| state.is_leftover(instance, token)) {
+        let is_cooling_down =
+            |period: &Period| period.reason == Reason::Cooldown && period.until >= Some(Instant::now());
+        let is_cooldown = holder.is_finished() || state.periods.iter().any(is_cooling_down);
+        if is_cooldown || !holder.token().is_some_and(|token| state.is_leftover(instance, token)) {
             state.open(instance, Reason::Reported);
         }
     }
 
-    pub(super) fn removal_sent(&self, instance: usize, token: &OwnerToken) {
+    /// Returns whether this is the first command that removes `token`.
+    pub(super) fn removal_sent(&self, instance: usize, token: &OwnerToken) -> bool {
         let mut state = self.0.lock();
         let holds = Reason::Holds(token.clone());
-        if state.given_up.insert(token.clone()) && state.periods.iter().any(|period| period.reason == holds) {
+        let is_first = state.given_up.insert(token.clone());
+        if is_first && state.periods.iter().any(|period| period.reason == holds) {
             state.close(instance, |reason| *reason == holds);
             state.open(instance, Reason::Releases(token.clone()));
         }
+        is_first
     }
 
     pub(super) fn removal_ended(&self, instance: usize, token: &OwnerToken, was_answered: bool) {

@@ -22,11 +22,14 @@ impl<S> Observed<S> {
         token: &OwnerToken,
         command: impl Future<Output = Result<Release, StoreError>>,
     ) -> Result<Release, StoreError> {
-        self.journal.removal_sent(self.instance, token);
+        let is_first = self.journal.removal_sent(self.instance, token);
         self.note(token, format_args!("{what} is sent"));
         let result = command.await;
         self.note(token, format_args!("{what}: {result:?}"));
-        self.journal.removal_ended(self.instance, token, result.is_ok());
+        // If only a repetition has failed, the holder's own release can still be unanswered.
+        if is_first || result.is_ok() {
+            self.journal.removal_ended(self.instance, token, result.is_ok());
+        }
         result
     }
 
