@@ -4,5 +4,6 @@
 mod corrected_clock;
 mod fill;
 mod leadership_loss;
+mod mark_without_expiry;
 mod run_once;
 mod skip_if_busy;

@@ -301,12 +301,18 @@ impl Reconciler {
     }
 
     pub(crate) async fn mark(&self, tick: u64) -> Result<MarkState, StoreError> {
-        let LockContext { engine, settings, .. } = self.context();
+        let LockContext { engine, settings, metrics, .. } = self.context();
         let key = self.context().prefixed(&self.key.job_mark(tick));
         Ok(match engine.store.holder(&key, settings.command_timeout()).await? {
             None => MarkState::Free,
             Some(holder) if holder.is_finished() => MarkState::Finished,
-            Some(_) => MarkState::Held,
+            Some(holder) => {
+                // A mark without an expiry looks like a run that never ends, and blocks all ticks.
+                if holder.remaining().is_none() {
+                    metrics.no_expiry(&key, &holder);
+                }
+                MarkState::Held
+            }
         })
     }
 
