@@ -15,9 +15,10 @@ use super::followed::{Followed, PolledKey, Status};
 use super::job::Job;
 use super::order::{just_before, order_of};
 use super::retry_policy::READ_EVERY;
+use crate::clock::unix_millis;
 use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
-use crate::lock::{AcquireOptions, LockGuard, Permit, Priority};
+use crate::lock::{AcquireOptions, Limiter, LockGuard, Permit, Priority};
 
 /// The status of a job that has passed the deadline for starting its run. Pausing for zero time
 /// makes the job check the store once more, in case another instance did the run, before it reports
@@ -33,10 +34,17 @@ const READ_INTERVAL_PER_JOB: Duration = Duration::from_millis(5);
 
 pub(super) struct Admitted {
     pub(super) key: LockGuard,
-    pub(super) run_permit: Permit,
+    pub(super) run_permit: RunPermit,
     /// A permit from the limiter that caps how many jobs send store commands concurrently. `None`
     /// if the job waited in the lock's request queue, which bypasses that limiter.
     pub(super) store_permit: Option<Permit>,
+}
+
+pub(super) struct RunPermit {
+    /// Counts towards `max_concurrent`.
+    pub(super) slot: Permit,
+    /// Outlives the `slot` of a failed try, see [`pacing`](super::pacing).
+    pub(super) turn: Permit,
 }
 
 /// How other callers use a job's key.
@@ -58,8 +66,20 @@ impl Job {
         self.group.size() > self.run_limit()
     }
 
+    pub(super) fn turns(&self, tick: &Tick) -> Arc<Limiter> {
+        self.group.turns(&self.locker.context.engine, tick.window)
+    }
+
+    fn try_run_permit(&self, tick: &Tick) -> Option<RunPermit> {
+        let turn = self.turns(tick).try_acquire(self.run_limit())?;
+        Some(RunPermit { slot: self.group.runs.try_acquire(self.run_limit())?, turn })
+    }
+
     pub(super) fn priority_for(&self, tick: &Tick) -> Priority {
-        self.priority_with(tick, order_of(&self.key, tick))
+        // Retries rank equally, and so start in order of arrival. In a fixed order, the same
+        // failing tenants would take every turn, and one that has recovered would get none.
+        let is_retry = self.last_turn_here == Some(unix_millis(tick.due));
+        self.priority_with(tick, if is_retry { u64::MAX } else { order_of(&self.key, tick) })
     }
 
     fn priority_with(&self, tick: &Tick, tiebreak: u64) -> Priority {
@@ -125,19 +145,23 @@ impl Job {
         &mut self,
         followed: &mut Followed,
         priority: Priority,
-    ) -> ControlFlow<Status, Permit> {
+    ) -> ControlFlow<Status, RunPermit> {
         let limit = self.run_limit();
         if !self.competes_to_run()
-            && let Some(permit) = self.group.runs.try_acquire(limit)
+            && let Some(permit) = self.try_run_permit(&followed.tick)
         {
             return Continue(permit);
         }
         let time_left = self.time_left(&followed.tick).unwrap_or_default();
-        let runs = Arc::clone(&self.group.runs);
+        let (turns, runs) = (self.turns(&followed.tick), Arc::clone(&self.group.runs));
+        let acquire = async {
+            let turn = turns.queue(limit, priority).await;
+            RunPermit { slot: runs.acquire(limit, priority).await, turn }
+        };
         let read_every = READ_INTERVAL_PER_JOB.mul_f64(self.group.size() as f64).max(READ_AT_LIMIT_EVERY);
         let permit = tokio::select! {
             biased;
-            permit = timeout(time_left, runs.queue(limit, priority)) => permit,
+            permit = timeout(time_left, acquire) => permit,
             status = self.until_tried_elsewhere(followed, read_every) => return Break(status),
         };
         let permit = permit.ok().filter(|_| self.time_left(&followed.tick).is_some());
@@ -147,7 +171,7 @@ impl Job {
 
     async fn admit_among_requests(&mut self, followed: &mut Followed) -> ControlFlow<Status, Admitted> {
         let key = self.queue_for_key(followed, Duration::MAX).await?;
-        if let Some(run_permit) = self.group.runs.try_acquire(self.run_limit()) {
+        if let Some(run_permit) = self.try_run_permit(&followed.tick) {
             return Continue(Admitted { key, run_permit, store_permit: None });
         }
         // The job has its lock, but no `max_concurrent` permit is free. Release the lock, so that

@@ -221,7 +221,9 @@ impl Job {
             Err(_) if status == Status::ThisTickRunning && self.time_left(&followed.tick).is_none() => status,
             // The read failed, so this job's cluster node may be down. Retry later instead of
             // taking a `max_concurrent` permit that other jobs are waiting for.
-            Err(_) if self.group.runs.has_waiters() => followed.later(),
+            Err(_) if self.turns(&followed.tick).has_waiters() || self.group.runs.has_waiters() => {
+                followed.later()
+            }
             // Try to acquire the key anyway. If the store is down, that attempt logs the error.
             Err(_) => Status::Open,
         }

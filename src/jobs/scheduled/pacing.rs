@@ -2,7 +2,8 @@
 //!
 //! A run that fails immediately, as with a wrong secret, frees its `max_concurrent` permit
 //! immediately. While the healthy instances are at their limit, the broken one would then use up
-//! the tries of all other jobs. So a failed run keeps its permit for a while, but no lock.
+//! the tries of all other jobs. So a failed run keeps its *turn* for a while, which holds back
+//! only jobs with a similar window. It keeps neither its lock nor its permit.
 
 use std::time::Duration;
 
@@ -17,11 +18,12 @@ use crate::clock::Moment;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const GROWTH: u32 = 4;
 /// The instance may be the only one, and have many bad tenants. Even if every first try fails, the
-/// pauses therefore add up to at most this part of the window.
+/// pauses therefore add up to at most this part of the window. They shrink with the time that is
+/// left, so that a job that waits for its turn gets it before the window closes.
 const PART_OF_WINDOW: f64 = 0.25;
 
 impl Job {
-    /// Waits after the failure of try `number`, which started at `began`. The caller keeps the permit.
+    /// Waits after the failure of try `number`, which started at `began`. The caller keeps its turn.
     pub(super) async fn pause_after_failure(
         &mut self,
         followed: &Followed,
@@ -34,14 +36,14 @@ impl Job {
         if !self.competes_to_run() {
             return;
         }
-        let per_job = followed.tick.window.mul_f64(self.run_limit() as f64 / self.group.size() as f64);
+        let time_left = self.time_left(&followed.tick).unwrap_or_default();
+        let per_job = time_left.mul_f64(self.run_limit() as f64 / self.group.size() as f64);
         // Later tries pause for longer, because few are left and first tries have had their turn.
         let longest = per_job.mul_f64(PART_OF_WINDOW).saturating_mul(number).min(followed.retries.pause);
         let pause = (FIRST_PAUSE * GROWTH.saturating_pow(earlier_failures)).min(longest);
         let rest = (began + pause).since(self.locker.context.engine.clock.now());
-        let rest = rest.min(self.time_left(&followed.tick).unwrap_or_default());
         // Any success shows that the instance works, and ends all pauses.
         let success = async { drop(failures.changed().await) };
-        self.signalled.run_until_cancelled(timeout(rest, success)).await;
+        self.signalled.run_until_cancelled(timeout(rest.min(time_left), success)).await;
     }
 }

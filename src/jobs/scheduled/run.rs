@@ -65,7 +65,7 @@ impl Job {
     pub(super) async fn try_tick<F: Future<Output = Result<(), String>>>(
         &mut self,
         followed: &mut Followed,
-        Admitted { key, run_permit: _run_permit, store_permit }: Admitted,
+        Admitted { key, run_permit, store_permit }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
         let began = self.locker.context.engine.clock.now();
@@ -113,7 +113,9 @@ impl Job {
             self.mark_again(followed).await;
         }
         if let Some(in_a_row) = in_a_row {
+            drop(run_permit.slot);
             self.pause_after_failure(followed, number, in_a_row, began).await;
+            drop(run_permit.turn);
         }
         status
     }

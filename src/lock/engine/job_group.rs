@@ -4,6 +4,7 @@
 //! every command on that connection would time out. The limits apply per name, so a job with many
 //! tenants does not delay unrelated jobs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,6 +40,8 @@ pub(crate) struct JobGroup {
     pub(crate) store: Arc<StoreLimit>,
     /// Enforces `Schedule::max_concurrent`: each run holds one permit.
     pub(crate) runs: Arc<Limiter>,
+    /// See [`turns`](Self::turns). The key is the binary logarithm of the window in milliseconds.
+    turns: Mutex<BTreeMap<u32, Arc<Limiter>>>,
     pub(crate) watching: Semaphore,
     pub(crate) queueing: Arc<Semaphore>,
     /// How many runs have failed in a row in this process. Only a success notifies the receivers.
@@ -89,6 +92,7 @@ impl JobGroup {
                     round_trip: Mutex::default(),
                 }),
                 runs: Limiter::new(engine, Expiry::Never),
+                turns: Mutex::default(),
                 watching: Semaphore::new(MAX_WAITING_IN_STORE),
                 queueing: Arc::new(Semaphore::new(MAX_WAITING_IN_STORE)),
                 failures: watch::Sender::new(0),
@@ -102,6 +106,15 @@ impl JobGroup {
     /// group.
     pub(crate) fn size(self: &Arc<Self>) -> usize {
         Arc::strong_count(self)
+    }
+
+    /// Returns the limiter in which jobs with about this `window` wait for their *turn* to take one
+    /// of the permits in `runs`. A failed try keeps its turn for a part of its window. If all jobs
+    /// shared their turns, that pause of a daily job would outlast the window of a frequent one.
+    pub(crate) fn turns(&self, engine: &Arc<Engine>, window: Duration) -> Arc<Limiter> {
+        let mut turns = self.turns.lock();
+        let limiter = turns.entry(window.as_millis().max(1).ilog2());
+        Arc::clone(limiter.or_insert_with(|| Limiter::new(engine, Expiry::Never)))
     }
 
     pub(crate) fn run_succeeded(&self) {

@@ -52,3 +52,21 @@ async fn ten_runs_that_fail_together_do_not_delay_the_other_tenants() {
     fleet.until(secs(30)).await;
     assert!((10..20).contains(&fleet.never_succeeded()), "{}", fleet.never_succeeded());
 }
+
+#[tokio::test(start_paused = true)]
+async fn tenants_that_recover_within_the_window_succeed_although_others_always_fail() {
+    for (failing, limit, minutes) in
+        size([(9, 3, 30), (15, 3, 40), (24, 1, 53)], [(30, 10, 30), (50, 10, 40), (90, 3, 53)])
+    {
+        let (healthy, recovers_after) = (size(30, 100) - failing, MINUTE * minutes);
+        let scenario = Scenario {
+            healthy,
+            failing,
+            recovering: 1,
+            recovers_after,
+            limit: Some(limit),
+            ..Scenario::default()
+        };
+        scenario.start().check_none_lost_in(0..size(4, 10)).await;
+    }
+}

@@ -6,6 +6,7 @@
 mod broken_instance;
 mod busy_keys;
 mod failing_tenants;
+mod mixed_periods;
 mod random;
 mod store;
 
@@ -27,7 +28,8 @@ fn size<T>(usual: T, full: T) -> T {
 }
 
 /// A service with one job for each tenant. The tenants are numbered in this order: those with busy
-/// keys, the other healthy ones, the failing ones, and the hanging ones.
+/// keys, the other healthy ones, the recovering ones, the failing ones, the hanging ones, and the
+/// frequent jobs.
 #[derive(Clone, Debug)]
 struct Scenario {
     healthy_instances: usize,
@@ -38,11 +40,17 @@ struct Scenario {
     /// The number of keys that pass between two workers, each of which holds the key for `hold`.
     busy: usize,
     hold: Duration,
+    /// The number of healthy tenants whose work fails until `recovers_after` has passed in a tick.
+    recovering: usize,
+    recovers_after: Duration,
+    /// The number of additional healthy jobs with the same name, which are due every `short_period`.
+    frequent: usize,
+    short_period: Duration,
     failing: usize,
     fails_after: Duration,
     hanging: usize,
     max_hold: Option<Duration>,
-    /// All work that starts in this time after the first tick fails immediately.
+    /// All work of tenants that starts in this time after the first tick fails immediately.
     database_outage: Range<Duration>,
     work: Duration,
     limit: Option<u32>,
@@ -64,6 +72,10 @@ impl Default for Scenario {
             healthy: 100,
             busy: 0,
             hold: secs(20),
+            recovering: 0,
+            recovers_after: secs(0),
+            frequent: 0,
+            short_period: MINUTE,
             failing: 0,
             fails_after: secs(0),
             hanging: 0,
@@ -85,8 +97,13 @@ impl Scenario {
         self.healthy + self.failing + self.hanging
     }
 
-    fn schedule(&self) -> Schedule {
-        let mut schedule = every(self.period).start_within(self.window).not_before(at(DAY));
+    fn period_and_window(&self, job: usize) -> (Duration, Duration) {
+        if job < self.tenants() { (self.period, self.window) } else { (self.short_period, self.short_period) }
+    }
+
+    fn schedule(&self, job: usize) -> Schedule {
+        let (period, window) = self.period_and_window(job);
+        let mut schedule = every(period).start_within(window).not_before(at(DAY));
         if let Some(limit) = self.limit {
             schedule = schedule.max_concurrent(limit);
         }
@@ -103,8 +120,12 @@ impl Scenario {
         tenant: usize,
         time: Duration,
     ) -> (Duration, Result<(), &'static str>) {
+        let is_recovering = (self.healthy - self.recovering..self.healthy).contains(&tenant)
+            && time.as_millis() % self.period.as_millis() < self.recovers_after.as_millis();
         match self.broken_instance {
             Some(after) if instance == self.healthy_instances => (after, Err("wrong secret")),
+            _ if tenant >= self.tenants() => (self.work, Ok(())),
+            _ if is_recovering => (secs(0), Err("the data has not arrived")),
             _ if self.database_outage.contains(&time) => (secs(0), Err("the database is down")),
             _ if tenant < self.healthy => (self.work, Ok(())),
             _ if tenant < self.healthy + self.failing => (self.fails_after, Err("invalid data")),
@@ -129,7 +150,7 @@ impl Scenario {
             tasks: Vec::new(),
             store,
         };
-        for tenant in 0..fleet.scenario.tenants() {
+        for tenant in 0..fleet.scenario.tenants() + fleet.scenario.frequent {
             for instance in 0..instances {
                 fleet.start_job((instance + tenant) % instances, tenant);
             }
@@ -187,7 +208,8 @@ impl Fleet {
     fn start_job(&mut self, instance: usize, tenant: usize) {
         let (scenario, history, first_tick) = (self.scenario.clone(), self.history.clone(), self.first_tick);
         let work = move |run: Run| {
-            let tick = run.due().duration_since(at(DAY)).unwrap().div_duration_f64(scenario.period) as u32;
+            let (period, _) = scenario.period_and_window(tenant);
+            let tick = run.due().duration_since(at(DAY)).unwrap().div_duration_f64(period) as u32;
             let (duration, result) = scenario.outcome(instance, tenant, first_tick.elapsed());
             let history = history.clone();
             async move {
@@ -201,7 +223,8 @@ impl Fleet {
                 result
             }
         };
-        let job = self.lockers[instance].run_on_schedule_for(&key_of(tenant), self.scenario.schedule(), work);
+        let job =
+            self.lockers[instance].run_on_schedule_for(&key_of(tenant), self.scenario.schedule(tenant), work);
         self.tasks.push(Running::start(job));
     }
 
@@ -242,6 +265,14 @@ impl Fleet {
             }
             sleep(secs(1)).await;
         }
+    }
+
+    /// Returns how many runs the frequent jobs have lost in their first `ticks`.
+    async fn frequent_runs_lost_in(&self, ticks: u32) -> usize {
+        let Scenario { frequent, short_period, work, .. } = *self.scenario;
+        self.until(short_period * ticks + work).await;
+        let is_counted = |(job, tick): &&(usize, u32)| *job >= self.scenario.tenants() && *tick < ticks;
+        frequent * ticks as usize - self.history.lock().successes.iter().filter(is_counted).count()
     }
 
     /// In how many ticks each healthy tenant has succeeded.

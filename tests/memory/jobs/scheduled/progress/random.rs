@@ -2,9 +2,6 @@
 //!
 //! `PROGRESS_SEED` is the first seed (default 0), and `PROGRESS_SEEDS` is the number of seeds. A
 //! seed determines the scenario, but not the jitter of the lockers.
-//!
-//! Beyond the default seeds, about 3 % fail. They have busy keys or a broken instance, and a window
-//! without the extra room that "A job for each tenant" in the guide asks for.
 
 use fastrand::Rng;
 use test_support::environment::number_from;
@@ -21,19 +18,33 @@ const REPEATEDLY: usize = 4;
 fn healthy_jobs_miss_no_run_with_spare_capacity_and_none_starves_under_overload() {
     let first = number_from("PROGRESS_SEED").unwrap_or(0);
     let count = number_from("PROGRESS_SEEDS").unwrap_or(24 * u64::from(load_factor()));
-    let mut failures = Vec::new();
+    let (mut failures, mut with_room) = (Vec::new(), 0);
     for seed in first..first + count {
         let scenario = scenario(&mut Rng::with_seed(seed));
+        with_room += u64::from(has_room(&scenario));
         // A new runtime ends the background tasks of the previous seed.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         if let Err(failure) = runtime.unwrap().block_on(check(&scenario)) {
             failures.push(format!(
-                "seed {seed}: {failure}; a tick needs {:.1?} in {scenario:?}",
-                time_needed(&scenario)
+                "seed {seed}: {failure}; the window needs {:.1?} in {scenario:?}",
+                window_needed(&scenario)
             ));
         }
     }
     assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures.join("\n"));
+    println!("{with_room} of {count} seeds had enough room");
+    assert!(count < 24 || 2 * with_room >= count, "only {with_room} of {count} seeds had enough room");
+}
+
+#[test]
+fn example_in_the_guide_needs_the_stated_window() {
+    let example = Scenario {
+        healthy_instances: 2,
+        broken_instance: Some(secs(0)),
+        healthy: 900,
+        ..Scenario::default()
+    };
+    assert_eq!(window_needed(&example).as_secs_f64().ceil(), 186.0);
 }
 
 fn scenario(random: &mut Rng) -> Scenario {
@@ -55,47 +66,58 @@ fn scenario(random: &mut Rng) -> Scenario {
         fails_after: random.choice([secs(0), work]).unwrap(),
         hanging,
         max_hold: (hanging > 0).then_some(work * random.u32(2..=5) + secs(1)),
+        frequent: random.choice([0, 0, 0, 0, 1, 3]).unwrap(),
         work,
         limit: random.choice([None, Some(1), Some(3), Some(10), Some(10), Some(50)]).unwrap(),
         round_trip: ms(random.choice([0, 1, 1, 5, 20, 70]).unwrap()),
         ..Scenario::default()
     };
     // Waiting jobs poll, so the test's CPU time grows with the tenants times the simulated time.
-    while time_needed(&scenario) * scenario.tenants() as u32 > secs(600) {
+    while window_needed(&scenario) * scenario.tenants() as u32 > secs(1500) && scenario.healthy > 2 {
         let Scenario { healthy, busy, failing, hanging, .. } = &mut scenario;
         for count in [healthy, busy, failing, hanging] {
             *count = count.div_ceil(2);
         }
     }
-    // The window follows from the load, so that many seeds have barely twice the capacity.
-    let capacity = random.choice([0.4, 0.8, 1.3, 2.0, 2.0, 2.0, 3.0, 5.0]).unwrap();
-    let window = (time_needed(&scenario).as_secs_f64() * capacity).ceil() as u64;
-    let period = (window * random.u64(1..=2)..).find(|period| DAY.as_secs().is_multiple_of(*period));
-    (scenario.window, scenario.period) = (secs(window), secs(period.unwrap()));
+    // The window follows from the load, so that many seeds have barely enough room.
+    let room = random.choice([0.15, 0.3, 0.6, 1.0, 1.0, 1.0, 1.0, 2.0]).unwrap();
+    let window = window_needed(&scenario).mul_f64(room).as_secs() + 1;
+    let period_from = |least| secs((least..).find(|period| DAY.as_secs().is_multiple_of(*period)).unwrap());
+    scenario.short_period = period_from(window);
+    scenario.window = secs(window) * if scenario.frequent > 0 { 4 } else { 1 };
+    if room >= 1.0 && random.u8(..4) == 0 {
+        scenario.recovering = random.usize(1..=scenario.healthy);
+        scenario.recovers_after = scenario.window.mul_f64(random.f64());
+        scenario.window += scenario.recovers_after;
+    }
+    scenario.period = period_from((scenario.window.as_secs() + 1) * random.u64(1..=2));
     scenario
 }
 
-/// How long the healthy instances need to try each tenant once. Only limits that the user has set
-/// count, and retries do not.
-fn time_needed(scenario: &Scenario) -> Duration {
+/// The formula of "A job for each tenant" in the guide. Change both together.
+fn window_needed(scenario: &Scenario) -> Duration {
+    let Scenario { healthy, busy, failing, hanging, frequent, work, .. } = *scenario;
+    let kinds = [
+        (busy, work + 2 * scenario.hold),
+        (healthy - busy + frequent, work),
+        (failing, scenario.fails_after),
+        (hanging, scenario.max_hold.unwrap_or_default()),
+    ];
     let commands = scenario.round_trip * ROUND_TRIPS;
-    let hang = scenario.max_hold.unwrap_or_default();
-    let total = scenario.work * scenario.healthy as u32
-        + scenario.fails_after * scenario.failing as u32
-        + hang * scenario.hanging as u32
-        + commands * scenario.tenants() as u32;
-    let concurrent = scenario.limit.map_or(u32::MAX, |limit| limit * scenario.healthy_instances as u32);
-    let behind_workers = if scenario.busy > 0 { 2 * scenario.hold } else { secs(0) };
-    (total / concurrent).max(scenario.work.max(hang) + commands) + behind_workers
+    let tries = kinds.into_iter().flat_map(|(jobs, time)| std::iter::repeat_n(time + commands, jobs));
+    let slots = scenario.limit.map_or(u32::MAX, |limit| limit * scenario.healthy_instances as u32);
+    2 * (tries.clone().sum::<Duration>() / slots + tries.max().unwrap()) + secs(1)
+}
+
+/// The guide applies the formula to the shortest window, and counts from a tenant's recovery.
+fn has_room(scenario: &Scenario) -> bool {
+    scenario.short_period.min(scenario.window - scenario.recovers_after) >= window_needed(scenario)
 }
 
 async fn check(scenario: &Scenario) -> Result<(), String> {
     let fleet = scenario.clone().start();
-    let progress = if scenario.window >= 2 * time_needed(scenario) {
-        check_all_succeed(&fleet).await
-    } else {
-        check_none_starves(&fleet).await
-    };
+    let progress =
+        if has_room(scenario) { check_all_succeed(&fleet).await } else { check_none_starves(&fleet).await };
     match fleet.overlaps_and_repeats() {
         (0, 0) => progress,
         (overlaps, repeats) => Err(format!("{overlaps} runs overlapped, and {repeats} repeated")),
@@ -109,7 +131,11 @@ async fn check_all_succeed(fleet: &Fleet) -> Result<(), String> {
             return Err(format!("{} lost tick {tick}", describe(fleet, &lost)));
         }
     }
-    Ok(())
+    let ticks = fleet.first_tick.elapsed().div_duration_f64(fleet.scenario.short_period) as u32;
+    match fleet.frequent_runs_lost_in(ticks).await {
+        0 => Ok(()),
+        lost => Err(format!("the frequent jobs lost {lost} runs")),
+    }
 }
 
 async fn check_none_starves(fleet: &Fleet) -> Result<(), String> {
@@ -119,11 +145,12 @@ async fn check_none_starves(fleet: &Fleet) -> Result<(), String> {
     for tick in 0..SCARCE_TICKS {
         let lost = fleet.lost_in(tick).await;
         starved.retain(|tenant| lost.contains(tenant));
-        if starved.is_empty() {
+        if starved.is_empty() && lost.len() < healthy {
             return Ok(());
         }
     }
     match fleet.successes().into_iter().max().unwrap() {
+        0 => Err("no tenant has succeeded".to_owned()),
         most @ REPEATEDLY.. => {
             Err(format!("{} starved while another succeeded {most} times", describe(fleet, &starved)))
         }
