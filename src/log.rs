@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 const MAX_WAITING: usize = 100_000;
 /// How long the writer thread waits for more lines before exiting. This avoids spawning a new
 /// thread for each line in a burst.
-const LINGER: Duration = Duration::from_millis(5);
+const WRITER_IDLE_TIMEOUT: Duration = Duration::from_millis(5);
 
 struct Lines {
     waiting: VecDeque<Box<dyn FnOnce() + Send>>,
@@ -60,6 +60,6 @@ fn write_all() {
         }
         drop(lines);
         waiting.into_iter().for_each(write);
-        std::thread::sleep(LINGER);
+        std::thread::sleep(WRITER_IDLE_TIMEOUT);
     }
 }

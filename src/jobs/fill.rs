@@ -16,7 +16,7 @@ use crate::telemetry::Event;
 
 /// A cache fill is logged as slow after this duration or `max_wait`, whichever is longer. The value
 /// matches the default `max_wait`.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_FILL_AFTER: Duration = Duration::from_secs(1);
 
 /// A drop guard that logs if the cache fill panics or is cancelled before it returns.
 struct Running<'a>(Option<&'a HeldLock>);
@@ -43,7 +43,7 @@ pub(super) async fn reported<T, E>(
 ) -> Result<T, E> {
     let mut running = Running(Some(held));
     let mut fill = pin!(fill);
-    let result = match timeout(held.settings().max_wait().max(SLOW), &mut fill).await {
+    let result = match timeout(held.settings().max_wait().max(SLOW_FILL_AFTER), &mut fill).await {
         Ok(result) => result,
         Err(_) => {
             log(held, Event::FillIsSlow);

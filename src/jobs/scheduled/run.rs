@@ -37,7 +37,7 @@ const MARK: usize = 1;
 const MIN_START_WINDOW: Duration = Duration::from_secs(1);
 /// Jobs with a period shorter than this log their successful runs at `debug` level, to avoid
 /// flooding the log.
-const FREQUENT: Duration = Duration::from_secs(60);
+const MIN_PERIOD_FOR_INFO_LOG: Duration = Duration::from_secs(60);
 
 /// The time range in which a tick's work may start. The shutdown signal closes the window early.
 pub(super) struct StartWindow {
@@ -237,7 +237,7 @@ impl Job {
             keep_mark(mark, time_left);
             self.group.run_succeeded();
             self.record.succeeded(tick.due);
-            let is_frequent = tick.period.is_some_and(|period| period < FREQUENT);
+            let is_frequent = tick.period.is_some_and(|period| period < MIN_PERIOD_FOR_INFO_LOG);
             self.metrics
                 .write(if is_frequent { Event::FrequentRunSucceeded } else { Event::RunSucceeded }, details);
             return Status::Succeeded;

@@ -40,7 +40,7 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 /// would be missed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long the watch connection stays open while no keys are being watched.
-const IDLE: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Observers that no longer need notifications are purged whenever the total number of observers
 /// has doubled since the last purge. Below this total, no purge runs.
 const MIN_SWEEP: usize = 256;
@@ -248,7 +248,7 @@ impl Watch {
                 self.state = State::Closed { retry_at: now };
                 self.metrics.set_watch_up(None);
             } else {
-                *check_at = now + IDLE;
+                *check_at = now + IDLE_TIMEOUT;
                 self.observers.clear();
             }
             return;

@@ -4,9 +4,9 @@
 //! consumer pauses. A lock that such a call has acquired would then be held although no work runs
 //! under it.
 //!
-//! **If an unfinished acquire call misses an expected poll by [`GRACE`] (1 s), all its locks are
-//! released.** A poll is expected every [`STEP_EVERY`] while the call is waiting, and within one
-//! `command_timeout` after it sends a command. With the defaults, a lock is thus released 1.5 s
+//! **If an unfinished acquire call misses an expected poll by [`POLL_GRACE`] (1 s), all its locks
+//! are released.** A poll is expected every [`STEP_EVERY`] while the call is waiting, and within
+//! one `command_timeout` after it sends a command. With the defaults, a lock is thus released 1.5 s
 //! after the last poll, or 1 s after a handover. If polling resumes, the call keeps its position
 //! among the waiters, reacquires its locks with new tokens, and gets a longer grace period.
 //! [`AcquireOptions::restart`] allows three such restarts.
@@ -36,7 +36,7 @@ use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::engine::{Engine, LockContext};
 use crate::lock::hold::{KeptLock, LockGuard};
 use crate::lock::outage::MeteredStore;
-use crate::lock::table::{AcquireOptions, GRACE, Interruption, STEP_EVERY};
+use crate::lock::table::{AcquireOptions, Interruption, POLL_GRACE, STEP_EVERY};
 use crate::telemetry::LockMetrics;
 
 fn log_revocation(metrics: &LockMetrics, key: &LockKey) {
@@ -67,7 +67,7 @@ pub(super) fn supervise(context: &LockContext, now: Moment) {
         engine: Arc::downgrade(&context.engine),
         metrics: context.metrics.clone(),
         slot: TimerSlot::default(),
-        due_at: Mutex::new(Some(now + GRACE)),
+        due_at: Mutex::new(Some(now + POLL_GRACE)),
     }));
 }
 
@@ -128,7 +128,7 @@ impl ProvisionalLocks {
         let polled_at = context.engine.clock.now();
         Self(Arc::new(Shared {
             engine: Arc::clone(&context.engine),
-            patience: STEP_EVERY + GRACE + options.extra_grace,
+            patience: STEP_EVERY + POLL_GRACE + options.extra_grace,
             slot: TimerSlot::default(),
             state: Mutex::new(State { locks, polled_at, is_scheduled: false, is_revoked: false, undo: None }),
         }))

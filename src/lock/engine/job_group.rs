@@ -22,10 +22,10 @@ use crate::clock::Moment;
 const MAX_SENDING: usize = 32;
 /// Beyond this round trip, the limit can grow in proportion, because most commands are then on
 /// the network instead of in the store's queue. That allows about 3,200 commands a second at any
-/// distance up to [`FARTHEST`].
-const NEAR: Duration = Duration::from_millis(10);
+/// distance up to [`MAX_ROUND_TRIP`].
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(10);
 /// Caps the limit at 480 commands, in case the round trip is long because the store is slow.
-const FARTHEST: Duration = Duration::from_millis(150);
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(150);
 /// Extra permits reserved for [`Priority::Urgent`]. Without them, jobs stuck on a dead cluster node
 /// could hold every permit, and other jobs could not start or finish a run until those commands
 /// timed out.
@@ -68,8 +68,8 @@ impl StoreLimit {
         }
         let smallest = round_trip.add(took);
         drop(round_trip);
-        let beyond_near = smallest.min(FARTHEST).saturating_sub(NEAR);
-        let most = (MAX_SENDING as f64 * beyond_near.div_duration_f64(NEAR)) as usize;
+        let beyond_near = smallest.min(MAX_ROUND_TRIP).saturating_sub(NEAR_ROUND_TRIP);
+        let most = (MAX_SENDING as f64 * beyond_near.div_duration_f64(NEAR_ROUND_TRIP)) as usize;
         let was_queued = took > smallest + smallest / 2;
         let step = match (was_queued, has_waiters) {
             (true, _) => -2,

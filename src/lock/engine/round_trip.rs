@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::clock::Moment;
 
 /// A measurement is kept for one to two such periods, so the estimate follows a store that has moved.
-const PERIOD: Duration = Duration::from_secs(60);
+const SAMPLE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The smallest recent round trip. An average would grow with the jobs' own load, and let ever more
 /// of them send commands to an overloaded store.
@@ -27,7 +27,7 @@ impl RoundTrip {
     /// period has a measurement without it.
     pub(super) fn age(&mut self, now: Moment) {
         if now >= self.period_ends {
-            (self.previous, self.period_ends) = (self.current.take(), now + PERIOD);
+            (self.previous, self.period_ends) = (self.current.take(), now + SAMPLE_PERIOD);
         }
     }
 }

@@ -15,18 +15,18 @@ use crate::store::queue::PassOn;
 /// The cap on the measured round-trip time to the store. When this process pauses to let others
 /// acquire a lock, the pause lasts about two round trips. Without the cap, a slow network would
 /// leave the lock idle for longer than it is in use.
-const SLOWEST: Duration = Duration::from_millis(250);
+const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// An allowance for timer and scheduling latency when another process reacts to a release. A
 /// fairness pause lasts this long plus two round trips.
-const REACTION: Duration = Duration::from_millis(5);
+const RIVAL_REACTION_TIME: Duration = Duration::from_millis(5);
 /// How long after acquiring a lock a process prefers its own waiters, even if other processes have
 /// waited longer. Passing the lock to another process takes two round trips, which would dominate
 /// short critical sections.
-const BATCH: Duration = Duration::from_millis(10);
+const PREFER_LOCAL_FOR: Duration = Duration::from_millis(10);
 /// A fake waiting time that keeps the lock in this process. The store gives a released lock to the
 /// longest waiter, so reporting this value makes the next local request win. A real wait is always
 /// shorter, because `max_wait` is at most 7 days.
-const FOREVER: Duration = Duration::from_secs(8 * 24 * 3600);
+const UNBEATABLE_WAIT: Duration = Duration::from_secs(8 * 24 * 3600);
 /// The size of the cache that keeps usage history for recently released keys. Without the cache, a
 /// key's history would be lost between back-to-back requests, and this process would never pause to
 /// let other processes acquire the lock.
@@ -134,7 +134,7 @@ impl Fairness {
     /// local waiter, if any.
     pub(super) fn pass_on(&self, now: Moment, pause_after: Duration, next: Option<Moment>) -> PassOn {
         let next_waited = match next {
-            Some(_) if self.began.is_some_and(|began| now.since(began) < BATCH) => FOREVER,
+            Some(_) if self.began.is_some_and(|began| now.since(began) < PREFER_LOCAL_FOR) => UNBEATABLE_WAIT,
             Some(since) => now.since(since),
             None => Duration::ZERO,
         };
@@ -143,7 +143,7 @@ impl Fairness {
 
     fn measured(&mut self, took: Duration) {
         self.round_trip =
-            self.round_trip.min(u32::try_from(took.min(SLOWEST).as_micros()).unwrap_or(u32::MAX));
+            self.round_trip.min(u32::try_from(took.min(MAX_ROUND_TRIP).as_micros()).unwrap_or(u32::MAX));
     }
 
     fn round_trip(&self) -> Duration {
@@ -153,7 +153,7 @@ impl Fairness {
     /// The length of a fairness pause: long enough for another process to receive the release
     /// notification, read the key, and send an acquire attempt.
     fn pause(&self) -> Duration {
-        self.round_trip() * 2 + REACTION
+        self.round_trip() * 2 + RIVAL_REACTION_TIME
     }
 }
 

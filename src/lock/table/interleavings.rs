@@ -92,7 +92,7 @@ impl Model {
 
     fn release(&self, id: &ClaimId, token_state: &TokenState) {
         if chance(0.5) {
-            self.table.detach(id, NOW);
+            self.table.orphan(id, NOW);
         }
         let (_, receiver) = self.table.release(id, true, NOW);
         let (is_executed, is_answered) = (chance(0.8), chance(0.7));

@@ -63,7 +63,7 @@ impl<H> KeyQueue<H> {
             let is_predecessor = other.is_predecessor_of(claim);
             // A full semaphore nearly always has a release in flight, and is busy nevertheless.
             let is_being_released =
-                other.has_lock() && other.detached_at.is_some() && !claim.wants.has_limit();
+                other.has_lock() && other.orphaned_at.is_some() && !claim.wants.has_limit();
             if is_predecessor || is_being_released || other.is_leftover(now) {
                 let leftovers = leftovers.get_or_insert_default();
                 leftovers.tokens.push(other.token_state.token.clone());

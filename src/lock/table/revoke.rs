@@ -17,7 +17,7 @@ use super::fairness::ReleaseAnswer;
 use super::handover::{Handover, Recipient};
 use super::key::TableKey;
 use super::key_queue::{KeyQueue, Presence};
-use super::options::{AcquireOptions, GRACE};
+use super::options::{AcquireOptions, POLL_GRACE};
 use super::state::{ClaimState, Phase};
 use super::step::{Next, Step};
 use super::token_state::{Disposal, TokenState};
@@ -73,7 +73,7 @@ impl<H> Table<H> {
                 //
                 // A graceful shutdown already waits for the previous holder. Take this request out
                 // of the shutdown tracker, so that the same lock is not counted twice.
-                queue.detach(index, update);
+                queue.orphan(index, update);
                 return Left { abandoned: None, task: queue.claims[index].token_state.take_task() };
             }
             queue.end_claim(index, id, hold, update)
@@ -92,7 +92,7 @@ impl<H> Table<H> {
             let claim = &queue.claims[index];
             if claim.phase == Phase::Receiving && claim.token_state.token == receiver.token {
                 queue.receive(index, result, update);
-                if queue.claims[index].detached_at.is_some() {
+                if queue.claims[index].orphaned_at.is_some() {
                     // The request has ended, so this may be the last reference to its token state,
                     // which must be dropped outside the mutex.
                     update.deferred().token_states.push(Arc::clone(&queue.claims[index].token_state));
@@ -154,8 +154,8 @@ impl<H> Table<H> {
         let mut update = Update { now, counts, deferred: &mut deferred };
         let mut revoked = Vec::new();
         // New requests schedule no scan of their own while one is pending. A request that arrives
-        // now can count as stalled after `GRACE` at the earliest, so scan again by then.
-        let mut next = now + GRACE;
+        // now can count as stalled after `POLL_GRACE` at the earliest, so scan again by then.
+        let mut next = now + POLL_GRACE;
         for (key, queue) in queues {
             // Iterate backwards, so that removing or appending an entry does not shift the indexes
             // still to be visited.
@@ -222,7 +222,7 @@ impl<H> KeyQueue<H> {
             // longer being polled. Treat the command as unanswered.
             let id = claim.id(key);
             self.receive(index, Handover::Unanswered, update);
-            let request_was_dropped = self.claims[index].detached_at.is_some();
+            let request_was_dropped = self.claims[index].orphaned_at.is_some();
             return if request_was_dropped {
                 self.end_claim(index, &id, None, update)
             } else {

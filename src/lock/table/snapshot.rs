@@ -58,13 +58,13 @@ impl<H> Table<H> {
 
     /// Returns the lock name and key of each finished request whose token is still being removed
     /// from the store.
-    pub(crate) fn detached(&self) -> Vec<(&'static str, LockKey)> {
-        let mut detached = Vec::new();
+    pub(crate) fn orphaned(&self) -> Vec<(&'static str, LockKey)> {
+        let mut orphaned = Vec::new();
         for (key, queue) in &self.state.lock().queues {
-            let claims = queue.claims.iter().filter(|claim| claim.detached_at.is_some());
-            detached.extend(claims.map(|claim| (claim.lock, key.key.whole().clone())));
+            let claims = queue.claims.iter().filter(|claim| claim.orphaned_at.is_some());
+            orphaned.extend(claims.map(|claim| (claim.lock, key.key.whole().clone())));
         }
-        detached
+        orphaned
     }
 
     /// A consistent snapshot of all waiting requests and all [`holders`](Self::holders).
@@ -76,7 +76,7 @@ impl<H> Table<H> {
             let mut waiters = HashMap::new();
             for claim in &queue.claims {
                 held.extend(claim.holder.clone());
-                let Some(wait) = claim.wait.as_ref().filter(|_| claim.detached_at.is_none()) else {
+                let Some(wait) = claim.wait.as_ref().filter(|_| claim.orphaned_at.is_none()) else {
                     continue;
                 };
                 let mut position = 0;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
 use super::leftovers::Leftovers;
-use super::options::{AcquireOptions, GRACE, IfHeld};
+use super::options::{AcquireOptions, IfHeld, POLL_GRACE};
 use super::token_state::TokenState;
 use super::{Sequence, Update};
 use crate::clock::{Moment, OptionalMoment};
@@ -21,7 +21,7 @@ pub(super) struct ClaimState<H> {
     pub(super) number: Sequence,
     /// When the request ended, if its token is still being removed in the background. Requests with
     /// a higher sequence number arrived afterwards, and may have to wait for the removal.
-    pub(super) detached_at: Option<Sequence>,
+    pub(super) orphaned_at: Option<Sequence>,
     pub(super) token_state: Arc<TokenState>,
     /// The lock's name in metrics and logs.
     pub(super) lock: &'static str,
@@ -86,8 +86,8 @@ pub(super) struct WaitState {
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// The time by which the request's future must be polled again, or the request counts as
-    /// stalled. See [`GRACE`]. While a lock is being handed over to the request (`Receiving`), this
-    /// is the deadline for the handover's result instead.
+    /// stalled. See [`POLL_GRACE`]. While a lock is being handed over to the request (`Receiving`),
+    /// this is the deadline for the handover's result instead.
     pub(super) overdue_at: Moment,
     /// The latest reason why the lock was unavailable. Requests behind this one that cannot wait
     /// may fail with this error, without contacting the store.
@@ -168,7 +168,7 @@ impl<H> ClaimState<H> {
         };
         Self {
             number,
-            detached_at: None,
+            orphaned_at: None,
             token_state,
             lock: options.lock,
             wants,
@@ -185,7 +185,7 @@ impl<H> ClaimState<H> {
     pub(super) fn leaving(&self, number: Sequence) -> Self {
         Self {
             number,
-            detached_at: Some(number),
+            orphaned_at: Some(number),
             token_state: Arc::clone(&self.token_state),
             lock: self.lock,
             wants: self.wants,
@@ -228,7 +228,7 @@ impl<H> ClaimState<H> {
             // that.
             Phase::Releasing { .. } if wait.options.if_held != IfHeld::Wait => true,
             Phase::Lingering => false,
-            _ => self.detached_at.is_some_and(|detached_at| detached_at < wait.token_since),
+            _ => self.orphaned_at.is_some_and(|orphaned_at| orphaned_at < wait.token_since),
         };
         has_ended_before && self.competes_for(claim.wants)
     }
@@ -274,10 +274,11 @@ impl<H> ClaimState<H> {
     pub(super) fn start_asking(&mut self, update: &mut Update<'_>) {
         self.phase = Phase::Asking;
         if let Some(wait) = &mut self.wait {
-            // The woken future must be polled within `GRACE` (1 s), or by its existing deadline if
-            // that is earlier. Until then, it blocks the requests behind it. If each request got a
-            // fresh second, ten stalled requests in a row would block the key for ten seconds.
-            wait.overdue_at = wait.overdue_at.min(update.now + GRACE);
+            // The woken future must be polled within `POLL_GRACE` (1 s), or by its existing
+            // deadline if that is earlier. Until then, it blocks the requests behind it. If each
+            // request got a fresh second, ten stalled requests in a row would block the key for ten
+            // seconds.
+            wait.overdue_at = wait.overdue_at.min(update.now + POLL_GRACE);
             wait.wake(update);
         }
     }
@@ -292,9 +293,9 @@ impl<H> ClaimState<H> {
 
 impl WaitState {
     /// Records that the request's future should next be polled by `moment`. If it has not been
-    /// polled `GRACE` after that, the request is considered stalled (overdue).
+    /// polled `POLL_GRACE` after that, the request is considered stalled (overdue).
     pub(super) fn steps_by(&mut self, moment: Moment) {
-        self.overdue_at = moment + GRACE;
+        self.overdue_at = moment + POLL_GRACE;
     }
 
     pub(super) fn wake(&mut self, update: &mut Update<'_>) {

@@ -158,9 +158,9 @@ fn handed_over_lock_is_revoked_if_the_waiter_does_not_claim_it_in_time() {
     let (giver, receiver) = rig.hand_over();
     assert!(rig.0.handed_over(&receiver, Handover::Done { sent: NOW }, NOW).abandoned.is_none());
     rig.leave(&giver);
-    let (abandoned, next) = rig.0.revoke(NOW + GRACE / 2, false);
-    assert_eq!((abandoned.len(), next), (0, Some(NOW + GRACE)));
-    let late = NOW + GRACE;
+    let (abandoned, next) = rig.0.revoke(NOW + POLL_GRACE / 2, false);
+    assert_eq!((abandoned.len(), next), (0, Some(NOW + POLL_GRACE)));
+    let late = NOW + POLL_GRACE;
     let (abandoned, _) = rig.0.revoke(late, false);
     assert!(matches!(rig.0.step(&receiver.id, late).step, Step::Revoked));
     assert!(!rig.0.hold(&receiver.id, Weak::new(), None, Grant { sent: NOW, answered: late }));

@@ -15,13 +15,13 @@ use crate::store::{
 };
 
 /// A TTL that is longer than any test runs, for locks that must not expire.
-pub(super) const LONG: Duration = Duration::from_secs(60);
+pub(super) const LONG_TTL: Duration = Duration::from_secs(60);
 /// A TTL that is short enough for a test to wait until the lock expires.
-pub(super) const SHORT: Duration = Duration::from_millis(300);
+pub(super) const SHORT_TTL: Duration = Duration::from_millis(300);
 /// Timeout for each operation, so that a test cannot hang.
-pub(super) const LIMIT: Duration = Duration::from_secs(5);
-/// The clock drift allowed between the store and the test over a period of [`SHORT`].
-pub(super) const TOLERANCE: Duration = Duration::from_millis(20);
+pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The clock drift allowed between the store and the test over a period of [`SHORT_TTL`].
+pub(super) const MAX_CLOCK_DRIFT: Duration = Duration::from_millis(20);
 
 /// One contender in a test: a token, the key that it tries to lock, and the store.
 pub(super) struct Claim<'a, S> {
@@ -49,11 +49,11 @@ impl<'a, S: LockStore> Claim<'a, S> {
     }
 
     pub(super) fn attempt(&self, ttl: Duration) -> Attempt<'_> {
-        Attempt::new(&self.key, &self.token, ttl, LIMIT, &self.unanswered)
+        Attempt::new(&self.key, &self.token, ttl, STEP_TIMEOUT, &self.unanswered)
     }
 
     pub(super) fn owned(&self) -> Owned<'_> {
-        Owned::new(&self.key, &self.token, LIMIT)
+        Owned::new(&self.key, &self.token, STEP_TIMEOUT)
     }
 
     pub(super) async fn acquire(&self, ttl: Duration) -> Acquire {
@@ -68,7 +68,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     /// Tries to acquire the lock, asserts that it is already held, and returns the holder's
     /// remaining TTL.
     pub(super) async fn refused(&self) -> Duration {
-        match self.acquire(LONG).await {
+        match self.acquire(LONG_TTL).await {
             Acquire::Held(holder) if holder.remaining().is_some() => holder.remaining().unwrap_or_default(),
             other => panic!("expected the remaining time of {:?}, got {other:?}", self.key),
         }
@@ -77,7 +77,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     /// Tries to acquire the lock with another token, asserts that it is already held, and returns
     /// the holder's token as reported by the store.
     pub(super) async fn reported_holder(&self) -> Option<OwnerToken> {
-        match self.rival().acquire(LONG).await {
+        match self.rival().acquire(LONG_TTL).await {
             Acquire::Held(holder) => holder.token().cloned(),
             other => panic!("expected the holder of {:?}, got {other:?}", self.key),
         }
@@ -107,7 +107,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
     }
 
     pub(super) async fn holder(&self) -> Option<Holder> {
-        done("holder", self.store.holder(&self.key, LIMIT).await)
+        done("holder", self.store.holder(&self.key, STEP_TIMEOUT).await)
     }
 
     pub(super) async fn clean_up(&self) -> Release {
@@ -122,14 +122,14 @@ impl<'a, S: LockStore> Claim<'a, S> {
             // The store lost its connection, so it cannot guarantee that the release runs after the
             // acquire. Give a delayed acquire time to arrive, then release the lock.
             Err(error) if error.kind() == StoreErrorKind::Connect => {
-                sleep(SHORT).await;
+                sleep(SHORT_TTL).await;
                 self.release().await;
             }
             Err(error) => panic!("a clean-up may fail with `connect` only, not with: {error}"),
         }
         for _ in 0..2 {
             let next = self.rival();
-            next.lock(LONG).await;
+            next.lock(LONG_TTL).await;
             assert_eq!(next.release().await, Release::Released);
         }
     }
@@ -138,8 +138,8 @@ impl<'a, S: LockStore> Claim<'a, S> {
     pub(super) async fn lock_when_free(&self) {
         let clock = Clock::system();
         let start = clock.now();
-        while self.acquire(LONG).await != Acquire::Acquired {
-            assert!(clock.now().since(start) < LIMIT, "{:?} did not expire", self.key);
+        while self.acquire(LONG_TTL).await != Acquire::Acquired {
+            assert!(clock.now().since(start) < STEP_TIMEOUT, "{:?} did not expire", self.key);
             sleep(Duration::from_millis(5)).await;
         }
     }

@@ -2,17 +2,17 @@
 
 use futures_util::future::join_all;
 
-use super::claim::{Claim, LIMIT, LONG, done, drop_after, key};
+use super::claim::{Claim, LONG_TTL, STEP_TIMEOUT, done, drop_after, key};
 use crate::store::{Acquire, Attempt, LockStore, OwnerToken, Release, Renewal, Unanswered};
 
 /// A lock has one holder at a time.
 pub async fn other_tokens_are_refused_until_the_lock_is_released<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "exclusive");
     let rival = holder.rival();
-    holder.lock(LONG).await;
+    holder.lock(LONG_TTL).await;
     rival.refused().await;
     assert_eq!(holder.release().await, Release::Released);
-    rival.lock(LONG).await;
+    rival.lock(LONG_TTL).await;
     holder.refused().await;
     assert_eq!(rival.release().await, Release::Released);
 }
@@ -22,7 +22,7 @@ pub async fn of_concurrent_attempts_exactly_one_wins<S: LockStore>(store: &S) {
     let first = Claim::on(store, "concurrent");
     for _ in 0..20 {
         let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
-        let answers = join_all(claims.iter().map(|claim| claim.acquire(LONG))).await;
+        let answers = join_all(claims.iter().map(|claim| claim.acquire(LONG_TTL))).await;
         let winners = answers.iter().filter(|answer| **answer == Acquire::Acquired).count();
         assert_eq!(winners, 1, "exactly one of 32 concurrent attempts must win");
         let releases = join_all(claims.iter().map(Claim::release)).await;
@@ -42,15 +42,15 @@ pub async fn a_token_that_holds_the_lock_acquires_it_again_with_a_fresh_ttl<S: L
         );
         let remaining = holder.rival().refused().await;
         assert!(
-            remaining <= ttl && remaining + LIMIT > ttl,
+            remaining <= ttl && remaining + STEP_TIMEOUT > ttl,
             "{remaining:?} of {ttl:?} after another attempt"
         );
     };
-    holder.lock(LIMIT * 3).await;
-    again(LONG, holder.attempt(LONG).next()).await;
+    holder.lock(STEP_TIMEOUT * 3).await;
+    again(LONG_TTL, holder.attempt(LONG_TTL).next()).await;
     // The holder must be able to reacquire even with `attempt.number == 1`, because a store may
     // resend its first attempt after a disconnect.
-    again(LONG * 2, holder.attempt(LONG * 2)).await;
+    again(LONG_TTL * 2, holder.attempt(LONG_TTL * 2)).await;
     assert_eq!(holder.release().await, Release::Released);
 }
 
@@ -92,11 +92,11 @@ pub async fn keys_are_kept_apart_byte_by_byte<S: LockStore>(store: &S) {
         Claim { key, token: OwnerToken::random(), store, unanswered: Unanswered::new() }
     });
     for claim in &claims {
-        claim.lock(LONG).await;
+        claim.lock(LONG_TTL).await;
     }
     for claim in &claims {
         claim.rival().refused().await;
-        assert_eq!(claim.renew(LONG).await, Renewal::Renewed, "{:?}", claim.key);
+        assert_eq!(claim.renew(LONG_TTL).await, Renewal::Renewed, "{:?}", claim.key);
         claim.number().await;
     }
     for claim in &claims {
@@ -114,16 +114,16 @@ pub async fn an_isolated_store_sees_the_same_locks<S: LockStore>(store: &S) {
         token: holder.token.clone(),
         unanswered: Unanswered::new(),
     };
-    holder.lock(LIMIT * 3).await;
+    holder.lock(STEP_TIMEOUT * 3).await;
     kept.rival().refused().await;
-    assert_eq!(kept.renew(LONG).await, Renewal::Renewed);
-    assert!(holder.rival().refused().await > LIMIT * 3);
+    assert_eq!(kept.renew(LONG_TTL).await, Renewal::Renewed);
+    assert!(holder.rival().refused().await > STEP_TIMEOUT * 3);
     let earlier = holder.number().await;
     assert!(kept.number().await > earlier, "fencing tokens do not grow across the two stores");
     assert_eq!(kept.release().await, Release::Released);
-    assert_eq!(holder.renew(LONG).await, Renewal::Missing);
+    assert_eq!(holder.renew(LONG_TTL).await, Renewal::Missing);
     let late = holder.rival();
-    let answer = drop_after(1, store.acquire(late.attempt(LONG))).await;
+    let answer = drop_after(1, store.acquire(late.attempt(LONG_TTL))).await;
     let late_kept = Claim {
         store: &keeper,
         key: late.key.clone(),

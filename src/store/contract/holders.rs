@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
-use super::claim::{Claim, LIMIT, LONG, SHORT, TOLERANCE, done};
+use super::claim::{Claim, LONG_TTL, MAX_CLOCK_DRIFT, SHORT_TTL, STEP_TIMEOUT, done};
 use crate::clock::Clock;
 use crate::key::LockKey;
 use crate::store::{
@@ -19,13 +19,13 @@ pub async fn a_refusal_names_the_holder<S: LockStore>(store: &S) {
     let Some(part) = OwnerLabel::from_untrusted([b'x'; 64]) else { panic!("a label") };
     // Two joined labels make the longest possible token, which the store must report in full.
     let labelled = Claim { token: OwnerToken::labelled(&part.and(&part)), ..holder.rival() };
-    holder.lock(LONG).await;
+    holder.lock(LONG_TTL).await;
     assert_eq!(holder.reported_holder().await, Some(holder.token.clone()));
-    assert_eq!(holder.hand_over(&labelled, LONG).await, Release::Released);
+    assert_eq!(holder.hand_over(&labelled, LONG_TTL).await, Release::Released);
     assert_eq!(holder.reported_holder().await, Some(labelled.token.clone()));
-    assert_eq!(labelled.renew(LONG).await, Renewal::Renewed);
+    assert_eq!(labelled.renew(LONG_TTL).await, Renewal::Renewed);
     assert_eq!(labelled.release().await, Release::Released);
-    labelled.lock(LONG).await;
+    labelled.lock(LONG_TTL).await;
     assert_eq!(holder.reported_holder().await, Some(labelled.token.clone()));
     assert_eq!(labelled.release().await, Release::Released);
 }
@@ -35,21 +35,21 @@ pub async fn holder_returns_the_token_and_the_remaining_time<S: LockStore>(store
     let holder = Claim::on(store, "holder");
     let next = holder.rival();
     assert_eq!(holder.holder().await, None, "holder of a lock that was never acquired");
-    holder.lock(LONG).await;
+    holder.lock(LONG_TTL).await;
     let seen = async |claim: &Claim<'_, S>, most: Duration| {
         let info = claim.holder().await.unwrap_or_else(|| panic!("{:?} has no holder", claim.key));
         assert_eq!(info.token(), Some(&claim.token), "the holder's token");
         let remaining = info.remaining().unwrap_or_else(|| panic!("{:?} has no expiry", claim.key));
-        assert!(remaining <= most && remaining + LIMIT > most, "{remaining:?} left of {most:?}");
+        assert!(remaining <= most && remaining + STEP_TIMEOUT > most, "{remaining:?} left of {most:?}");
     };
-    seen(&holder, LONG).await;
-    assert_eq!(holder.renew(LONG * 2).await, Renewal::Renewed);
-    seen(&holder, LONG * 2).await;
-    assert_eq!(holder.hand_over(&next, LONG).await, Release::Released);
-    seen(&next, LONG).await;
-    assert_eq!(next.renew(SHORT).await, Renewal::Renewed);
+    seen(&holder, LONG_TTL).await;
+    assert_eq!(holder.renew(LONG_TTL * 2).await, Renewal::Renewed);
+    seen(&holder, LONG_TTL * 2).await;
+    assert_eq!(holder.hand_over(&next, LONG_TTL).await, Release::Released);
+    seen(&next, LONG_TTL).await;
+    assert_eq!(next.renew(SHORT_TTL).await, Renewal::Renewed);
     holder.lock_when_free().await;
-    seen(&holder, LONG).await;
+    seen(&holder, LONG_TTL).await;
     assert_eq!(holder.release().await, Release::Released);
     assert_eq!(holder.holder().await, None, "holder of a lock that was released");
 }
@@ -59,16 +59,16 @@ pub async fn holder_does_not_change_the_lock<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "look");
     let rival = holder.rival();
     assert_eq!(rival.holder().await, None);
-    assert_eq!(holder.renew(LONG).await, Renewal::Missing, "`holder` acquired the lock");
+    assert_eq!(holder.renew(LONG_TTL).await, Renewal::Missing, "`holder` acquired the lock");
     let clock = Clock::system();
     let start = clock.now();
-    holder.lock(SHORT).await;
+    holder.lock(SHORT_TTL).await;
     while rival.holder().await.as_ref().and_then(Holder::token) == Some(&holder.token) {
-        assert!(clock.now().since(start) < LIMIT, "`holder` extended a lock of {SHORT:?}");
+        assert!(clock.now().since(start) < STEP_TIMEOUT, "`holder` extended a lock of {SHORT_TTL:?}");
         sleep(Duration::from_millis(5)).await;
     }
-    assert!(clock.now().since(start) + TOLERANCE >= SHORT, "`holder` released the lock");
-    rival.lock(LONG).await;
+    assert!(clock.now().since(start) + MAX_CLOCK_DRIFT >= SHORT_TTL, "`holder` released the lock");
+    rival.lock(LONG_TTL).await;
     assert_eq!(rival.release().await, Release::Released);
 }
 
@@ -83,7 +83,7 @@ pub async fn a_watch_returns_the_owner_and_reports_the_next_change<S: LockStore>
     let look = async |claim: &Claim<'_, S>| done("look", watch.look(claim.owned()).await);
 
     assert_eq!(look(&rival).await, Ownership::Free);
-    holder.lock(LONG).await;
+    holder.lock(LONG_TTL).await;
     wait_for_change(&mut changes, &holder.key, "the acquisition of a free lock").await;
 
     assert_eq!(look(&holder).await, Ownership::Ours);
@@ -91,7 +91,7 @@ pub async fn a_watch_returns_the_owner_and_reports_the_next_change<S: LockStore>
     assert_eq!(holder.release().await, Release::Released);
     wait_for_change(&mut changes, &holder.key, "a release").await;
 
-    rival.lock(SHORT).await;
+    rival.lock(SHORT_TTL).await;
     while look(&holder).await != Ownership::Free {
         wait_for_change(&mut changes, &holder.key, "an expiry").await;
     }
@@ -108,7 +108,7 @@ async fn wait_for_change(changes: &mut mpsc::UnboundedReceiver<Change>, key: &Lo
             }
         }
     };
-    if timeout(LIMIT, reported).await.is_err() {
+    if timeout(STEP_TIMEOUT, reported).await.is_err() {
         panic!("the watch did not report {what}");
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
-use super::claim::{Claim, LIMIT, LONG, SHORT, done};
+use super::claim::{Claim, LONG_TTL, SHORT_TTL, STEP_TIMEOUT, done};
 use crate::clock::Clock;
 use crate::key::LockKey;
 use crate::store::{Acquire, AcquirePlace, LockStore, Release, Renewal};
@@ -40,29 +40,29 @@ impl<'a, S: LockStore> Claim<'a, S> {
 pub async fn a_limited_key_has_as_many_holders_as_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
-    for ttl in [LONG * 2, LONG, LONG * 3] {
+    for ttl in [LONG_TTL * 2, LONG_TTL, LONG_TTL * 3] {
         held.push(first.rival().lock_place(ttl).await);
     }
     let taken: Vec<_> = held.iter().map(|claim| claim.key.clone()).collect();
     assert_eq!(taken, first.key.places());
     let next = first.rival();
-    match next.acquire_place(LONG).await {
+    match next.acquire_place(LONG_TTL).await {
         AcquirePlace::Full(holder) => {
             assert_eq!(holder.token(), Some(&held[1].token), "the holder whose lock expires first");
-            assert!(holder.remaining().is_some_and(|remaining| remaining <= LONG), "{holder:?}");
+            assert!(holder.remaining().is_some_and(|remaining| remaining <= LONG_TTL), "{holder:?}");
         }
         AcquirePlace::Acquired(place) => panic!("a fourth token got {place:?}, one of three places"),
     }
-    assert_eq!(held[2].renew(SHORT).await, Renewal::Renewed, "a place is an ordinary lock");
+    assert_eq!(held[2].renew(SHORT_TTL).await, Renewal::Renewed, "a place is an ordinary lock");
     assert_eq!(held[1].release().await, Release::Released);
-    assert_eq!(next.lock_place(LONG).await.key, held[1].key);
+    assert_eq!(next.lock_place(LONG_TTL).await.key, held[1].key);
 }
 
 /// When many attempts race for a semaphore, exactly one succeeds per place.
 pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let claims: Vec<_> = (0..32).map(|_| first.rival()).collect();
-    let answers = join_all(claims.iter().map(|claim| claim.acquire_place(LONG))).await;
+    let answers = join_all(claims.iter().map(|claim| claim.acquire_place(LONG_TTL))).await;
     let acquired = answers.iter().filter(|answer| matches!(answer, AcquirePlace::Acquired(_))).count();
     assert_eq!(acquired, 3, "winners of 32 concurrent attempts on 3 places");
 }
@@ -71,11 +71,11 @@ pub async fn of_concurrent_attempts_as_many_succeed_as_there_are_places<S: LockS
 /// free.
 pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
-    let (earlier, holder) = (first.rival().lock_place(LONG).await, first.lock_place(LIMIT).await);
+    let (earlier, holder) = (first.rival().lock_place(LONG_TTL).await, first.lock_place(STEP_TIMEOUT).await);
     assert_eq!(earlier.release().await, Release::Released);
-    let again = first.lock_place(LONG).await;
+    let again = first.lock_place(LONG_TTL).await;
     assert_eq!(again.key, holder.key);
-    assert!(again.rival().refused().await > LIMIT, "the ttl was not renewed");
+    assert!(again.rival().refused().await > STEP_TIMEOUT, "the ttl was not renewed");
     assert_eq!(again.release().await, Release::Released);
 }
 
@@ -83,16 +83,16 @@ pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(
 pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
-    for ttl in [LONG, SHORT, LONG] {
+    for ttl in [LONG_TTL, SHORT_TTL, LONG_TTL] {
         held.push(first.rival().lock_place(ttl).await);
     }
     let clock = Clock::system();
     let start = clock.now();
     let place = loop {
-        if let AcquirePlace::Acquired(place) = first.acquire_place(LONG).await {
+        if let AcquirePlace::Acquired(place) = first.acquire_place(LONG_TTL).await {
             break place;
         }
-        assert!(clock.now().since(start) < LIMIT, "a place of {:?} did not expire", first.key);
+        assert!(clock.now().since(start) < STEP_TIMEOUT, "a place of {:?} did not expire", first.key);
         sleep(Duration::from_millis(5)).await;
     };
     assert_eq!(place, held[1].key);
@@ -104,12 +104,12 @@ pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &
     let first = Claim::on_three_places(store);
     let key = LockKey::new(first.key.as_bytes()).unwrap_or_else(|error| panic!("{error}"));
     let exclusive = Claim { key, ..first.rival() };
-    exclusive.lock(LONG).await;
-    let place = first.lock_place(LONG).await;
+    exclusive.lock(LONG_TTL).await;
+    let place = first.lock_place(LONG_TTL).await;
     assert_eq!(place.key, first.key.places()[1]);
     assert_eq!(exclusive.release().await, Release::Released);
-    assert_eq!(first.rival().lock_place(LONG).await.key, exclusive.key);
-    assert!(matches!(exclusive.acquire(LONG).await, Acquire::Held(_)));
+    assert_eq!(first.rival().lock_place(LONG_TTL).await.key, exclusive.key);
+    assert!(matches!(exclusive.acquire(LONG_TTL).await, Acquire::Held(_)));
 }
 
 /// `hand_over` (transferring a lock to another token) is idempotent, so it can be retried after a
@@ -117,10 +117,10 @@ pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &
 pub async fn a_hand_over_that_is_sent_again_succeeds_again<S: LockStore>(store: &S) {
     let holder = Claim::on(store, "hand-over-again");
     let next = holder.rival();
-    holder.lock(LONG).await;
+    holder.lock(LONG_TTL).await;
     for _ in 0..2 {
-        assert_eq!(holder.hand_over(&next, LONG).await, Release::Released);
+        assert_eq!(holder.hand_over(&next, LONG_TTL).await, Release::Released);
     }
     assert_eq!(next.release().await, Release::Released);
-    assert_eq!(holder.hand_over(&next, LONG).await, Release::Missing, "a hand-over created a lock");
+    assert_eq!(holder.hand_over(&next, LONG_TTL).await, Release::Missing, "a hand-over created a lock");
 }

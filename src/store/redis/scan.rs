@@ -14,7 +14,7 @@ use crate::store::{Check, LockStore, OwnerToken, StoreError, StoreErrorKind};
 
 /// The timeout for each command of a scan. Generous, so that operators can also inspect a slow
 /// server.
-const LIMIT: Duration = Duration::from_secs(5);
+const SCAN_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NO_SCAN: &str = "a proxy such as twemproxy or Envoy has no SCAN: use the URL of each server behind it";
 const JOINED: &str =
@@ -48,8 +48,10 @@ impl RedisStore {
                 // Each `SCAN` examines about 1,000 keys, which blocks Redis for only about a
                 // millisecond.
                 let scan = ["SCAN", &cursor, "MATCH", &pattern, "COUNT", "1000"];
-                let reply =
-                    self.router.run(&of_master, LIMIT, &Request::new(Command::Queries(&[&scan]))).await;
+                let reply = self
+                    .router
+                    .run(&of_master, SCAN_COMMAND_TIMEOUT, &Request::new(Command::Queries(&[&scan])))
+                    .await;
                 let reply = reply.map_err(|error| self.scan_error(error))?;
                 let (next, found): (String, Vec<Vec<u8>>) = from_redis_value(reply.value.clone())
                     .map_err(|_| self.scan_error(reply.unexpected("a reply")))?;
@@ -87,10 +89,10 @@ impl RedisStore {
     /// nearly all slots, they might all land on it, and the scan would miss the other masters.
     async fn finds_cluster(&self, key: &LockKey) -> bool {
         let question = Request::new(Command::Queries(&[&["CLUSTER", "SLOTS"]]));
-        let answer = self.router.run(key, LIMIT, &question).await.map(|reply| reply.value);
+        let answer = self.router.run(key, SCAN_COMMAND_TIMEOUT, &question).await.map(|reply| reply.value);
         let Ok(Value::Array(shards)) = answer else { return false };
         for (slots, _) in shards.into_iter().filter_map(shard) {
-            let _holder = self.holder(&key.in_slot(*slots.start()), LIMIT).await;
+            let _holder = self.holder(&key.in_slot(*slots.start()), SCAN_COMMAND_TIMEOUT).await;
         }
         self.router.cluster().is_some()
     }

@@ -17,7 +17,7 @@ use crate::store::{
 
 /// How long `look` keeps retrying timeouts while its connection is still being opened. Giving up
 /// would discard that connection, and the slow handshake would have to start over.
-const CONNECT: Duration = Duration::from_secs(60);
+const MAX_CONNECT_WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(super) struct RedisWatch {
@@ -45,13 +45,13 @@ impl RedisWatch {
 impl KeyWatch for RedisWatch {
     fn look<'a>(&'a self, owned: Owned<'a>) -> Looking<'a> {
         Box::pin(async move {
-            let end = Clock::system().now() + CONNECT;
+            let end = Clock::system().now() + MAX_CONNECT_WAIT;
             let mut was_connecting = true;
             let reply = loop {
                 match self.router.run(owned.key, owned.timeout, &commands::look(owned)).await {
                     // Always retry the first timeout, because the handshake may have used up most
                     // of that read's time. Retry later timeouts only while the connection is still
-                    // being opened, for up to `CONNECT`.
+                    // being opened, for up to `MAX_CONNECT_WAIT`.
                     Err(error)
                         if error.kind() == StoreErrorKind::Timeout
                             && error.evidence() != Evidence::KeyOnly

@@ -24,7 +24,7 @@ const SIZE: usize = 128;
 const MOST: usize = 32;
 /// The length of one counting window. Matches the time range in the alert rules, so that the key
 /// that triggered an alert is still listed when an operator investigates.
-const WINDOW: Duration = Duration::from_secs(5 * 60);
+const COUNTING_WINDOW: Duration = Duration::from_secs(5 * 60);
 
 type Sketch = FrequentItemsSketch<LockKey>;
 
@@ -78,9 +78,9 @@ impl Windows {
     /// Begins a new window if the last one has ended.
     fn advance(&mut self, now: Moment) {
         let age = now.since(self.since);
-        if age >= WINDOW {
-            self.earlier = self.current.take().filter(|_| age < WINDOW * 2);
-            self.since = if age < WINDOW * 2 { self.since + WINDOW } else { now };
+        if age >= COUNTING_WINDOW {
+            self.earlier = self.current.take().filter(|_| age < COUNTING_WINDOW * 2);
+            self.since = if age < COUNTING_WINDOW * 2 { self.since + COUNTING_WINDOW } else { now };
         }
     }
 
@@ -141,13 +141,13 @@ mod tests {
         let hot_keys = HotKeys::default();
         let mut truth = HashMap::<_, u64>::new();
         let (earlier, later) = stream.split_at(stream.len() / 2);
-        for (part, now) in [(earlier, Moment::ORIGIN), (later, Moment::ORIGIN + WINDOW)] {
+        for (part, now) in [(earlier, Moment::ORIGIN), (later, Moment::ORIGIN + COUNTING_WINDOW)] {
             for &name in part {
                 hot_keys.contended("orders", &key(name), now);
                 *truth.entry(key(name)).or_default() += 1;
             }
         }
-        let hottest = hot_keys.hottest(Some("orders"), Moment::ORIGIN + WINDOW);
+        let hottest = hot_keys.hottest(Some("orders"), Moment::ORIGIN + COUNTING_WINDOW);
         assert!(hottest.len() <= MOST, "{what}");
         let bound = stream.len() as f64 * 3.5 / SIZE as f64;
         for hot in &hottest {
@@ -228,7 +228,11 @@ mod tests {
     fn hundred_thousand_keys_need_no_more_memory_than_a_hundred() {
         let hot_keys = HotKeys::default();
         for name in 0..100_000 {
-            hot_keys.contended("orders", &key(name), Moment::ORIGIN + WINDOW * (name / 50_000) as u32);
+            hot_keys.contended(
+                "orders",
+                &key(name),
+                Moment::ORIGIN + COUNTING_WINDOW * (name / 50_000) as u32,
+            );
         }
         let windows = hot_keys.0.lock();
         for sketch in windows["orders"].current.iter().chain(&windows["orders"].earlier) {

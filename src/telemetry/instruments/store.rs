@@ -39,7 +39,7 @@ struct Shared {
 }
 
 /// Each kind of error is logged at most once in this period, because an outage can last for hours.
-const PERIOD: Duration = Duration::from_secs(60);
+const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// The maximum number of "lock store restored" lines in one [`BURST_PERIOD`]. A store can fail and
 /// recover again and again, and five lines are enough to show that.
 const BURST: u32 = 5;
@@ -54,7 +54,7 @@ impl StoreMetrics {
             registered: OncePerRecorder::default(),
             store_up: Report::new(STORE_UP, ("store", store), 1.0),
             watch_up: Report::new(WATCH_UP, ("store", store), f64::NAN),
-            failures: std::array::from_fn(|_| Throttle::new(1, PERIOD, clock)),
+            failures: std::array::from_fn(|_| Throttle::new(1, ERROR_LOG_INTERVAL, clock)),
             is_down: AtomicBool::new(false),
             restored: Throttle::new(BURST, BURST_PERIOD, clock),
             durations: std::array::from_fn(|index| {
@@ -80,7 +80,8 @@ impl StoreMetrics {
         let was_down = is_down.swap(!up, Ordering::Relaxed);
         if was_down && up {
             restored.log(|suppressed| {
-                // Reset the throttles, so that the next outage is logged even within `PERIOD`.
+                // Reset the throttles, so that the next outage is logged even within
+                // `ERROR_LOG_INTERVAL`.
                 failures.iter().for_each(Throttle::restart);
                 let store = *store;
                 log::write(

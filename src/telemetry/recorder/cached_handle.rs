@@ -15,7 +15,7 @@ use crate::clock::Moment;
 
 /// How long a handle is cached. This is far below the idle timeouts after which exporters drop a
 /// series, and long enough to make the cost of a lookup negligible.
-const LIFETIME: Duration = Duration::from_millis(20);
+const HANDLE_LIFETIME: Duration = Duration::from_millis(20);
 
 /// Caches one metric handle, or a struct containing several.
 pub(crate) struct CachedHandle<H>(RwLock<Option<Entry<H>>>);
@@ -41,7 +41,7 @@ impl<H> CachedHandle<H> {
         {
             return update(&entry.handle);
         }
-        let entry = Entry { handle: look_up(), recorder, expires: now + LIFETIME };
+        let entry = Entry { handle: look_up(), recorder, expires: now + HANDLE_LIFETIME };
         let output = update(&entry.handle);
         // Never wait for the write lock. Readers run the application's recorder, and one slow update
         // would block all threads. The old handle is dropped after unlocking for the same reason.
@@ -97,7 +97,11 @@ mod tests {
         let cached = CachedHandle::default();
         let look_ups = Cell::new(0);
         for used in 0..100 {
-            cached.with(Moment::ORIGIN + LIFETIME / 10 * used, || look_ups.set(look_ups.get() + 1), |()| ());
+            cached.with(
+                Moment::ORIGIN + HANDLE_LIFETIME / 10 * used,
+                || look_ups.set(look_ups.get() + 1),
+                |()| (),
+            );
         }
         assert_eq!(look_ups.get(), 10);
     }

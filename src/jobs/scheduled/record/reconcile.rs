@@ -329,7 +329,7 @@ impl Reconciler {
         locks: &ProvisionalLocks,
         may_wait: impl Fn() -> bool,
     ) -> Result<bool, StoreError> {
-        const PAUSE: Duration = Duration::from_millis(50);
+        const WRITE_RETRY_PAUSE: Duration = Duration::from_millis(50);
         let counted = Record::of_try(version.record, tick, number, TryState::Running);
         let new = self.new_version(counted);
         // Register a rollback for the attempt count. If the job's tokio runtime stalls before the
@@ -348,7 +348,7 @@ impl Reconciler {
         // would mistake for a crash.
         let may_be_counted = result.as_ref().is_err_and(StoreError::is_unresolved);
         while may_be_counted && result.is_err() && may_wait() {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(WRITE_RETRY_PAUSE).await;
             result = self.replace(version, &new).await;
         }
         if matches!(result, Ok(true)) {

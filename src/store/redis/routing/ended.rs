@@ -26,7 +26,7 @@ use crate::store::{Owned, OwnerToken};
 ///
 /// Old entries are removed only when another release is recorded, not by a timer. An idle store may
 /// learn of a failover long after its last release, and still needs the entries then.
-const KEPT: Duration = Duration::from_secs(30);
+const KEEP_RELEASES_FOR: Duration = Duration::from_secs(30);
 /// The maximum number of released locks that are remembered, which takes about 2 MB. Beyond that,
 /// the oldest are forgotten.
 const MOST: usize = 16_384;
@@ -34,10 +34,11 @@ const MOST: usize = 16_384;
 /// few enough that requests on the same connection are hardly delayed.
 const MAX_CONCURRENT: usize = 64;
 /// The timeout of one repeated release. It is generous, because no request waits for it.
-const LIMIT: Duration = Duration::from_secs(1);
-/// A new master can refuse commands at first. A failed release is then retried after `PAUSE`, until
-/// `GIVE_UP` has passed. `GIVE_UP` equals the default TTL, after which the lock has expired anyway.
-const PAUSE: Duration = Duration::from_millis(100);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A new master can refuse commands at first. A failed release is then retried after `RETRY_PAUSE`,
+/// until `GIVE_UP` has passed. `GIVE_UP` equals the default TTL, after which the lock has expired
+/// anyway.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const GIVE_UP: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -61,7 +62,8 @@ impl Ended {
         let token = owned.token.clone();
         let kept = kept.map(|(token, rest)| (token.clone(), now + rest));
         let mut locks = self.0.lock();
-        while locks.len() >= MOST || locks.front().is_some_and(|lock| now.since(lock.at) > KEPT) {
+        while locks.len() >= MOST || locks.front().is_some_and(|lock| now.since(lock.at) > KEEP_RELEASES_FOR)
+        {
             locks.pop_front();
         }
         locks.push_back(Lock { key, token, kept, at: now });
@@ -73,7 +75,7 @@ impl Ended {
         let started = clock.now();
         let locks = std::mem::take(&mut *self.0.lock());
         let end = async |lock: Lock| {
-            let owned = Owned::new(&lock.key, &lock.token, LIMIT);
+            let owned = Owned::new(&lock.key, &lock.token, RELEASE_TIMEOUT);
             loop {
                 let now = clock.now();
                 let kept = lock.kept.as_ref().map(|(token, until)| (token, until.since(now)));
@@ -81,9 +83,9 @@ impl Ended {
                     Some((token, rest)) if !rest.is_zero() => commands::hand_over(owned, token, rest),
                     _ => commands::release(owned),
                 };
-                match server.run(server.patience(LIMIT), &request).await {
+                match server.run(server.patience(RELEASE_TIMEOUT), &request).await {
                     Err(error) if error.kind().is_retryable_release() && now.since(started) < GIVE_UP => {
-                        sleep(PAUSE).await;
+                        sleep(RETRY_PAUSE).await;
                     }
                     // The release succeeded, or retrying is pointless. A lock that was not released
                     // expires with its TTL.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join};
 use tokio::time::sleep;
 
-use super::cluster::{ASK, Cluster, SharedSlotMap};
+use super::cluster::{Cluster, SLOT_MAP_TIMEOUT, SharedSlotMap};
 use super::sentinels::Sentinels;
 use crate::clock::Moment;
 use crate::key::LockKey;
@@ -25,7 +25,7 @@ use crate::store::{Owned, OwnerToken, StoreError};
 const RECONNECT_EVERY: Duration = Duration::from_millis(100);
 /// How often the store looks up the current masters while it watches keys. Without these lookups,
 /// it would keep listening to a former master after a failover, and miss key changes. While locks
-/// are held, the store polls more often, see [`ASK`].
+/// are held, the store polls more often, see [`SLOT_MAP_TIMEOUT`].
 const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 /// With a single server or proxy, `follow_masters` checks that the server is still a master only
 /// once per `ROLE_EVERY` rounds. That is enough, because write errors normally reveal a demotion.
@@ -33,7 +33,7 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 const ROLE_EVERY: u64 = 5;
 /// How often the store closes unused key-tracking connections to cluster nodes. A connection must
 /// be unused for a whole interval, so it is closed after one to two minutes.
-const IDLE: Duration = Duration::from_secs(60);
+const CLOSE_IDLE_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Router {
@@ -94,7 +94,7 @@ impl Router {
             if let Self::Master(sentinels) = &self {
                 drop(sentinels.ask(Duration::MAX).await);
             } else if let Some(cluster) = self.cluster() {
-                drop(cluster.learn(ASK).await);
+                drop(cluster.learn(SLOT_MAP_TIMEOUT).await);
             } else if round % ROLE_EVERY == 0 {
                 self.connector().clone().confirm_role().await;
             }
@@ -123,7 +123,7 @@ impl Router {
     /// Closes unused connections to cluster nodes periodically. Runs until it is dropped.
     pub(crate) async fn close_idle(self) {
         loop {
-            sleep(IDLE).await;
+            sleep(CLOSE_IDLE_EVERY).await;
             if let Some(cluster) = self.cluster() {
                 cluster.close_idle();
             }
@@ -207,13 +207,13 @@ impl Monitored for Router {
             let ask = async {
                 loop {
                     match (&router, router.cluster()) {
-                        (_, Some(cluster)) => drop(cluster.learn(ASK).await),
-                        (Self::One(server, ..), None) => server.check_alive(ASK).await,
+                        (_, Some(cluster)) => drop(cluster.learn(SLOT_MAP_TIMEOUT).await),
+                        (Self::One(server, ..), None) => server.check_alive(SLOT_MAP_TIMEOUT).await,
                         // Sentinel needs nothing here: `keep_open` keeps alive the task that polls
                         // the sentinels.
                         _ => {}
                     }
-                    sleep(ASK).await;
+                    sleep(SLOT_MAP_TIMEOUT).await;
                 }
             };
             let ((), ()) = join(reconnect, ask).await;

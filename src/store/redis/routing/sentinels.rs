@@ -26,7 +26,7 @@ use crate::log;
 use crate::store::redis::connection::link::Reply;
 use crate::store::redis::connection::open::connector::Connector;
 use crate::store::redis::connection::open::stage::Stage;
-use crate::store::redis::connection::transport::task::{detach, spawn};
+use crate::store::redis::connection::transport::task::{spawn, spawn_to_end};
 use crate::store::redis::node::{Node, Reconnects};
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{self, Address};
@@ -38,17 +38,17 @@ use crate::store::{Owned, OwnerToken, StoreError, StoreErrorKind};
 const ASK_EVERY: Duration = Duration::from_millis(250);
 /// The maximum age of the cached master address, after which a command queries the sentinels
 /// itself. The address only gets this old if the polling task has ended or its runtime is blocked.
-const OLDEST: Duration = Duration::from_millis(500);
+const MAX_ADDRESS_AGE: Duration = Duration::from_millis(500);
 /// How long the store keeps polling the sentinels after its last command. If the master crashes
 /// just after a release, the store has to repeat that release on the new master. Polling must
 /// therefore outlast the time that Sentinel needs to detect a crash (its default `down-after`).
 const FOLLOW_FOR: Duration = Duration::from_secs(60);
 /// The base timeout for a sentinel query. This is half the default command timeout, so that a
 /// command still has time to reach the master after waiting for a dead sentinel.
-const ASK: Duration = Duration::from_millis(250);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a sentinel may disagree with the store about the master before a warning is logged.
 /// Brief disagreement is normal, because sentinels learn of a failover at different times.
-const DISAGREEMENT: Duration = Duration::from_secs(3);
+const LOG_DISAGREEMENT_AFTER: Duration = Duration::from_secs(3);
 
 pub(crate) struct Sentinels {
     /// The master name from the URL, under which the sentinels know the master and its replicas.
@@ -174,7 +174,9 @@ impl Sentinels {
             // No master is known yet. Give the sentinels more time than usual, because the
             // connections to them have to be opened first.
             None => (
-                self.ask_within(ASK.max(limit / 2), Duration::MAX).await.map_err(StoreError::never_sent)?,
+                self.ask_within(QUERY_TIMEOUT.max(limit / 2), Duration::MAX)
+                    .await
+                    .map_err(StoreError::never_sent)?,
                 false,
             ),
         };
@@ -204,7 +206,7 @@ impl Sentinels {
 
     /// Keeps the cached master address fresh, by starting the task that polls the sentinels or
     /// extending its lifetime. Returns `true` if the address is fresh now, meaning that the
-    /// sentinels were queried within [`OLDEST`].
+    /// sentinels were queried within [`MAX_ADDRESS_AGE`].
     fn keep_asking(self: &Arc<Self>) -> bool {
         let now = self.clock.now();
         let mut following = self.following.lock();
@@ -213,7 +215,7 @@ impl Sentinels {
             following.task = Some(spawn(ask_while_used(Arc::downgrade(self))));
         }
         drop(following);
-        self.choice.lock().as_ref().is_some_and(|choice| now.since(choice.asked) < OLDEST)
+        self.choice.lock().as_ref().is_some_and(|choice| now.since(choice.asked) < MAX_ADDRESS_AGE)
     }
 
     /// Reopens the connection to the current master if it is closed, with [`Node::keep_open`]. Also
@@ -234,9 +236,10 @@ impl Sentinels {
         if now.since(choice.asked) >= ASK_EVERY {
             // Set `asked` now instead of when the reply arrives, so that the store's other routers
             // do not send the same query. However, a recent `asked` also makes commands trust the
-            // cached master address. If that address is already stale (older than `OLDEST`, as
-            // after a process pause), leave `asked` unchanged until the query ends.
-            if now.since(choice.asked) < OLDEST {
+            // cached master address. If that address is already stale (older than
+            // `MAX_ADDRESS_AGE`, as after a process pause), leave `asked` unchanged until the query
+            // ends.
+            if now.since(choice.asked) < MAX_ADDRESS_AGE {
                 choice.asked = now;
             }
             self.ask_in_background();
@@ -260,11 +263,11 @@ impl Sentinels {
 
     fn ask_in_background(self: &Arc<Self>) -> JoinHandle<()> {
         let sentinels = Arc::clone(self);
-        detach(async move { drop(sentinels.ask(Duration::MAX).await) })
+        spawn_to_end(async move { drop(sentinels.ask(Duration::MAX).await) })
     }
 
     pub(super) async fn ask(&self, at_most: Duration) -> Result<Arc<Node>, StoreError> {
-        self.ask_within(ASK, at_most).await
+        self.ask_within(QUERY_TIMEOUT, at_most).await
     }
 
     /// Queries all sentinels concurrently for the master, and stops waiting as soon as a majority
@@ -274,7 +277,7 @@ impl Sentinels {
         // a replica, but the sentinels keep reporting it as the master for about 20 s.
         let in_use = self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address));
         if let Some(master) = in_use {
-            detach(master.confirm_role());
+            spawn_to_end(master.confirm_role());
         }
         let answers = self.sentinels.iter().map(|sentinel| async move {
             (sentinel, self.ask_one(&sentinel.server, sentinel.server.patience(nearby).min(at_most)).await)
@@ -393,7 +396,7 @@ impl Sentinels {
             let ended = Arc::clone(&self.ended);
             let clock = self.clock.clone();
             let server = Arc::clone(&server);
-            detach(async move { ended.repeat_on(server, &clock).await });
+            spawn_to_end(async move { ended.repeat_on(server, &clock).await });
         }
         *master = Some(Master { address, server: Arc::clone(&server) });
         Some(server)
@@ -421,13 +424,13 @@ async fn groups(sentinel: &Arc<Node>, limit: Duration) -> Option<Vec<String>> {
 
 impl Sentinel {
     /// Records whether this sentinel agrees with the store about the current master. Logs one
-    /// warning if they disagree for longer than `DISAGREEMENT`.
+    /// warning if they disagree for longer than `LOG_DISAGREEMENT_AFTER`.
     fn has_named(&self, the_one_in_use: bool, now: Moment) {
         let mut opinion = self.opinion.lock();
         match *opinion {
             _ if the_one_in_use => *opinion = Opinion::Agrees,
             Opinion::Agrees => *opinion = Opinion::DisagreesSince(now),
-            Opinion::DisagreesSince(since) if now.since(since) > DISAGREEMENT => {
+            Opinion::DisagreesSince(since) if now.since(since) > LOG_DISAGREEMENT_AFTER => {
                 *opinion = Opinion::Logged;
                 drop(opinion);
                 let sentinel = self.server.connector().name(Stage::Greeting);

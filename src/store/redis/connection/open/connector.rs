@@ -35,7 +35,7 @@ use crate::store::redis::protocol::topology::Address;
 const MAX_SPARE: usize = 4;
 /// The timeout for asking a server whether it is still a master. It is generous, because the query
 /// runs in the background and no request waits for it.
-const ROLE: Duration = Duration::from_secs(2);
+const ROLE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const ON_REPLICA: &str = "A lock taken on a replica can also be taken on the master: use the \
     master's address, and set replica-read-only yes.";
 
@@ -211,7 +211,11 @@ impl Connector {
     pub(crate) async fn confirm_role(self) {
         let Some(link) = self.borrow() else { return };
         let Some(question) = link.role_query else { return };
-        let reply = timeout(ROLE, link.request(&Request::new(Command::Queries(&[question])), ROLE)).await;
+        let reply = timeout(
+            ROLE_QUERY_TIMEOUT,
+            link.request(&Request::new(Command::Queries(&[question])), ROLE_QUERY_TIMEOUT),
+        )
+        .await;
         if let Ok(Ok(reply)) = reply
             && Hello::read(reply.value).is_replica() == Some(true)
         {

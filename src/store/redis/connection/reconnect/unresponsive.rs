@@ -12,11 +12,11 @@ use tokio::time::timeout;
 
 use crate::store::redis::connection::link::{Link, Order};
 use crate::store::redis::connection::open::hello::ask_harmless;
-use crate::store::redis::connection::transport::task::detach;
+use crate::store::redis::connection::transport::task::spawn_to_end;
 
 /// How long a replaced connection stays open for pending replies. This allows several TCP
 /// retransmissions, so a working server has enough time to reply despite packet loss.
-const LINGER: Duration = Duration::from_secs(5);
+const PENDING_REPLIES_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether `link` answers a harmless command within `limit`.
 pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
@@ -26,18 +26,18 @@ pub(crate) async fn answers(link: &Link, limit: Duration) -> bool {
 }
 
 /// Takes `link` out of use, and closes it when it has answered all its commands, or after
-/// [`LINGER`]. `spare` is a permit from `Connector::spare`, which limits how many replaced
-/// connections stay open. The permit is returned when the wait ends.
+/// [`PENDING_REPLIES_TIMEOUT`]. `spare` is a permit from `Connector::spare`, which limits how many
+/// replaced connections stay open. The permit is returned when the wait ends.
 pub(crate) fn close_when_answered(link: Arc<Link>, spare: Arc<()>) {
     link.retire();
     // Drain the connection only if it is still needed, either by a command in flight or to send the
     // release for an unanswered acquire attempt. If it is not needed, dropping `link` closes it
     // immediately.
     if Arc::strong_count(&link) > 1 || link.order.receiver_count() > 0 {
-        detach(async move {
+        spawn_to_end(async move {
             // Send one more command. Replies arrive in order, so its reply proves that all earlier
             // commands were answered too.
-            let is_settled = answers(&link, LINGER).await;
+            let is_settled = answers(&link, PENDING_REPLIES_TIMEOUT).await;
             link.order.send_replace(if is_settled { Order::Settled } else { Order::Lost });
             drop((link, spare));
         });

@@ -49,7 +49,7 @@ const BUSY: usize = 4;
 /// The duration of the dummy timer that `keep_ticking` uses to save system calls in tokio. The
 /// optimisation works only if this timer expires before any command timer. Those run for at least
 /// half the command timeout, or 250 ms by default.
-const TICK: Duration = Duration::from_millis(200);
+const DUMMY_TIMER_PERIOD: Duration = Duration::from_millis(200);
 
 const RUNTIME_ENDED: &str = "the tokio runtime that ran the connection has shut down";
 
@@ -382,7 +382,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
     /// cost. The dummy timer avoids this by expiring first.
     fn keep_ticking(&mut self, cx: &mut Context<'_>) {
         if self.tick.as_ref().is_none_or(|tick| tick.is_elapsed()) {
-            let mut tick = Box::pin(sleep(TICK));
+            let mut tick = Box::pin(sleep(DUMMY_TIMER_PERIOD));
             // Poll the timer once to start it. `unconstrained` is needed, because tokio would not
             // start the timer if this task has used up its cooperative budget.
             let _ = unconstrained(tick.as_mut()).poll_unpin(cx);

@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) fn spawn<T: Send + 'static>(
     task: impl Future<Output = T> + Send + 'static,
 ) -> AbortOnDropHandle<T> {
-    AbortOnDropHandle::new(detach(task))
+    AbortOnDropHandle::new(spawn_to_end(task))
 }
 
 /// Spawns `task`, which runs to its end even if the command that waits for it times out and drops
@@ -19,7 +19,9 @@ pub(crate) fn spawn<T: Send + 'static>(
     clippy::disallowed_methods,
     reason = "a connection is tied to its runtime, not to the background task"
 )]
-pub(crate) fn detach<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+pub(crate) fn spawn_to_end<T: Send + 'static>(
+    task: impl Future<Output = T> + Send + 'static,
+) -> JoinHandle<T> {
     tokio::spawn(task)
 }
 

@@ -34,9 +34,9 @@ use crate::store::{Evidence, OwnerToken, StoreError, StoreErrorKind};
 
 /// The pause before a failed command is retried. Also the pause between two slot map queries that
 /// are triggered by failures.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The base timeout for a slot map query. High-latency nodes get additional time.
-pub(super) const ASK: Duration = Duration::from_millis(250);
+pub(super) const SLOT_MAP_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long the cluster is presumed down after a slot map query fails or reports it as down. If a
 /// command starts in this window and fails, the failure counts as an outage of the whole cluster.
 /// The window ends early when a node reports that the cluster is healthy.
@@ -141,7 +141,7 @@ impl Cluster {
     ) -> Result<Reply, StoreError> {
         let budget = Budget::start(limit);
         let left = || budget.left();
-        let pause = PAUSE.min(limit / 4);
+        let pause = RETRY_PAUSE.min(limit / 4);
         let slot = usize::from(slot(key.as_bytes()));
         let mut may_be_executed = false;
         let mut redirects = 0;
@@ -178,7 +178,9 @@ impl Cluster {
                 // The command may have gone to a node that does not own the slot. Redis checks
                 // permissions before slot ownership, so such a node can reject the command instead
                 // of redirecting. Fetch the slot map, and try once more.
-                if !is_owner && redirects == 0 && matches!(timeout(left(), self.learn(ASK)).await, Ok(Ok(())))
+                if !is_owner
+                    && redirects == 0
+                    && matches!(timeout(left(), self.learn(SLOT_MAP_TIMEOUT)).await, Ok(Ok(())))
                 {
                     redirects += 1;
                     continue;
@@ -244,7 +246,7 @@ impl Cluster {
     async fn works_without(&self, suspect: &Arc<Node>, key: &LockKey) -> bool {
         let are_known = self.state.lock().slots.owners.iter().all(Option::is_some);
         if !are_known {
-            let _known = self.learn(ASK).await;
+            let _known = self.learn(SLOT_MAP_TIMEOUT).await;
         }
         // The probe keys share a prefix with `key`, so that the Redis user's ACL covers them. The
         // hash tag is omitted, because it would put all probe keys into the same slot.
@@ -256,8 +258,9 @@ impl Cluster {
         for (master, key) in others {
             let keys = [key.as_bytes()];
             let token = OwnerToken::random();
-            let result =
-                master.run(master.patience(ASK), &commands::probe(&keys, &token, commands::AT_ONCE)).await;
+            let result = master
+                .run(master.patience(SLOT_MAP_TIMEOUT), &commands::probe(&keys, &token, commands::AT_ONCE))
+                .await;
             if !result.is_err_and(|error| error.evidence() != Evidence::KeyOnly) {
                 return true;
             }

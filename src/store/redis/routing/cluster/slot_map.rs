@@ -10,8 +10,8 @@ use parking_lot::MutexGuard;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::{ASK, Cluster, PAUSE, State, masters};
-use crate::store::redis::connection::transport::task::detach;
+use super::{Cluster, RETRY_PAUSE, SLOT_MAP_TIMEOUT, State, masters};
+use crate::store::redis::connection::transport::task::spawn_to_end;
 use crate::store::redis::node::Node;
 use crate::store::redis::routing::slots::owners;
 use crate::store::{StoreError, StoreErrorKind};
@@ -64,7 +64,7 @@ impl Cluster {
         // Fetch the whole slot map in the background, because other slots have probably moved too.
         if self.try_start_query() {
             let cluster = Arc::clone(self);
-            detach(async move { cluster.ask(vec![owner], ASK).await });
+            spawn_to_end(async move { cluster.ask(vec![owner], SLOT_MAP_TIMEOUT).await });
         }
     }
 
@@ -94,7 +94,7 @@ impl Cluster {
             let mut nodes = self.state.lock().slots.nodes.clone();
             nodes.retain(|node| !Arc::ptr_eq(node, suspect));
             fastrand::shuffle(&mut nodes);
-            detach(async move { drop(cluster.ask(nodes, ASK).await) })
+            spawn_to_end(async move { drop(cluster.ask(nodes, SLOT_MAP_TIMEOUT).await) })
         })
     }
 
@@ -105,7 +105,7 @@ impl Cluster {
         let mut state = self.state.lock();
         let may_ask = now >= state.ask_at;
         if may_ask {
-            state.ask_at = now + ASK;
+            state.ask_at = now + SLOT_MAP_TIMEOUT;
         }
         may_ask
     }
@@ -159,7 +159,7 @@ impl Cluster {
         let answer = timeout(limit + NEXT_NODE, first).await;
         let now = self.clock.now();
         let mut state = self.state.lock();
-        state.ask_at = now + PAUSE;
+        state.ask_at = now + RETRY_PAUSE;
         state.failed_at = Some(now);
         let Ok(Some(((mut shards, works), node))) = answer else { return Err(failure) };
         self.is_standalone.store(false, Ordering::Relaxed);
