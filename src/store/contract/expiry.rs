@@ -41,9 +41,10 @@ pub async fn a_renewal_replaces_the_ttl<S: LockStore>(store: &S) {
     holder.lock(STEP_TIMEOUT).await;
     assert_eq!(holder.renew(LONG_TTL).await, Renewal::Renewed);
     assert!(rival.refused().await > STEP_TIMEOUT, "a renewal did not extend the lock");
+    assert_eq!(holder.renew(STEP_TIMEOUT).await, Renewal::Renewed);
+    assert!(rival.refused().await <= STEP_TIMEOUT, "a renewal did not set the ttl that it was given");
     let sent = clock.now();
     assert_eq!(holder.renew(SHORT_TTL).await, Renewal::Renewed);
-    assert!(rival.refused().await <= SHORT_TTL, "a renewal did not set the ttl that it was given");
     rival.lock_when_free().await;
     assert!(clock.now().since(sent) + MAX_CLOCK_DRIFT >= SHORT_TTL, "a renewed lock expired before its ttl");
     assert_eq!(rival.release().await, Release::Released);

@@ -83,7 +83,7 @@ pub async fn a_token_that_holds_a_place_gets_the_same_place_again<S: LockStore>(
 pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
     let mut held = Vec::new();
-    for ttl in [LONG_TTL, SHORT_TTL, LONG_TTL] {
+    for ttl in [LONG_TTL, LONG_TTL, SHORT_TTL] {
         held.push(first.rival().lock_place(ttl).await);
     }
     let clock = Clock::system();
@@ -95,7 +95,7 @@ pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) 
         assert!(clock.now().since(start) < STEP_TIMEOUT, "a place of {:?} did not expire", first.key);
         sleep(Duration::from_millis(5)).await;
     };
-    assert_eq!(place, held[1].key);
+    assert_eq!(place, held[2].key);
 }
 
 /// Locking a semaphore's key as a plain lock, as an older application version might, takes the

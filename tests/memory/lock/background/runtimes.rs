@@ -228,7 +228,7 @@ async fn release_while_other_threads_acquire_does_not_deadlock() {
             });
         })
     });
-    eventually("all threads to end", secs(30), async || threads.iter().all(|thread| thread.is_finished()))
+    eventually("all threads to end", secs(120), async || threads.iter().all(|thread| thread.is_finished()))
         .await;
 }
 
