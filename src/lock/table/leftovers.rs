@@ -63,7 +63,7 @@ impl<H> KeyQueue<H> {
             let is_predecessor = other.is_predecessor_of(claim);
             // A full semaphore nearly always has a release in flight, and is busy nevertheless.
             let is_being_released =
-                other.has_lock() && other.orphaned_at.is_some() && !claim.wants.has_limit();
+                other.has_lock() && other.orphaned_at.is_some() && other.places() == claim.wants;
             if is_predecessor || is_being_released || other.is_leftover(now) {
                 let leftovers = leftovers.get_or_insert_default();
                 leftovers.tokens.push(other.token_state.token.clone());
@@ -91,7 +91,8 @@ impl<H> KeyQueue<H> {
     }
 
     fn obstacle(&mut self, index: usize, holder: &Holder, update: &mut Update<'_>) -> Obstacle {
-        let named = self.claims.iter().position(|other| holder.token() == Some(&other.token_state.token));
+        let is_named = |other: &ClaimState<H>| holder.token() == Some(&other.token_state.token);
+        let is_local = self.claims.iter().any(is_named);
         let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {
             return Obstacle::Other;
         };
@@ -103,11 +104,7 @@ impl<H> KeyQueue<H> {
         }
         if !holder.token().is_some_and(|token| tokens.contains(token)) {
             // One local holder says nothing about the other places of a semaphore.
-            return if named.is_some() && !wants.has_limit() {
-                Obstacle::LocalRequest
-            } else {
-                Obstacle::Other
-            };
+            return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
         // The request may wait for a removal beyond its `max_wait`, but only for one `overtime`.
         let from = update.now.min(wait.options.give_up.max(wait.options.since));
@@ -118,9 +115,12 @@ impl<H> KeyQueue<H> {
         wait.token_since = update.counts.next_sequence();
         wait.awaits_removals_from = from;
         wait.set_refusal(None, update);
-        // A late attempt has stored the token again, and its cleanup will repeat the release.
-        if let Some(named) = named.filter(|named| self.claims[*named].is_leftover(update.now)) {
-            self.claims[named].phase = Phase::Leaving;
+        // A late attempt may have stored the token again, even in another place of its semaphore.
+        // The request has to wait for the cleanup's next release, or it would retry without a pause.
+        for other in &mut self.claims {
+            if is_named(other) && other.is_leftover(update.now) {
+                (other.phase, other.place) = (Phase::Leaving, None);
+            }
         }
         Obstacle::Leftover
     }

@@ -115,3 +115,19 @@ async fn call_is_busy_if_a_rival_holds_the_key_while_an_own_cleanup_hangs() {
     timeout(ms(5), locker.acquire(&key)).await.unwrap_err();
     assert_eq!(locker.try_with_lock(&key, async |_| ()).await.unwrap(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn call_sends_two_attempts_if_a_late_attempt_has_stored_an_own_token_in_another_place() {
+    let store = ScriptedStore::distant(ms(1));
+    let locker = locker(store.clone(), LockSettings::builder());
+    let rival = store.rival_takes(&key("k"));
+    store.next(Op::Acquire, [Act::HoldBack]);
+    let second_place = locker.acquire(&key("k").at_most(2.try_into().unwrap())).await.unwrap();
+    second_place.release().await.unwrap();
+    store.free_as(&key("k"), &rival);
+    sleep(ms(2100)).await;
+    store.deliver_held_back().unwrap();
+    let earlier = store.count(Op::Acquire);
+    assert_eq!(locker.try_with_lock(&key("k"), async |_| ()).await.unwrap(), Some(()));
+    assert_eq!(store.count(Op::Acquire) - earlier, 2);
+}
