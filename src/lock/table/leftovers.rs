@@ -4,19 +4,10 @@
 //! [`super`]).
 
 use super::key_queue::KeyQueue;
-use super::state::{ClaimState, Phase};
+use super::state::{ClaimState, Leftovers, Phase};
 use super::{ClaimId, Table, Update};
 use crate::clock::Moment;
-use crate::store::{Holder, OwnerToken};
-
-/// The leftovers that an attempt in flight can meet. They are noted in advance, because a token
-/// can be removed, and its claim be gone from the table, before the reply that names it is read.
-#[derive(Default)]
-pub(super) struct Leftovers {
-    tokens: Vec<OwnerToken>,
-    /// The request has already waited in vain for the removal of a token that may hold the lock.
-    is_removal_overdue: bool,
-}
+use crate::store::Holder;
 
 /// What has kept the store from granting a lock.
 pub(crate) enum Obstacle {

@@ -6,7 +6,6 @@ use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
-use super::leftovers::Leftovers;
 use super::options::{AcquireOptions, IfHeld, POLL_GRACE};
 use super::token_state::TokenState;
 use super::{Sequence, Update};
@@ -14,7 +13,7 @@ use crate::clock::{Moment, OptionalMoment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::background::Wakeups;
-use crate::store::Holder;
+use crate::store::{Holder, OwnerToken};
 
 pub(super) struct ClaimState<H> {
     /// Distinguishes this entry from the other entries for the same key.
@@ -115,6 +114,16 @@ pub(super) struct WaitState {
     /// Subscriptions to changes of a semaphore's keys. The previous request left them here when it
     /// acquired a place, so that this request does not have to subscribe again.
     pub(super) wakeups: Option<Wakeups>,
+}
+
+/// The [leftovers](super::leftovers) that an attempt in flight can meet. They are noted in
+/// advance, because a token can be removed, and its claim be gone from the table, before
+/// the reply that names it is read.
+#[derive(Default)]
+pub(super) struct Leftovers {
+    pub(super) tokens: Vec<OwnerToken>,
+    /// The request has already waited in vain for the removal of a token that may hold the lock.
+    pub(super) is_removal_overdue: bool,
 }
 
 impl Places {

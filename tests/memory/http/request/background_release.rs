@@ -176,7 +176,7 @@ async fn request_for_a_lock_held_elsewhere_gets_409_in_bounded_time_during_relea
     let (ours, theirs) = (locker(store.clone(), quick().command_timeout(ms(100))), locker(store, quick()));
     assert_eq!(send_with(ReleaseMode::BeforeResponse, &ours, &key("k")).await, StatusCode::OK);
     let (_other, start) = (theirs.acquire(&key("k")).await.unwrap(), Instant::now());
-    assert_eq!(send(&ours, &key("k")).await, StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(send(&ours, &key("k")).await, StatusCode::CONFLICT);
     assert!(start.elapsed() <= ms(300), "{:?}", start.elapsed());
 }
 
@@ -187,7 +187,7 @@ async fn next_request_gets_503_within_three_command_timeouts_if_the_release_keep
     let locker = locker(store, quick().ttl(secs(30)).command_timeout(ms(100)));
     assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
     let start = Instant::now();
-    assert_eq!(send(&locker, &key("k")).await, StatusCode::CONFLICT);
+    assert_eq!(send(&locker, &key("k")).await, StatusCode::SERVICE_UNAVAILABLE);
     assert!(start.elapsed() <= ms(300), "{:?}", start.elapsed());
 }
 
