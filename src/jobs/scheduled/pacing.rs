@@ -18,8 +18,7 @@ use crate::clock::Moment;
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const GROWTH: u32 = 4;
 /// The instance may be the only one, and have many bad tenants. Even if every first try fails, the
-/// pauses therefore add up to at most this part of the window. They shrink with the time that is
-/// left, so that a job that waits for its turn gets it before the window closes.
+/// pauses therefore add up to at most this part of the window.
 const PART_OF_WINDOW: f64 = 0.25;
 
 impl Job {
@@ -37,9 +36,12 @@ impl Job {
             return;
         }
         let time_left = self.time_left(&followed.tick).unwrap_or_default();
-        let per_job = time_left.mul_f64(self.run_limit() as f64 / self.group.size() as f64);
         // Later tries pause for longer, because few are left and first tries have had their turn.
-        let longest = per_job.mul_f64(PART_OF_WINDOW).saturating_mul(number).min(followed.retries.pause);
+        let for_all_jobs = followed.tick.window.mul_f64(PART_OF_WINDOW).saturating_mul(number);
+        // A job that waits behind the pauses of all others must still get its turn in time.
+        let for_all_jobs = for_all_jobs.min(time_left);
+        let per_job = for_all_jobs.mul_f64(self.run_limit() as f64 / self.group.size() as f64);
+        let longest = per_job.min(followed.retries.pause);
         let pause = (FIRST_PAUSE * GROWTH.saturating_pow(earlier_failures)).min(longest);
         let rest = (began + pause).since(self.locker.context.engine.clock.now());
         // Any success shows that the instance works, and ends all pauses.

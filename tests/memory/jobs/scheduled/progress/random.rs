@@ -8,7 +8,8 @@ use test_support::environment::number_from;
 
 use super::*;
 
-/// A run holds its `max_concurrent` permit for this many round trips, in addition to its work.
+/// A run holds its `max_concurrent` permit for this many round trips, in addition to its work. So can
+/// every other instance, until it has seen that the job is taken.
 const ROUND_TRIPS: u32 = 7;
 /// A tenant starves if it has no success in `SCARCE_TICKS`, while another one has `REPEATEDLY`.
 const SCARCE_TICKS: u32 = 5;
@@ -44,7 +45,7 @@ fn example_in_the_guide_needs_the_stated_window() {
         healthy: 900,
         ..Scenario::default()
     };
-    assert_eq!(window_needed(&example).as_secs_f64().ceil(), 186.0);
+    assert_eq!(window_needed(&example).as_secs_f64().ceil(), 187.0);
 }
 
 fn scenario(random: &mut Rng) -> Scenario {
@@ -79,6 +80,8 @@ fn scenario(random: &mut Rng) -> Scenario {
             *count = count.div_ceil(2);
         }
     }
+    // One key stays free, so that a tenant can run in any window.
+    scenario.busy = scenario.busy.min(scenario.healthy - 1);
     // The window follows from the load, so that many seeds have barely enough room.
     let room = random.choice([0.15, 0.3, 0.6, 1.0, 1.0, 1.0, 1.0, 2.0]).unwrap();
     let window = window_needed(&scenario).mul_f64(room).as_secs() + 1;
@@ -103,7 +106,8 @@ fn window_needed(scenario: &Scenario) -> Duration {
         (failing, scenario.fails_after),
         (hanging, scenario.max_hold.unwrap_or_default()),
     ];
-    let commands = scenario.round_trip * ROUND_TRIPS;
+    let instances = scenario.healthy_instances as u32 + u32::from(scenario.broken_instance.is_some());
+    let commands = scenario.round_trip * ROUND_TRIPS * instances;
     let tries = kinds.into_iter().flat_map(|(jobs, time)| std::iter::repeat_n(time + commands, jobs));
     let slots = scenario.limit.map_or(u32::MAX, |limit| limit * scenario.healthy_instances as u32);
     2 * (tries.clone().sum::<Duration>() / slots + tries.max().unwrap()) + secs(1)
@@ -140,8 +144,8 @@ async fn check_all_succeed(fleet: &Fleet) -> Result<(), String> {
 
 async fn check_none_starves(fleet: &Fleet) -> Result<(), String> {
     let Scenario { busy, hold, window, healthy, .. } = *fleet.scenario;
-    // No order of the jobs helps a tenant whose workers hold its key for the whole window.
-    let mut starved: Vec<_> = (if 2 * hold < window { 0 } else { busy }..healthy).collect();
+    // A job can queue twice behind both workers. No order helps if that takes the whole window.
+    let mut starved: Vec<_> = (if 4 * hold < window { 0 } else { busy }..healthy).collect();
     for tick in 0..SCARCE_TICKS {
         let lost = fleet.lost_in(tick).await;
         starved.retain(|tenant| lost.contains(tenant));
