@@ -149,10 +149,7 @@ async fn requests_get_503_while_redis_is_stopped_and_200_after_its_restart() {
     orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
     redis.restart().await;
     // After an outage of over a second, requests are refused until the next probe.
-    eventually("a request to be served again", secs(10), async || {
-        orders.ship("42", 0).await.status == StatusCode::OK
-    })
-    .await;
+    orders.ship_when_available("42").await;
 
     assert!(orders.acquisitions("error").await >= 1.0);
     check_settled(&orders, None).await;

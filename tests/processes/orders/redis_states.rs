@@ -92,10 +92,7 @@ async fn lock_is_lost_at_its_deadline_while_redis_refuses_writes() {
     check_settled(&orders, Some(2)).await;
     redis.config_set("min-replicas-to-write", "0").await;
     check_no_orphans(&redis, secs(6)).await;
-    eventually("the end of the outage to be noticed", secs(10), async || {
-        orders.ship("42", 0).await.status == http::StatusCode::OK
-    })
-    .await;
+    orders.ship_when_available("42").await;
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use test_support::cluster::{Cluster, KEYS};
 use test_support::doubles::{Tune, key};
 use test_support::eventually::{eventually, eventually_some, ms, secs, within};
+use test_support::instances::acquire_when_available;
 use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker, ttl_and_wait};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -466,7 +467,7 @@ async fn cluster_is_rediscovered_from_the_seed_url_if_all_known_nodes_hang() {
         node.pause().await;
     }
     for name in KEYS {
-        let _held = eventually_some(name, secs(60), async || locker.acquire(&key(name)).await.ok()).await;
+        let _held = acquire_when_available(&locker, &key(name)).await;
     }
 }
 
@@ -654,7 +655,7 @@ async fn all_keys_can_be_locked_after_a_cluster_node_restarts_as_standalone() {
     cluster.nodes[1..].iter_mut().for_each(RedisServer::kill);
     cluster.nodes[0].restart_with_data(&["--cluster-enabled", "no"]).await;
     for name in KEYS {
-        let _held = eventually_some(name, secs(60), async || locker.acquire(&key(name)).await.ok()).await;
+        let _held = acquire_when_available(&locker, &key(name)).await;
     }
 }
 

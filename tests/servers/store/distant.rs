@@ -8,13 +8,14 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use test_support::cluster::Cluster;
 use test_support::doubles::key;
-use test_support::eventually::{eventually, eventually_some, ms, secs, within};
+use test_support::eventually::{eventually, ms, secs, within};
+use test_support::instances::acquire_when_available;
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinels;
 use test_support::tls::trusting;
 use test_support::tunnel::distant;
 use tokio::time::sleep;
-use tower_redis_lock::{AcquireError, LockSettings, Locker, RedisStore};
+use tower_redis_lock::{AcquireError, LockGuard, LockSettings, Locker, RedisStore};
 
 const ROUND_TRIP: Duration = ms(300);
 
@@ -32,6 +33,15 @@ async fn checked(tls: bool, url: &str, entries: &[SocketAddr], servers: &[Socket
     locker
 }
 
+/// Whether Redis answered an attempt for a rival's lock in time. Any answer must be a refusal.
+fn is_answered(result: Result<LockGuard, AcquireError>) -> bool {
+    match result {
+        Err(AcquireError::Contended(_)) => true,
+        Err(AcquireError::Store(_)) => false,
+        other => panic!("a rival holds the lock: {other:?}"),
+    }
+}
+
 /// Waits until a lock on the first master is acquired with one attempt, used and released.
 async fn until_locks_work(locker: &Locker) {
     let lock = async || {
@@ -41,6 +51,7 @@ async fn until_locks_work(locker: &Locker) {
     };
     let start = std::time::Instant::now();
     while let Err(error) = lock().await {
+        assert!(!error.is_busy(), "the key is free: {error:?}");
         assert!(start.elapsed() < secs(40), "{error:?}");
         sleep(ms(50)).await;
     }
@@ -71,12 +82,12 @@ async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects
     redis.rival_takes("p:k").await;
     let before = redis.connections_received().await;
     for _ in 0..8 {
-        let is_held = async || matches!(locker.try_acquire(&key("k")).await, Err(AcquireError::Contended(_)));
+        let is_held = async || is_answered(locker.try_acquire(&key("k")).await);
         eventually("the holder", secs(10), is_held).await;
     }
     assert!(redis.connections_received().await - before < 8);
     let locker = locker.with_settings(LockSettings::builder().ttl(secs(600)).build().unwrap());
-    let guard = eventually_some("a lock", secs(20), async || locker.acquire(&key("own")).await.ok()).await;
+    let guard = acquire_when_available(&locker, &key("own")).await;
     redis.rival_takes("p:own").await;
     within("the loss", secs(20), guard.held().lost()).await;
 }
@@ -154,7 +165,7 @@ async fn request_waits_for_a_slow_tls_reconnect_after_its_idle_connection_was_cl
     let is_held = async || {
         let _killed: i64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
         sleep(ROUND_TRIP).await;
-        matches!(locker.acquire(&key("k")).await, Err(AcquireError::Contended(_)))
+        is_answered(locker.acquire(&key("k")).await)
     };
     eventually("an answer of the server", secs(20), is_held).await;
 }

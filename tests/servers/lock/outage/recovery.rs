@@ -35,7 +35,7 @@ async fn locking_recovers_from_an_outage_if_the_acl_allows_only_lock_keys() {
     .await;
     sleep(secs(1)).await;
     proxy.accept_again();
-    eventually("the store to be used again", secs(15), async || locker.acquire(&key).await.is_ok()).await;
+    take_turn(&locker, &key).await;
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn redis_out_of_memory_counts_as_an_outage_until_memory_is_available() {
     })
     .await;
     redis.config_set("maxmemory", "0").await;
-    eventually("its end", secs(10), async || locker.try_acquire(&key("free")).await.is_ok()).await;
+    take_turn(&locker, &key("free")).await;
 }
 
 #[cfg_attr(tower_lock_timing, tokio::test)]
