@@ -33,7 +33,7 @@ fn healthy_jobs_miss_no_run_with_spare_capacity_and_none_starves_under_overload(
         }
     }
     assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures.join("\n"));
-    println!("{with_room} of {count} seeds had enough room");
+    eprintln!("{with_room} of {count} seeds had enough room");
     assert!(count < 24 || 2 * with_room >= count, "only {with_room} of {count} seeds had enough room");
 }
 
