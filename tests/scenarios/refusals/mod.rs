@@ -12,6 +12,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use test_support::doubles::{key, owner, prefixed_locker_builder};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::lockers::tolerant;
 use test_support::running::{Running, ends};
 use tokio::time::{sleep, timeout};
 use tower_redis_lock::store::LockStore;
@@ -78,7 +79,8 @@ pub(crate) async fn check(seed: u64, bursts: usize, faults: &impl Faults) -> usi
     ends(calls).await;
     faults.end().await;
     let refusals = journal.check().unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
-    let is_free = async || matches!(lockers[0].holder(&key("k")).await, Ok(None));
+    let reader = lockers[0].with_settings(tolerant().build().unwrap());
+    let is_free = async || matches!(reader.holder(&key("k")).await, Ok(None));
     eventually(&format!("seed {seed}: no token to stay"), secs(60), is_free).await;
     refusals
 }
