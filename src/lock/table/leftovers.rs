@@ -22,9 +22,14 @@ pub(crate) enum Obstacle {
 }
 
 impl<H> Table<H> {
-    /// Whether the removal of a token has been pending since before the claim `id` arrived.
-    pub(crate) fn has_predecessors(&self, id: &ClaimId, now: Moment) -> bool {
-        self.update(id, now, |queue, index, _| queue.has_predecessors(index)).unwrap_or(false)
+    /// Whether the claim `id` is behind a release or a cleanup that the store has not confirmed.
+    pub(crate) fn is_behind_removal(&self, id: &ClaimId, now: Moment) -> bool {
+        let is_behind = |queue: &mut KeyQueue<H>, index: usize, _: &mut Update<'_>| {
+            let mut others =
+                queue.claims.iter().filter(|other| other.competes_for(queue.claims[index].wants));
+            others.any(|other| matches!(other.phase, Phase::Releasing { .. } | Phase::Leaving))
+        };
+        self.update(id, now, is_behind).unwrap_or(false)
     }
 
     /// Examines the `holder` with which the store has refused the last attempt of the claim `id`.

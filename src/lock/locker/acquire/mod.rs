@@ -139,7 +139,7 @@ impl<'a> Acquisition<'a> {
             // The request ahead may have begun after this one, see `Availability::is_outage`.
             if !matches!(next.step, Step::Ask) {
                 let entered = engine.clock.now();
-                self.entered = (!engine.table.has_predecessors(&claim.id, entered)).then_some(entered);
+                self.entered = (!engine.table.is_behind_removal(&claim.id, entered)).then_some(entered);
             }
             let (guard, delay) = loop {
                 let grant = self.take_steps(&mut claim, next, &mut now).await?;

@@ -53,3 +53,15 @@ async fn waiter_that_gives_up_behind_a_slow_grant_learns_that_this_process_holds
         "{second:?}"
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn twenty_requests_behind_a_hung_release_get_503_or_proceed() {
+    for (policy, status) in [(OnStoreError::default(), 503), (OnStoreError::Proceed, 200)] {
+        let store = ScriptedStore::new();
+        let locker = locker(store.clone(), LockSettings::builder());
+        let guard = locker.acquire(&key("/k")).await.unwrap();
+        hang(&store);
+        let (_, statuses) = tokio::join!(guard.release(), twenty_requests(locker, policy));
+        assert_eq!(statuses, [status; 20]);
+    }
+}

@@ -19,7 +19,7 @@ fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
         Ok::<_, KeyError>(keys)
     };
     LockLayer::from_body_fn(locker, keys)
-        .read_body_if(|_| false) // streams uploads, without size or time limits
+        .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
         .methods([Method::PUT, Method::DELETE, "MOVE".parse().unwrap()])
         .on_disconnect(OnDisconnect::RunToEnd)
 }
