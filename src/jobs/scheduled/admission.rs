@@ -41,10 +41,11 @@ pub(super) struct Admitted {
 }
 
 pub(super) struct RunPermit {
+    /// Outlives the `slot` of a failed try, see [`pacing`](super::pacing). After any other try,
+    /// the turn is dropped first, so that the job which gets the slot finds a turn too.
+    pub(super) turn: Permit,
     /// Counts towards `max_concurrent`.
     pub(super) slot: Permit,
-    /// Outlives the `slot` of a failed try, see [`pacing`](super::pacing).
-    pub(super) turn: Permit,
 }
 
 /// How other callers use a job's key.
@@ -155,6 +156,13 @@ impl Job {
         let time_left = self.time_left(&followed.tick).unwrap_or_default();
         let (turns, runs) = (self.turns(&followed.tick), Arc::clone(&self.group.runs));
         let acquire = async {
+            // All jobs share this queue, so that their priorities apply across windows.
+            let slot = runs.queue(limit, priority).await;
+            if let Some(turn) = turns.try_acquire(limit) {
+                return RunPermit { turn, slot };
+            }
+            // Failed tries keep the turns. Leave the slot to jobs with other windows meanwhile.
+            drop(slot);
             let turn = turns.queue(limit, priority).await;
             RunPermit { slot: runs.acquire(limit, priority).await, turn }
         };

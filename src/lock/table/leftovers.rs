@@ -54,16 +54,20 @@ impl<H> KeyQueue<H> {
     #[cold]
     pub(super) fn leftovers_for(&self, index: usize, now: Moment) -> Option<Box<Leftovers>> {
         let claim = &self.claims[index];
+        let token_since = claim.wait.as_ref()?.token_since;
         let mut leftovers: Option<Box<Leftovers>> = None;
         for other in &self.claims {
-            let is_predecessor = other.is_predecessor_of(claim);
-            // A full semaphore nearly always has a release in flight, and is busy nevertheless.
-            let is_being_released =
-                other.has_lock() && other.orphaned_at.is_some() && other.places() == claim.wants;
-            if is_predecessor || is_being_released || other.is_leftover(now) {
+            let was_awaited = other.is_predecessor_of(claim);
+            let is_overdue = was_awaited && other.orphaned_at.is_some_and(|at| at < token_since);
+            // A more recent release counts only for an ordinary lock. A full semaphore nearly
+            // always has a release in flight, and is busy nevertheless.
+            let is_being_released = other.has_lock()
+                && (was_awaited || other.orphaned_at.is_some())
+                && other.places() == claim.wants;
+            if is_overdue || is_being_released || other.is_leftover(now) {
                 let leftovers = leftovers.get_or_insert_default();
                 leftovers.tokens.push(other.token_state.token.clone());
-                leftovers.is_removal_overdue |= is_predecessor && other.token_state.traces().may_hold_lock();
+                leftovers.is_removal_overdue |= is_overdue && other.token_state.traces().may_hold_lock();
             }
         }
         leftovers

@@ -4,6 +4,7 @@ use futures_util::FutureExt;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::running::Running;
 use tokio::time::{sleep, timeout};
 use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, Locker};
 
@@ -130,4 +131,27 @@ async fn call_sends_two_attempts_if_a_late_attempt_has_stored_an_own_token_in_an
     let earlier = store.count(Op::Acquire);
     assert_eq!(locker.try_with_lock(&key("k"), async |_| ()).await.unwrap(), Some(()));
     assert_eq!(store.count(Op::Acquire) - earlier, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_with_lock_gets_no_store_error_from_a_full_semaphore_whose_releases_never_pause() {
+    let locker = locker(ScriptedStore::distant(ms(15)), LockSettings::builder().max_wait(secs(0)));
+    let key = key("k").at_most(10.try_into().unwrap());
+    let mut clients = Vec::new();
+    for _ in 0..60 {
+        let (locker, key) = (locker.clone(), key.clone());
+        clients.push(Running::start(async move {
+            loop {
+                let _busy = locker.with_lock(&key, |_| sleep(ms(1))).await;
+                sleep(ms(1)).await;
+            }
+        }));
+        sleep(ms(3)).await;
+    }
+    let locker = locker.with_settings(LockSettings::builder().command_timeout(ms(40)).build().unwrap());
+    let mut results = Vec::new();
+    for _ in 0..10 {
+        results.push(locker.try_with_lock(&key, async |_| ()).await.unwrap());
+    }
+    assert!(results.contains(&None));
 }

@@ -34,3 +34,11 @@ async fn broken_instance_takes_few_tries_of_daily_jobs_although_others_are_due_e
     fleet.until(10 * MINUTE).await;
     assert!(fleet.never_succeeded() <= healthy / 3, "{} of {healthy} were lost", fleet.never_succeeded());
 }
+
+#[tokio::test(start_paused = true)]
+async fn least_recently_tried_jobs_start_first_although_their_windows_differ() {
+    let (period, window, short_period) = (10 * MINUTE, secs(50), secs(150));
+    let scenario =
+        Scenario { healthy: 20, frequent: 20, limit: Some(1), period, window, short_period, ..mixed() };
+    scenario.start().check_none_lost_in(1..4).await;
+}

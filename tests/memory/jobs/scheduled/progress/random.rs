@@ -91,7 +91,7 @@ fn scenario(random: &mut Rng) -> Scenario {
     if room >= 1.0 && random.u8(..4) == 0 {
         scenario.recovering = random.usize(1..=scenario.healthy);
         scenario.recovers_after = scenario.window.mul_f64(random.f64());
-        scenario.window += scenario.recovers_after;
+        scenario.window = (scenario.window + scenario.recovers_after) * 10 / 9 + ms(1);
     }
     scenario.period = period_from((scenario.window.as_secs() + 1) * random.u64(1..=2));
     scenario
@@ -115,7 +115,9 @@ fn window_needed(scenario: &Scenario) -> Duration {
 
 /// The guide applies the formula to the shortest window, and counts from a tenant's recovery.
 fn has_room(scenario: &Scenario) -> bool {
-    scenario.short_period.min(scenario.window - scenario.recovers_after) >= window_needed(scenario)
+    let retry_pause = if scenario.recovering > 0 { scenario.window / 10 } else { secs(0) };
+    scenario.short_period.min(scenario.window - scenario.recovers_after - retry_pause)
+        >= window_needed(scenario)
 }
 
 async fn check(scenario: &Scenario) -> Result<(), String> {
