@@ -23,6 +23,7 @@ fn healthy_jobs_miss_no_run_with_spare_capacity_and_none_starves_under_overload(
     for seed in first..first + count {
         let scenario = scenario(&mut Rng::with_seed(seed));
         with_room += u64::from(has_room(&scenario));
+        fastrand::seed(seed);
         // A new runtime ends the background tasks of the previous seed.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         if let Err(failure) = runtime.unwrap().block_on(check(&scenario)) {
@@ -45,7 +46,7 @@ fn example_in_the_guide_needs_the_stated_window() {
         healthy: 900,
         ..Scenario::default()
     };
-    assert_eq!(window_needed(&example).as_secs_f64().ceil(), 187.0);
+    assert_eq!(window_needed(&example).as_secs_f64().ceil(), 191.0);
 }
 
 fn scenario(random: &mut Rng) -> Scenario {
@@ -83,7 +84,7 @@ fn scenario(random: &mut Rng) -> Scenario {
     // One key stays free, so that a tenant can run in any window.
     scenario.busy = scenario.busy.min(scenario.healthy - 1);
     // The window follows from the load, so that many seeds have barely enough room.
-    let room = random.choice([0.15, 0.3, 0.6, 1.0, 1.0, 1.0, 1.0, 2.0]).unwrap();
+    let room = random.choice([0.1, 0.25, 0.5, 1.0, 1.0, 1.0, 1.0, 2.0]).unwrap();
     let window = window_needed(&scenario).mul_f64(room).as_secs() + 1;
     let period_from = |least| secs((least..).find(|period| DAY.as_secs().is_multiple_of(*period)).unwrap());
     scenario.short_period = period_from(window);
@@ -100,8 +101,9 @@ fn scenario(random: &mut Rng) -> Scenario {
 /// The formula of "A job for each tenant" in the guide. Change both together.
 fn window_needed(scenario: &Scenario) -> Duration {
     let Scenario { healthy, busy, failing, hanging, frequent, work, .. } = *scenario;
+    let wait_for_key = 2 * scenario.hold;
     let kinds = [
-        (busy, work + 2 * scenario.hold),
+        (busy, work + 2 * wait_for_key),
         (healthy - busy + frequent, work),
         (failing, scenario.fails_after),
         (hanging, scenario.max_hold.unwrap_or_default()),
@@ -110,7 +112,7 @@ fn window_needed(scenario: &Scenario) -> Duration {
     let commands = scenario.round_trip * ROUND_TRIPS * instances;
     let tries = kinds.into_iter().flat_map(|(jobs, time)| std::iter::repeat_n(time + commands, jobs));
     let slots = scenario.limit.map_or(u32::MAX, |limit| limit * scenario.healthy_instances as u32);
-    2 * (tries.clone().sum::<Duration>() / slots + tries.max().unwrap()) + secs(1)
+    2 * tries.clone().sum::<Duration>() / slots + 4 * tries.max().unwrap() + secs(1)
 }
 
 /// The guide applies the formula to the shortest window, and counts from a tenant's recovery.
