@@ -94,7 +94,7 @@ async fn orders_example_uses_one_pem_bundle_for_both_lock_and_cache_connections(
     orders.ship("42", 0).await.shipped();
     // On a busy machine, the first handshake of the cache can exceed its time limit.
     eventually("the cache to be connected", secs(30), async || {
-        orders.http.get("/catalog/1").await.status == StatusCode::OK
+        orders.http.get("/catalog/1").await.is_served()
     })
     .await;
 }

@@ -33,7 +33,7 @@ async fn check_one_fill_for_each_id(
     // On a busy machine, its first handshake can exceed its time limit.
     for http in &clients {
         eventually("the cache to be connected", Duration::from_secs(30), async || {
-            http.get("/catalog/warm-up").await.status == StatusCode::OK
+            http.get("/catalog/warm-up").await.is_served()
         })
         .await;
     }

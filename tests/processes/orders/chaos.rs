@@ -206,7 +206,9 @@ impl Chaos {
         for Instance { orders, .. } in &self.instances {
             // Replies that were to be dropped are delivered again.
             eventually("a request to be served again", secs(20), async || {
-                orders.ship("last", 0).await.status == StatusCode::OK
+                let answer = orders.ship(&format!("last-{}", fastrand::u64(..)), 0).await;
+                assert_ne!(answer.status, StatusCode::CONFLICT, "the key is free: {answer:?}");
+                answer.status == StatusCode::OK
             })
             .await;
             check_settled(orders, None).await;

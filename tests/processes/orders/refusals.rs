@@ -62,7 +62,7 @@ async fn check(refuse: &[&str], permit: &str) {
 
     run(&redis, permit).await;
     eventually(&format!("{state}: requests to be served again"), secs(15), async || {
-        orders.ship("42", 0).await.status == http::StatusCode::OK
+        orders.ship("42", 0).await.is_served()
     })
     .await;
     eventually("the store to be reported as usable", secs(15), is_up).await;

@@ -209,10 +209,8 @@ async fn request_gets_503_and_leaves_no_key_if_the_successful_acquire_reply_arri
     orders.ship("42", 0).await.refused(Refusal::StoreUnavailable);
     redis.until_no_key(&key_of("42"), secs(20)).await;
     proxy.delay_replies(ms(0));
-    eventually("a request to be served again", secs(20), async || {
-        orders.ship("42", 0).await.status == http::StatusCode::OK
-    })
-    .await;
+    eventually("a request to be served again", secs(20), async || orders.ship("42", 0).await.is_served())
+        .await;
 
     check_settled(&orders, None).await;
     check_no_orphans(&redis, secs(30)).await;

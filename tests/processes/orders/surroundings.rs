@@ -51,10 +51,7 @@ async fn fail_open_process_answers_409_for_a_held_lock_if_redis_recovered_while_
     let mut redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).max_wait("0s").option("--on-store-error", "proceed").start().await;
     redis.kill();
-    eventually("a request without its lock", secs(20), async || {
-        orders.ship("1", 0).await.status == StatusCode::OK
-    })
-    .await;
+    eventually("a request without its lock", secs(20), async || orders.ship("1", 0).await.is_served()).await;
     orders.pause().await;
     redis.restart().await;
     redis.rival_takes(&key_of("2")).await;

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use test_support::cluster::{Cluster, KEYS};
 use test_support::doubles::{Tune, key};
 use test_support::eventually::{eventually, eventually_some, ms, secs, within};
-use test_support::instances::acquire_when_available;
+use test_support::instances::{acquire_when_available, unless_store_failed};
 use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker, ttl_and_wait};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -155,7 +155,8 @@ async fn full_coverage_cluster_recovers_from_a_killed_master_without_losing_lock
     for time in &mut times {
         let start = Instant::now();
         for name in KEYS {
-            eventually("a lock", secs(5), async || locker.acquire(&key(name)).await.is_ok()).await;
+            let is_granted = async || unless_store_failed(locker.acquire(&key(name)).await).is_some();
+            eventually("a lock", secs(5), is_granted).await;
         }
         *time = start.elapsed();
     }
@@ -683,14 +684,14 @@ async fn nodes_that_moved_to_another_cluster_receive_no_lock_commands() {
     // Meanwhile, other nodes are asked whether it was replaced.
     masters[0].pause().await;
     for _ in 0..3 {
-        let _unanswered = locker.try_acquire(&key(KEYS[0])).await;
+        assert!(unless_store_failed(locker.try_acquire(&key(KEYS[0])).await).is_none());
     }
     masters[0].resume();
     for replica in &*replicas {
         assert_eq!(replica.calls().await.get("set"), None);
     }
     eventually("the first master to grant locks again", secs(20), async || {
-        locker.try_acquire(&key(KEYS[0])).await.is_ok()
+        unless_store_failed(locker.try_acquire(&key(KEYS[0])).await).is_some()
     })
     .await;
 }

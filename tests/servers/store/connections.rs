@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use test_support::attempts::lock_once_within;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::instances::unless_store_failed;
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -132,7 +133,9 @@ async fn silently_cut_connection_is_replaced_although_all_requests_are_cancelled
     let mut number = 0;
     eventually("a lock", secs(60), async || {
         number += 1;
-        timeout(ms(200), locker.acquire(&key(&format!("k{number}")))).await.is_ok_and(|guard| guard.is_ok())
+        timeout(ms(200), locker.acquire(&key(&format!("k{number}"))))
+            .await
+            .is_ok_and(|result| unless_store_failed(result).is_some())
     })
     .await;
     assert!(proxy.has_swallowed_all());

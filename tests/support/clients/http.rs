@@ -126,6 +126,14 @@ impl Answer {
         holdings
     }
 
+    /// Whether a request for a free key got 200. A test that waits for a recovery retries only a 503,
+    /// so any other status panics.
+    #[track_caller]
+    pub fn is_served(&self) -> bool {
+        assert!(matches!(self.status, StatusCode::OK | StatusCode::SERVICE_UNAVAILABLE), "{self:?}");
+        self.status == StatusCode::OK
+    }
+
     /// Asserts that the lock layer refused the request with this response.
     pub fn refused(&self, refusal: Refusal) {
         assert_eq!(self.status, refusal.status(), "{self:?}");

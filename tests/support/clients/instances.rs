@@ -31,13 +31,20 @@ pub fn instance_on_this_thread(url: &str) -> Locker {
     builder(RedisStore::new(url).unwrap()).keeper(KeeperMode::Task).build().unwrap()
 }
 
-/// Acquires a lock, and tries again while the store fails.
-pub async fn acquire_when_available(locker: &Locker, key: &LockKey) -> LockGuard {
-    eventually_some("the store to be available", secs(60), async || match locker.acquire(key).await {
+/// Returns `None` if the store failed. Any other error panics, so that a test that waits for a recovery
+/// does not retry a wrong refusal.
+#[track_caller]
+pub fn unless_store_failed(result: Result<LockGuard, AcquireError>) -> Option<LockGuard> {
+    match result {
         Err(AcquireError::Store(_)) => None,
         result => Some(result.unwrap()),
-    })
-    .await
+    }
+}
+
+/// Acquires a lock, and tries again while the store fails.
+pub async fn acquire_when_available(locker: &Locker, key: &LockKey) -> LockGuard {
+    let acquire = async || unless_store_failed(locker.acquire(key).await);
+    eventually_some("the store to be available", secs(60), acquire).await
 }
 
 /// Acquires and releases a lock, so that the locker has a connection to the server of that key.

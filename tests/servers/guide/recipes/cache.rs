@@ -10,7 +10,7 @@ use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::sync::Mutex;
-use tower_redis_lock::{LockSettings, Locker, lock_key};
+use tower_redis_lock::{LockError, LockSettings, Locker, lock_key};
 
 use super::{End, JOBS, Work, check_recipe};
 
@@ -94,15 +94,20 @@ async fn cache_recipe_uses_a_3_s_ttl_unless_the_command_timeout_needs_more() {
     assert_eq!(locker.settings().command_timeout(), secs(2));
 }
 
+/// Whether a request succeeds. It is the only request, so its lock is never busy.
+async fn is_served(instance: &(Locker, Cache)) -> bool {
+    Work::end(End::Success);
+    let Err(error) = request(instance).end().await else { return true };
+    assert!(!error.downcast_ref().is_some_and(LockError::is_busy), "{error:?}");
+    false
+}
+
 #[tokio::test]
 async fn cache_is_filled_again_after_each_restart_of_redis() {
     let mut redis = RedisServer::start().await;
     let instance = instance(&redis).await;
     for _ in 0..3 {
-        let works = async || {
-            Work::end(End::Success);
-            request(&instance).end().await.is_ok()
-        };
+        let works = async || is_served(&instance).await;
         eventually("a request that succeeds", secs(60), works).await;
         assert_eq!(redis.get("cache:prices").await.as_deref(), Some("9.99"));
         redis.restart().await;
@@ -116,10 +121,7 @@ async fn check_recovers_from_a_failover(retire: impl AsyncFnOnce(&mut RedisServe
     let address = Proxy::to(old.addr()).await;
     let instance = for_prices(&default_locker(&address.url(), "shop:"), &address.url()).await.unwrap();
     let mut plain = instance.1.client.get_connection_manager().await.unwrap();
-    let works = async || {
-        Work::end(End::Success);
-        request(&instance).end().await.is_ok()
-    };
+    let works = async || is_served(&instance).await;
     eventually("a request before the failover", secs(60), works).await;
     let () = old.command(&["DEL", "cache:prices"]).await;
 

@@ -72,9 +72,10 @@ async fn acquire_all_gets_two_semaphores_that_are_both_constantly_contended() {
         let (locker, key) = (locker.clone(), key.clone());
         Running::start(async move { while locker.with_lock(&key, |_| sleep(ms(50))).await.is_ok() {} })
     };
-    let _clients: Vec<_> = keys.iter().cycle().take(12).map(client).collect();
+    let clients: Vec<_> = keys.iter().cycle().take(12).map(client).collect();
     for _ in 0..4 {
         sleep(ms(70)).await;
         within("both keys", secs(30), locker.acquire_all(&keys)).await.unwrap().release().await.unwrap();
     }
+    assert!(!clients.iter().any(Running::has_ended), "a request has failed");
 }
