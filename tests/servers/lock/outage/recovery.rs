@@ -2,8 +2,8 @@
 //! ended.
 
 use test_support::doubles::key;
-use test_support::eventually::{eventually, ms, secs};
-use test_support::instances::take_turn;
+use test_support::eventually::{eventually, ms, secs, within};
+use test_support::instances::{take_turn, unless_store_failed};
 use test_support::lockers::{tolerant, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -35,7 +35,7 @@ async fn locking_recovers_from_an_outage_if_the_acl_allows_only_lock_keys() {
     .await;
     sleep(secs(1)).await;
     proxy.accept_again();
-    take_turn(&locker, &key).await;
+    within("the store to be used again", secs(15), take_turn(&locker, &key)).await;
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn redis_out_of_memory_counts_as_an_outage_until_memory_is_available() {
     })
     .await;
     redis.config_set("maxmemory", "0").await;
-    take_turn(&locker, &key("free")).await;
+    within("its end", secs(10), take_turn(&locker, &key("free"))).await;
 }
 
 #[cfg_attr(tower_lock_timing, tokio::test)]
@@ -73,7 +73,8 @@ async fn open_connections_keep_working_after_the_redis_password_changes() {
     let mut refused = 0;
     for number in 0..100 {
         sleep(ms(50)).await;
-        refused += usize::from(locker.acquire(&key(&format!("k{number}"))).await.is_err());
+        refused +=
+            usize::from(unless_store_failed(locker.acquire(&key(&format!("k{number}"))).await).is_none());
     }
     assert!(refused < 10, "{refused} of 100 acquisitions were refused");
     assert_eq!(held.held().lost_reason(), None);
@@ -84,7 +85,7 @@ async fn check_used_although_no_new_clients_are_accepted(user: &str) {
     let () = redis.command(&["ACL", "SETUSER", "shop", "on", ">secret", "~*", "&*", "+@all"]).await;
     let mut admin = redis.connection().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let settings = LockSettings::builder().command_timeout(secs(3)).max_wait(ms(0)).build().unwrap();
+    let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let store = RedisStore::new(&format!("redis://{user}{}/", proxy.addr())).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
@@ -93,10 +94,12 @@ async fn check_used_although_no_new_clients_are_accepted(user: &str) {
     proxy.freeze();
     assert!(locker.acquire(&key("late")).await.is_err());
     proxy.unfreeze();
-    take_turn(&locker, &key("k")).await;
+    sleep(ms(1500)).await;
+    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 }
 
-#[tokio::test]
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn open_connection_is_used_after_a_pause_although_redis_accepts_no_new_clients() {
     for user in ["", "shop:secret@"] {
         check_used_although_no_new_clients_are_accepted(user).await;
