@@ -14,7 +14,7 @@ use super::advice::locker;
 
 /// The old and the new server.
 async fn servers() -> (RedisServer, RedisServer) {
-    let start = || RedisServer::start_with(&["--repl-diskless-sync-delay", "0"]);
+    let start = || RedisServer::start_from_file("repl-diskless-sync-delay 0\n", &[]);
     (start().await, start().await)
 }
 
@@ -31,6 +31,9 @@ async fn replicate_and_fail_over(old: &RedisServer, new: &RedisServer) {
     until_info_shows(old, "state=online").await;
     old.command::<()>(&["FAILOVER", "TO", "127.0.0.1", &new.addr().port().to_string()]).await;
     until_info_shows(new, "role:master").await;
+    for redis in [old, new] {
+        redis.command::<()>(&["CONFIG", "REWRITE"]).await;
+    }
 }
 
 fn this_second() -> SystemTime {
@@ -81,6 +84,15 @@ async fn after_failover_held_locks_and_finished_ticks_remain_and_only_new_instan
     new_instance.acquire(&free).await.unwrap().release().await.unwrap();
     let next = this_second() + secs(3);
     assert_eq!(first_tick_run_on(&new, due_at([finished, next])).await, next);
+}
+
+#[tokio::test]
+async fn old_server_grants_no_lock_if_it_restarts_after_the_failover() {
+    let (mut old, new) = servers().await;
+    replicate_and_fail_over(&old, &new).await;
+    old.restart().await;
+    let refusal = locker(&old.url()).acquire(&lock_key!("order", 1).unwrap()).await.unwrap_err();
+    assert!(matches!(refusal, AcquireError::Store(_)), "{refusal}");
 }
 
 #[tokio::test]
