@@ -206,6 +206,7 @@ impl Chaos {
         for Instance { orders, .. } in &self.instances {
             // Replies that were to be dropped are delivered again.
             eventually("a request to be served again", secs(20), async || {
+                // Each try uses a new key, because a failed try can leave its lock to expire.
                 let answer = orders.ship(&format!("last-{}", fastrand::u64(..)), 0).await;
                 assert_ne!(answer.status, StatusCode::CONFLICT, "the key is free: {answer:?}");
                 answer.status == StatusCode::OK

@@ -92,7 +92,7 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
     redis.pause().await;
     assert!(locker.acquire(&key("late")).await.is_err());
     redis.resume();
-    tokio::time::sleep(ms(1500)).await;
+    tokio::time::sleep(ms(1500)).await; // the runbook promises recovery within a second
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 }
 

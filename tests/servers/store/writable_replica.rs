@@ -2,7 +2,7 @@
 
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
-use test_support::eventually::{eventually, secs};
+use test_support::eventually::{eventually, secs, within};
 use test_support::instances::acquire_when_available;
 use test_support::lockers::tolerant_locker;
 use test_support::proxy::Proxy;
@@ -74,6 +74,6 @@ async fn lock_holder_reconnects_to_the_new_master_after_its_server_is_demoted() 
     demote(&old).await;
     eventually("the loss of the lock that the master lacks", secs(20), async || !held.held().is_held()).await;
     // A watch that has reconnected notices the loss before the other connections are left.
-    let _again = acquire_when_available(&locker, &key("k")).await;
+    let _again = within("the lock", secs(20), acquire_when_available(&locker, &key("k"))).await;
     new.until_key("p:k").await;
 }

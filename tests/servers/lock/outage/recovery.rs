@@ -94,7 +94,7 @@ async fn check_used_although_no_new_clients_are_accepted(user: &str) {
     proxy.freeze();
     assert!(locker.acquire(&key("late")).await.is_err());
     proxy.unfreeze();
-    sleep(ms(1500)).await;
+    sleep(ms(1500)).await; // the runbook promises recovery within a second
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 }
 
