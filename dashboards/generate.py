@@ -566,7 +566,8 @@ def overview():
                   "held. 429: the semaphore was full. 503: the store failed, or the service was overloaded or shutting down. 500: the "
                   "lock was lost, or the layer does not match its route. 400: the request had no valid key. 408, 413: the body was "
                   "too slow or too large. gave up: the client left while waiting. direct call: with_lock or a similar call did not "
-                  "get its lock; the status that the handler then sent is unknown.",
+                  "get its lock; the status that the handler then sent is unknown. It is the difference of two counters, so a layer's "
+                  "refusal during a scrape can appear here briefly.",
                   [(f"{rate('rejections_total')} + {gave_up()} + {summed(direct_busy())} + {summed(direct_failed())}", "all"),
                    (rate("rejections_total", "status") + " > 0", "{{status}}"), (gave_up() + " > 0", "gave up"),
                    # The threshold hides the rounding errors of the subtraction.

@@ -454,6 +454,16 @@ def deployed(service):
     service.remove_instance(1)
 
 
+@cause(also=STORE_FAILS, watched=20, service=Idle, quick=True)
+def direct_calls(service: Idle) -> None:
+    """One call without a layer finds its order locked, and another finds Redis away."""
+    service.redis_command("SET", "orders:order:held", "importing old orders", "EX", 60)
+    service.transfer("held")
+    service.redis.kill()
+    service.transfer("free")
+    service.restart_redis(after=0)
+
+
 @cause(service=Idle, quick=True)
 def idle(service: Idle) -> None:
     """A service gets no requests at all."""

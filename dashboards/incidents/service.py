@@ -1,4 +1,5 @@
 """The services under test, each on a Redis: `orders` instances with steady traffic, or another example."""
+import contextlib
 import http.client
 import itertools
 import json
@@ -151,6 +152,12 @@ class Service:
             return None
         finally:
             connection.close()
+
+    def transfer(self, order: str) -> None:
+        """One request whose handler locks the order itself, without a layer."""
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.ports[0], timeout=60)) as connection:
+            connection.request("POST", f"/transfers?from={order}&to=other")
+            connection.getresponse()
 
     def hold(self, name: str, count: int, work_ms: int) -> None:
         """Starts requests, and returns while they hold their locks."""

@@ -10,7 +10,7 @@ from prometheus import Prometheus
 DASHBOARDS = pathlib.Path(__file__).resolve().parent.parent
 BOARDS = [DASHBOARDS / "tower-lock-overview.json", DASHBOARDS / "tower-lock-detail.json"]
 # Together, these causes move the metrics and fill the panels, except for those in verify/exceptions.txt.
-ORDERS = ("outage", "overwritten", "too_long", "hot_order", "blocked")
+ORDERS = ("outage", "overwritten", "too_long", "hot_order", "blocked", "direct_calls")
 BUSY = (*ORDERS, "leader", "job_fails", "job_panics", "job_interrupted")
 NEEDED = {*BUSY, "idle"}
 
