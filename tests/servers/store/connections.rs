@@ -256,8 +256,10 @@ async fn connections_with_unanswered_acquire_commands_are_closed_after_the_lock_
         .await;
 }
 
-/// During `CLIENT PAUSE … WRITE`, Redis accepts new connections.
-#[tokio::test]
+/// During `CLIENT PAUSE … WRITE`, Redis accepts new connections. All attempts must end within the
+/// 5 s for which the store keeps a replaced connection open.
+#[cfg_attr(tower_lock_timing, tokio::test)]
+#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
 async fn forty_timed_out_acquires_open_at_most_12_connections_and_leave_no_lock() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
