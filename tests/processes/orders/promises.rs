@@ -49,9 +49,14 @@ async fn check_two_instances(redis: &RedisServer, url: &str) {
         samples.push(PttlSamples::of(redis, &key_of(name), ms(5)).await);
     }
     let monitor = redis.monitor().await;
-    let instances =
-        [Orders::at(url).max_wait("25s").start().await, Orders::at(url).max_wait("25s").start().await];
-    let request = |n: usize| instances[n % 2].start_to_ship(names[n / 2 % 5], 20);
+    // A request waits for up to 39 others, and each can take a second on a busy machine. The TTL is
+    // longer than the wait, so a lock that is not released causes a 409.
+    let start = || Orders::at(url).ttl("5m").max_wait("3m").start();
+    let instances = [start().await, start().await];
+    let request = |n: usize| {
+        let http = instances[n % 2].http.with_bound(secs(240));
+        Running::start(async move { http.post(&ship_path(names[n / 2 % 5], 20)).await })
+    };
     let answers = ends((0..200).map(request).collect()).await;
 
     let holdings: Vec<_> = answers.iter().map(|answer| answer.shipped()).collect();

@@ -13,7 +13,7 @@ use hyper_util::rt::TokioExecutor;
 use crate::checks::eventually::within;
 use crate::checks::history::Holding;
 
-/// No request of a test takes longer than this.
+/// A request that takes longer fails its test, unless the client has another bound.
 const BOUND: Duration = Duration::from_secs(60);
 
 /// The protocol of a client.
@@ -29,6 +29,7 @@ pub enum Version {
 pub struct HttpClient {
     client: Client<HttpConnector, Full<Bytes>>,
     server: SocketAddr,
+    bound: Duration,
 }
 
 impl HttpClient {
@@ -36,7 +37,12 @@ impl HttpClient {
     pub fn new(server: SocketAddr, version: Version) -> Self {
         let mut builder = Client::builder(TokioExecutor::new());
         builder.http2_only(version == Version::H2);
-        Self { client: builder.build_http(), server }
+        Self { client: builder.build_http(), server, bound: BOUND }
+    }
+
+    /// A client with the same connections, whose requests may take up to `bound`.
+    pub fn with_bound(&self, bound: Duration) -> Self {
+        Self { bound, ..self.clone() }
     }
 
     /// Sends a GET and waits for the whole answer.
@@ -70,7 +76,7 @@ impl HttpClient {
             let body = body.collect().await.map_err(|error| format!("{error:?}"))?;
             Ok(Answer { status: head.status, headers: head.headers, body: body.to_bytes() })
         };
-        within(&what, BOUND, exchange).await
+        within(&what, self.bound, exchange).await
     }
 
     async fn must_answer(&self, method: Method, path: &str) -> Answer {
