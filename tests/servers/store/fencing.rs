@@ -31,10 +31,9 @@ async fn fencing_counter_expires_within_10_s_of_its_last_use() {
     let store = RedisStore::new(&redis.url()).unwrap();
     for id in 0..100 {
         next_number(&store, &key(&format!("order:{id}"))).await;
+        let left = redis.pttl(&format!("fence:{{order:{id}}}")).await;
+        assert!((0..=10_001).contains(&left), "the counter of order {id} has {left} ms left");
     }
-    let counters = redis.keys("fence:*").await;
-    assert!(counters.len() > 90, "{}", counters.len());
-    assert!(counters.iter().all(|(_, left)| (0..=10_001).contains(left)), "{counters:?}");
 }
 
 /// After the clock of the server was set back, the last number is ahead of the time.
