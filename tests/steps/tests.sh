@@ -46,21 +46,32 @@ print_totals() {
   sed 's/^/FAILED  /' "$work/failed"
 }
 
+# Prints how many tests with servers run at once, given the CPU share of the programs before them
+# (100 is one core). Eight need two cores: on less than one, they delay each other so much that a
+# round trip to Redis takes 40 ms or more.
+threads_for() { # PERCENT
+  if [ "${1%%[.,]*}" -ge 140 ]; then echo 8; else echo 4; fi
+}
+
 # Runs the same tests as `cargo test`, in less time. The programs that keep the CPU busy run first,
 # one after the other, because they would starve the servers. The others mostly wait, and run together.
 step_tests() {
-  local programs program name servers processes job jobs=() status=0 threads=${TEST_THREADS:-8}
+  local programs program name servers processes job jobs=() status=0 threads TIMEFORMAT=%P
   start_progress
   cargo test --no-run # also builds the examples
   programs=$(test_program --tests)
-  while read -r program; do
-    name=${program##*/}
-    case $name in
-      servers-*) servers=$program ;;
-      processes-*) processes=$program ;;
-      *) counted "${name%-*}" "$program" --test-threads 3 || status=1 ;;
-    esac
-  done <<<"$programs"
+  {
+    time while read -r program; do
+      name=${program##*/}
+      case $name in
+        servers-*) servers=$program ;;
+        processes-*) processes=$program ;;
+        *) counted "${name%-*}" "$program" --test-threads 3 || status=1 ;;
+      esac
+    done <<<"$programs" 2>&1
+  } 2>"$work/cpu-share"
+  threads=${TEST_THREADS:-$(threads_for "$(<"$work/cpu-share")")}
+  echo "these programs got $(<"$work/cpu-share") % of a core; servers runs $threads tests at once"
   set -m
   counted servers "$servers" --test-threads "$threads" &
   jobs+=($!)
