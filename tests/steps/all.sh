@@ -171,7 +171,7 @@ step_scripts() {
   mapfile -t files < <(new_files '*.py')
   "$folder/ruff" check --no-cache "${files[@]}" || status=1
   # The tests of the dashboards import modules that have no types.
-  mapfile -t files < <(new_files '*.py' ':!dashboards/verify' ':!dashboards/incidents')
+  mapfile -t files < <(new_files '*.py' ':!tests/dashboards')
   "$folder/mypy" --strict --cache-dir "$target/mypy" "${files[@]}" || status=1
   PATH=$folder:$PATH actionlint .github/workflows/*.yml || status=1 # also calls shellcheck
   return "$status"
@@ -179,11 +179,11 @@ step_scripts() {
 
 step_dashboards() {
   build_examples
-  dashboards/verify.sh
+  tests/dashboards/verify.sh
 }
 
 step_incidents() {
   build_examples
   cargo_for_members build --quiet
-  RECIPES=$target/debug/metrics-recipes dashboards/incidents/run.py --quick
+  RECIPES=$target/debug/metrics-recipes tests/dashboards/incidents/run.py --quick
 }

@@ -49,7 +49,7 @@ step_own_exporter() {
   build_outside
   build_own_exporter
   # This case starts the program, puts load on it, and fails if an open panel of the overview is empty.
-  RECIPES=$outside/target/debug/own_exporter dashboards/incidents/run.py own-builder
+  RECIPES=$outside/target/debug/own_exporter tests/dashboards/incidents/run.py own-builder
 }
 
 # The versions in a lock file are the same for all features, so two builds are enough. The second

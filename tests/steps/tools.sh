@@ -79,8 +79,11 @@ need_releases() {
   return 1
 }
 
-# The files that the first release does not have.
+# The files that the first release does not have. That release has tests/dashboards in dashboards/.
 new_files() { # PATTERN...
-  git diff --name-only --no-renames --diff-filter=A "${releases[0]}" -- "$@"
+  local file
+  git diff --name-only --no-renames --diff-filter=A "${releases[0]}" -- "$@" | while read -r file; do
+    git cat-file -e "${releases[0]}:${file/#tests\/dashboards/dashboards}" 2>/dev/null || echo "$file"
+  done
   git ls-files --others --exclude-standard -- "$@"
 }

@@ -1,4 +1,4 @@
-//! `dashboards/incidents` also runs the Prometheus recipes under load, with a real Prometheus.
+//! `tests/dashboards/incidents` also runs the Prometheus recipes under load, with a real Prometheus.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
