@@ -128,8 +128,8 @@ mod tests {
 
     /// `companion_key` must be fast even for keys that contain a brace. Clients can choose such
     /// keys, and a semaphore needs a name for each of its up to 255 places.
-    #[cfg_attr(tower_lock_timing, test)]
-    #[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+    #[test]
+    #[ignore = "needs an idle machine: ./tests/run.sh timing"]
     #[expect(clippy::disallowed_methods, reason = "modules of one level do not import each other")]
     fn thousand_companion_keys_for_keys_with_one_brace_are_computed_within_2_s() {
         let start = Instant::now();

@@ -46,7 +46,7 @@ step_lints() {
 
 step_versions() {
   local program server folder status=0
-  program=$(timing_program --test=servers)
+  program=$(test_program --test=servers)
   for server in redis-server=6.2.6 redis-server=8.8.0 valkey-server=9.1.0; do
     folder=$(from_conda_forge "$server")
     export REDIS_SERVER=$folder/${server%=*}

@@ -34,7 +34,7 @@ counted() { # NAME COMMAND...
     failed=$(tests_that FAILED "$log")
     awk -v program="$1" '{ print program ": " $0 }' <<<"${failed:-ended with status $status}" >>"$work/failed"
   fi
-  printf -- '-- %s\n%s\n' "$1" "$(sed '/ \.\.\. ok$/d; /^$/d' "$errors" "$log")"
+  printf -- '-- %s\n%s\n' "$1" "$(sed '/ \.\.\. ok$/d; / \.\.\. ignored, /d; /^$/d' "$errors" "$log")"
   rm "$log" "$errors"
   return "$status"
 }
@@ -85,30 +85,15 @@ step_tests() {
   return "$status"
 }
 
-# Like `test_program`, with the tests that need an idle machine. The option reaches only this
-# program, so the library and the dependencies are not compiled again for it.
-timing_program() { # --lib | --test=NAME
-  cargo rustc --profile test --message-format json-render-diagnostics "$1" -- --cfg tower_lock_timing | executables
-}
-
-test_names() { # PROGRAM
-  "$1" --list --skip orders::chaos | sed -n 's/: test$//p' | sort
-}
-
-# Runs the tests that exist only with `--cfg tower_lock_timing`, except for those of `chaos`.
+# Runs the ignored tests, which need an idle machine, except for those of `chaos`.
 step_timing() {
-  local folder selection usual program names status=0
+  local selection name program status=0
   start_progress
   build_examples
-  for folder in src tests/{memory,panels,servers,processes}; do
-    grep -rq tower_lock_timing "$folder" || continue
-    selection=--test=${folder#tests/}
-    [ "$folder" != src ] || selection=--lib
-    usual=$(test_names "$(test_program "$selection")")
-    program=$(timing_program "$selection")
-    mapfile -t names < <(comm -13 <(echo "$usual") <(test_names "$program"))
-    [ ${#names[@]} -gt 0 ] || { echo "$folder has no timing test" >&2 && return 1; }
-    counted "${folder#tests/}" "$program" --test-threads "${TEST_THREADS:-3}" --exact "${names[@]}" || status=1
+  for selection in --lib --test={memory,panels,servers,processes}; do
+    name=${selection##*[-=]}
+    program=$(test_program "$selection")
+    counted "$name" "$program" --ignored --skip orders::chaos --test-threads "${TEST_THREADS:-3}" || status=1
   done
   return "$status"
 }
@@ -116,7 +101,7 @@ step_timing() {
 step_chaos() {
   local program
   build_examples
-  program=$(timing_program --test=processes)
+  program=$(test_program --test=processes)
   # One at a time, because each keeps all cores busy and compares latencies.
   CHAOS_SECONDS=${CHAOS_SECONDS:-60} threads=1 run_tests "$program" orders::chaos
 }

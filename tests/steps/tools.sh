@@ -39,7 +39,7 @@ executables() {
   sed -n 's/.*"executable":"\([^"]*\)".*/\1/p'
 }
 
-# Also fails if a filter selects no test, for example because a module was renamed.
+# Includes the ignored tests. Fails if a filter selects no test, for example because a module was renamed.
 run_tests() { # PROGRAM FILTER...
   local filter
   for filter in "${@:2}"; do
@@ -48,7 +48,7 @@ run_tests() { # PROGRAM FILTER...
       return 1
     }
   done
-  "$@" --quiet --test-threads "$threads"
+  "$@" --include-ignored --quiet --test-threads "$threads"
 }
 
 has_micromamba() { # CONSEQUENCE

@@ -19,8 +19,8 @@ fn readme_code_matches_the_basic_example() {
     assert_eq!(program, Some(example));
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn basic_example_keeps_its_lock_after_a_disconnect_and_serves_the_readme_metrics() {
     let redis = RedisServer::start().await;
     let mut basic = command("basic");

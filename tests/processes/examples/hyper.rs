@@ -53,8 +53,8 @@ async fn client_that_closes_its_sending_side_gets_a_response_only_with_half_clos
 }
 
 /// A transfer takes 2 s and waits for up to 0.5 s, so the second one would get the lock.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn transfer_that_is_abandoned_while_waiting_does_not_run() {
     let (_server, address) = start(&mut command("hyper")).await;
     let (client, began) = (HttpClient::new(address, Version::H1), Instant::now());

@@ -64,8 +64,8 @@ async fn leader_stops_without_redis_and_leads_again_after_its_restart() {
 }
 
 /// Five groups of three processes share the faults, so that the test is short.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn leaders_never_overlap_in_100_random_kills_and_pauses() {
     let redis = RedisServer::start().await;
     let group = async |database: u64| {

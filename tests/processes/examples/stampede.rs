@@ -8,8 +8,8 @@ fn number(lines: &[String], label: &str) -> u32 {
     line.rsplit(' ').next().unwrap().parse().unwrap()
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn handlers_overlap_only_without_the_lock() {
     let redis = RedisServer::start().await;
     for locked in [&mut command("stampede"), command("stampede").args(["--redis-url", &redis.url()])] {

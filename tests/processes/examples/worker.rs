@@ -55,8 +55,8 @@ async fn worker_without_redis_says_why_it_does_not_run_the_job() {
     worker.stderr.until("job missed a tick").await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn job_due_every_5_s_runs_on_another_instance_within_10_s_of_a_kill() {
     let redis = RedisServer::start().await;
     let mut workers = [(); 2].map(|()| start(&redis, "5s", "1h"));
@@ -85,8 +85,8 @@ async fn missed_tick_runs_once_although_instances_are_added_and_redis_loses_its_
     check_none_has_run_twice(&workers);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn rolling_restart_neither_interrupts_nor_repeats_a_job_run() {
     let redis = RedisServer::start().await;
     let mut workers = vec![start(&redis, "1s", "600ms"), start(&redis, "1s", "600ms")];
@@ -101,8 +101,8 @@ async fn rolling_restart_neither_interrupts_nor_repeats_a_job_run() {
     check_none_has_run_twice(&workers);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn runs_that_take_longer_than_their_period_do_not_overlap_and_end_after_sigterm() {
     let redis = RedisServer::start().await;
     let mut workers = [(); 3].map(|()| start(&redis, "2s", "5s"));

@@ -79,8 +79,8 @@ async fn request_gets_503_in_time_if_redis_accepts_connections_but_never_replies
     check_no_orphans(&redis, secs(30)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn client_that_disconnects_while_waiting_causes_no_more_commands() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("60s").start().await;
@@ -152,8 +152,8 @@ async fn non_waiting_request_sends_only_one_acquire_command() {
     check_settled(&orders, Some(1)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn waiters_retry_their_acquire_commands_at_different_times() {
     const WAITERS: usize = 200;
     let redis = RedisServer::start().await;
@@ -245,8 +245,8 @@ async fn request_whose_first_reply_was_lost_gets_the_lock() {
     check_no_orphans(&redis, secs(30)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn request_gets_503_and_leaves_no_key_if_the_replies_to_its_acquire_are_lost() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;

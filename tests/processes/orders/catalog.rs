@@ -42,8 +42,8 @@ async fn check_one_fill_for_each_id(
     assert_eq!(values.collect::<BTreeSet<_>>().len(), ids);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn thousand_requests_on_three_instances_share_one_cache_fill() {
     let redis = RedisServer::start().await;
     check_one_fill_for_each_id(|| Orders::on(&redis), 3, 1, 1000).await;

@@ -222,14 +222,14 @@ fn say(line: &str) {
     let _no_terminal = writeln!(std::io::stderr(), "chaos: {line}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh chaos"]
 async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock() {
     run(str::to_owned).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh chaos"]
 async fn random_faults_cause_no_overlapping_holders_and_no_leaked_lock_with_tls() {
     run(with_tls).await;
 }

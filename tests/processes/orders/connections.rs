@@ -14,8 +14,8 @@ use test_support::settled::{check_no_orphans, check_settled};
 use test_support::tls::Certificates;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
     const ORDERS: u64 = 5;
     let redis = RedisServer::start().await;
@@ -58,8 +58,8 @@ async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
     check_no_orphans(&redis, secs(3)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn thousand_disconnected_clients_leave_no_connections_to_redis() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("60s").start().await;

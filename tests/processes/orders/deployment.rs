@@ -37,8 +37,8 @@ async fn shutdown_leaves_no_lock_despite_an_endless_stream_a_stuck_handler_and_a
     assert_eq!(stuck.end().await.status, StatusCode::INTERNAL_SERVER_ERROR);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn rolling_deployment_under_load_causes_no_overlapping_holders_and_no_refused_request() {
     let redis = RedisServer::start().await;
     let start = || Orders::on(&redis).ttl("5m").max_wait("20s").start();

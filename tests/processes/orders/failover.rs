@@ -178,21 +178,21 @@ async fn check_planned(what: &str, group: Sentinels) {
     seen.check_served(what, announced);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_are_served_soon_after_a_planned_failover_and_lost_locks_are_reported() {
     check_planned("planned", Sentinels::start().await).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_are_served_soon_after_a_planned_failover_of_servers_that_need_a_replica() {
     let options = ["--min-replicas-to-write", "1", "--min-replicas-max-lag", "2"];
     check_planned("planned, min-replicas-to-write 1", Sentinels::start_with(2, &options).await).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_are_served_soon_after_the_master_was_killed_and_replicated_locks_are_kept() {
     let mut group = Sentinels::start().await;
     let mut service = Service::start(&group).await;

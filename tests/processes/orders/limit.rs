@@ -34,8 +34,8 @@ fn most_at_once(times: &[(u64, u64)]) -> i64 {
 }
 
 /// `LOAD_FACTOR=20` takes a minute. The benchmark `modes` measures how well the places are used.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 2))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn limit_of_three_is_reached_and_never_exceeded_by_200_clients_of_three_instances() {
     let redis = RedisServer::start().await;
     let mut instances = Vec::new();

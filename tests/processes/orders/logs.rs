@@ -10,8 +10,8 @@ use test_support::redis_server::RedisServer;
 use test_support::running::{Load, Running, count, ends};
 use test_support::settled::{check_no_orphans, check_settled};
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn thousand_conflicts_with_another_process_log_one_line_that_names_the_holder() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).max_wait("0s").start().await;

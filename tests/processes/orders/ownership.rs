@@ -143,8 +143,8 @@ async fn release_deletes_the_lock_key_with_resp2_and_resp3() {
     check_no_orphans(&redis, secs(30)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn processes_started_together_create_different_tokens() {
     const OF_EACH: usize = 1000;
     let redis = RedisServer::start().await;

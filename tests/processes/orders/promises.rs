@@ -161,8 +161,8 @@ async fn requests_get_503_while_redis_is_stopped_and_200_after_its_restart() {
     check_no_orphans(&redis, secs(30)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn uncontended_request_costs_two_commands() {
     const REQUESTS: u64 = 500;
     let redis = RedisServer::start().await;

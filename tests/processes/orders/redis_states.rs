@@ -13,8 +13,8 @@ async fn store_errors(orders: &RunningOrders, kind: &str) -> f64 {
     orders.metrics().await.sum("tower_lock_store_errors_total", &[("kind", kind)])
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn renewal_and_release_succeed_after_a_script_flush() {
     const REQUESTS: usize = 100;
     let redis = RedisServer::start().await;
@@ -229,8 +229,8 @@ async fn redis_key_that_contains_foreign_data_is_never_deleted() {
     assert_eq!(kind, "hash");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn handlers_never_overlap_during_client_kills_and_script_flushes() {
     let redis = RedisServer::start().await;
     // Each kill delays new work by 0.5 s, so the 30 requests for an order need 15 s.

@@ -68,8 +68,8 @@ async fn check(refuse: &[&str], permit: &str) {
     eventually("the store to be reported as usable", secs(15), is_up).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn few_commands_are_sent_while_the_user_lacks_permissions() {
     tokio::join!(
         check(&["ACL SETUSER app -eval -evalsha"], "ACL SETUSER app +@all"),
@@ -81,8 +81,8 @@ async fn few_commands_are_sent_while_the_user_lacks_permissions() {
     );
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn few_commands_are_sent_while_redis_accepts_no_writes() {
     tokio::join!(
         check(&["REPLICAOF 127.0.0.1 1"], "REPLICAOF NO ONE"),

@@ -194,8 +194,8 @@ async fn release_of_a_deleted_lock_is_sent_once() {
     assert!((1..=2).contains(&scripts.len()), "{scripts:#?}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn paused_redis_delays_the_response_by_at_most_command_timeout() {
     for mode in ["before-response", "background"] {
         let mut redis = RedisServer::start().await;

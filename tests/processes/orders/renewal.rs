@@ -29,8 +29,8 @@ async fn check_kept_during(fault: impl AsyncFnOnce(&RedisServer)) {
     check_no_orphans(&redis, secs(6)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn lock_survives_a_busy_redis() {
     check_kept_during(async |redis| {
         redis.config_set("busy-reply-threshold", "100").await;
@@ -42,8 +42,8 @@ async fn lock_survives_a_busy_redis() {
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn lock_survives_a_short_pause_of_redis() {
     check_kept_during(async |redis| {
         let () = redis.command(&["CLIENT", "PAUSE", "2200", "ALL"]).await;
@@ -88,8 +88,8 @@ async fn check_reasons(redis: &RedisServer, url: &str) {
     check_settled(&orders, Some(3)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn disconnected_holder_notices_the_loss_before_the_next_holder_starts() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -236,8 +236,8 @@ async fn lock_of_a_stuck_handler_ends_after_max_hold() {
     check_no_orphans(&redis, secs(6)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn many_locks_are_renewed_at_different_times() {
     const LOCKS: usize = 400;
     const NEW_REQUESTS: usize = 100;
@@ -278,8 +278,8 @@ async fn many_locks_are_renewed_at_different_times() {
     check_no_orphans(&redis, secs(6)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn handlers_that_block_all_threads_keep_their_locks() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("3s").start().await;

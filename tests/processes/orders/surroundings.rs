@@ -65,8 +65,8 @@ async fn fail_open_process_answers_409_for_a_held_lock_if_redis_recovered_while_
 
 /// Imitates a first name server that is silent: each lookup takes over 5 s.
 #[cfg(target_os = "linux")]
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn service_starts_and_acquires_locks_despite_slow_dns() {
     const SOURCE: &str = r#"
         #define _GNU_SOURCE

@@ -72,8 +72,8 @@ async fn panic_in_a_cache_fill_reaches_its_caller_and_releases_the_lock() {
     redis.until_no_key("p:k", secs(10)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn warnings_for_failed_hanging_or_cancelled_cache_fills_are_rate_limited() {
     let (redis, logged, k) = (RedisServer::start().await, Logged::start(), key("k"));
     let warnings = |text| logged.lines_with(text).iter().filter(|line| line.contains("WARN")).count();

@@ -69,8 +69,8 @@ async fn elected(replicas: &[RedisServer]) -> Instant {
     Instant::now()
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     let mut cluster = Cluster::with_replicas(&["--cluster-require-full-coverage", "no"]).await;
     let (busy, quiet) = (
@@ -130,8 +130,8 @@ async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     within("the loss on the new master", secs(3), held.held().lost()).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn full_coverage_cluster_recovers_from_a_killed_master_without_losing_locks() {
     let mut cluster = Cluster::with_replicas(&[]).await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(secs(6), secs(10)));
@@ -185,8 +185,8 @@ async fn promote(replica: &RedisServer) {
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirects() {
     let cluster = Cluster::with_replicas(&[]).await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)));
@@ -296,8 +296,8 @@ async fn watches(cluster: &Cluster) -> Vec<usize> {
     join_all(watches).await
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn notification_connections_to_cluster_nodes_without_watched_keys_are_closed() {
     let cluster = Cluster::without_replicas().await;
     let store = RedisStore::new(&cluster.url()).unwrap();
@@ -489,8 +489,8 @@ async fn cluster_master_restart_without_data_loses_only_the_locks_on_that_master
     assert!(kept.held().is_held());
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn auth_error_of_one_cluster_node_is_returned_even_if_the_other_nodes_hang() {
     let mut cluster = Cluster::without_replicas().await;
     for node in &cluster.nodes[1..] {
@@ -696,8 +696,8 @@ async fn nodes_that_moved_to_another_cluster_receive_no_lock_commands() {
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn cluster_node_at_maxclients_causes_no_reconnect_storm_on_other_nodes() {
     let cluster = Cluster::without_replicas().await;
     // The redirect from this node opens the lasting connection to the other one, before that is full.

@@ -121,8 +121,8 @@ async fn command_on_a_silently_dropped_connection_reconnects_and_succeeds() {
 }
 
 /// As with a short `grpc-timeout`: no command lasts long enough to be sent on a new connection as well.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn silently_cut_connection_is_replaced_although_all_requests_are_cancelled_early() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -184,8 +184,8 @@ async fn command_succeeds_while_another_task_on_the_same_connection_blocks_its_t
     blocking.end().await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn process_pause_with_many_pending_replies_causes_no_reconnect() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());
@@ -238,8 +238,8 @@ async fn until_lost(guard: &LockGuard) {
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn connections_with_unanswered_acquire_commands_are_closed_after_the_lock_is_lost() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -258,8 +258,8 @@ async fn connections_with_unanswered_acquire_commands_are_closed_after_the_lock_
 
 /// During `CLIENT PAUSE … WRITE`, Redis accepts new connections. All attempts must end within the
 /// 5 s for which the store keeps a replaced connection open.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn forty_timed_out_acquires_open_at_most_12_connections_and_leave_no_lock() {
     let redis = RedisServer::start().await;
     let store = store_at(&redis.url());

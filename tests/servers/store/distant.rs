@@ -57,8 +57,8 @@ async fn until_locks_work(locker: &Locker) {
     }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn locking_recovers_after_a_high_latency_redis_server_hangs_and_resumes() {
     let run = async |tls| {
         let mut redis = RedisServer::start_over(tls, &[]).await;
@@ -74,8 +74,8 @@ async fn locking_recovers_after_a_high_latency_redis_server_hangs_and_resumes() 
     join(run(false), run(true)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects() {
     let redis = RedisServer::start_over(true, &[]).await;
     let locker = checked(true, "redis://*", &[redis.announced()], &[]).await;
@@ -92,8 +92,8 @@ async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects
     within("the loss", secs(20), guard.held().lost()).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn locking_recovers_through_high_latency_sentinels_after_the_master_hangs() {
     let run = async |tls| {
         let mut group = Sentinels::start_over(tls, 1, &[]).await;
@@ -108,8 +108,8 @@ async fn locking_recovers_through_high_latency_sentinels_after_the_master_hangs(
     join(run(false), run(true)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn locking_recovers_on_a_high_latency_cluster_after_a_master_hangs() {
     let run = async |tls| {
         let mut cluster = Cluster::start_over(tls, 6, &[]).await;
@@ -133,8 +133,8 @@ async fn cluster_startup_check_passes_with_a_slow_credentials_provider() {
     store.build().unwrap().probe("p:").await.unwrap();
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn semaphore_of_60_admits_exactly_60_of_65_requests_over_a_slow_link() {
     let redis = RedisServer::start().await;
     let store = RedisStore::new(&format!("redis://127.0.0.1:{}", distant(redis.addr(), ms(20)))).unwrap();
@@ -156,8 +156,8 @@ async fn hanging_credentials_provider_fails_the_acquire_without_counting_as_an_o
     );
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn request_waits_for_a_slow_tls_reconnect_after_its_idle_connection_was_closed() {
     let redis = RedisServer::start_over(true, &[]).await;
     let locker = checked(true, "redis://*", &[redis.announced()], &[]).await;

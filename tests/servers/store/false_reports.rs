@@ -76,8 +76,8 @@ async fn waiter_sends_few_scripts_per_holder_change_despite_spurious_notificatio
     }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holder_detects_a_deleted_lock_within_1_s_despite_spurious_notifications() {
     for condition in [FAILED_SET_NX, EACH_READ] {
         let redis = RedisServer::start().await;

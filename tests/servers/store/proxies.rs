@@ -127,8 +127,8 @@ async fn command_is_retried_on_a_new_connection_after_a_noauth_error() {
     assert!(matches!(error, AcquireError::Contended(_)), "{error}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn user_without_client_tracking_permission_opens_few_cluster_connections() {
     let cluster = Cluster::without_replicas().await;
     join_all(cluster.nodes.iter().map(RedisServer::url_without_tracking)).await;

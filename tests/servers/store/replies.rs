@@ -225,8 +225,8 @@ async fn moving() -> String {
     format!("redis-cluster://{addr}/")
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn redirects_after_an_unanswered_acquire_give_an_error_with_an_unknown_outcome() {
     // The last try has little more than 100 ms, so on a busy machine it can end with a timeout.
     check_in_one_of_four_rounds(async || {

@@ -17,8 +17,8 @@ use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreError, StoreE
 use tower_redis_lock::{LostReason, RedisStore};
 
 /// Three of the four sentinels in the URL answer.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     let group = Sentinels::start().await;
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -46,8 +46,8 @@ async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     assert!(error.to_string().contains(r#"in the URL; the known names are ["m"]"#), "{error}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() {
     check_in_one_of_four_rounds(async || {
         let group = Sentinels::start().await;
@@ -109,8 +109,8 @@ async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() 
 }
 
 /// It refuses writes as long as it has no replica.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn release_sent_to_the_old_master_is_repeated_once_the_new_master_accepts_writes() {
     let group = Sentinels::start().await;
     let locker =
@@ -187,8 +187,8 @@ async fn release_whose_answer_was_lost_is_repeated_on_the_next_master() {
 }
 
 /// The old master still accepts commands, as for some seconds after a planned failover.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn all_connections_of_a_store_switch_to_the_new_master_together() {
     let masters = Masters::start().await;
     let background = masters.store.isolated();
@@ -233,8 +233,8 @@ async fn reconnect_count_keeps_increasing_across_a_change_of_master() {
 }
 
 /// The old master answers after the sentinel has named the new one.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn late_reply_from_the_old_master_is_ignored_if_the_new_master_returns_an_error() {
     let masters = Masters::start().await;
     masters.second.config_set("min-replicas-to-write", "9").await;
@@ -409,8 +409,8 @@ async fn store_does_not_flap_between_two_addresses_of_one_master_if_sentinels_di
     assert_eq!(changes.len(), 1, "{changes:?}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn store_stays_on_one_master_until_it_dies_if_the_sentinel_vote_is_tied() {
     let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
@@ -449,8 +449,8 @@ async fn store_leaves_a_hung_or_demoted_master_if_the_sentinel_vote_is_tied() {
     }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn new_processes_mostly_pick_the_same_master_if_the_sentinel_vote_is_tied() {
     let (first, second) = tokio::join!(RedisServer::start(), RedisServer::start());
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;

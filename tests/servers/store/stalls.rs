@@ -36,14 +36,14 @@ async fn check_no_loss_is_reported(release: impl AsyncFnOnce(&Locker, LockGuard)
     assert_eq!([logged.lines_with("had already expired"), logged.lines_with("lock lost")].concat(), [""; 0]);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn release_that_succeeds_after_a_twemproxy_timeout_reports_no_lock_loss() {
     check_no_loss_is_reported(async |_, guard| guard.release().await).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn handover_that_succeeds_after_a_twemproxy_timeout_reports_no_lock_loss() {
     check_no_loss_is_reported(async |locker, guard| {
         let key = key("k");
@@ -61,8 +61,8 @@ async fn connections(redis: &RedisServer) -> usize {
 
 /// Each stall outlasts the time limit of a command, as one of 0.7 s does with the default settings.
 /// Both are a fifth of that here, to keep the test short.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn waiters_keep_at_most_12_connections_open_during_repeated_redis_stalls() {
     const KEYS: usize = 16;
     let mut redis = RedisServer::start().await;

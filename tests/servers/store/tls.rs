@@ -68,8 +68,8 @@ async fn connection_closed_during_the_tls_handshake_is_not_reported_as_a_certifi
     assert_eq!(error.kind(), StoreErrorKind::Connect, "{error}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn open_connection_is_used_after_a_pause_although_certificates_for_new_ones_are_invalid() {
     let (certificates, port) = (Certificates::new(), free_port());
     let options = certificates.server_options(port, false);
@@ -111,8 +111,8 @@ async fn cluster_nodes_are_discovered_over_tls() {
     eventually("the cluster to be up", secs(60), async || store.probe("").await.is_ok()).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn credentials_closure_is_called_for_each_connection() {
     let redis = RedisServer::start().await;
     let asked = Arc::new(AtomicUsize::new(0));
@@ -162,8 +162,8 @@ async fn master_is_found_by_a_sentinel_over_tls() {
 }
 
 /// The password is replaced, and all connections are closed, up to five times a second.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["ACL", "SETUSER", "app", "on", ">0", "~*", "&*", "+@all"]).await;

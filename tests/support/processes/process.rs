@@ -29,7 +29,8 @@ pub fn output_of_this_test() -> Option<String> {
         return None;
     }
     let mut alone = Command::new(std::env::current_exe().unwrap());
-    alone.args(["--nocapture", "--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
+    alone.args(["--nocapture", "--include-ignored", "--exact", std::thread::current().name().unwrap()]);
+    alone.env("TEST_ALONE", "1");
     let Output { stdout, stderr, .. } = output_of(&mut alone);
     Some(String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned())
 }

@@ -9,8 +9,8 @@ use tower_redis_lock::ReleaseMode;
 use crate::scenarios::release_with_limit::{app, clients, limited, longest_wait};
 
 /// The limit leaves room for a busy machine. Without fairness, the wait is 10 s.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 2))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn busy_client_does_not_starve_another_process_of_a_redis_semaphore() {
     let (redis, key) = (RedisServer::start().await, limited(1));
     let proxy = Proxy::to(redis.addr()).await;

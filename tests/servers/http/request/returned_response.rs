@@ -95,8 +95,8 @@ async fn response_becomes_500_if_another_process_took_the_lock_after_max_hold() 
 }
 
 /// Redis reports no changes to a lock that is younger than 250 ms.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread"))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn response_becomes_500_if_another_process_took_the_lock_before_it_was_watched() {
     check_taken_after(ms(200)).await;
 }

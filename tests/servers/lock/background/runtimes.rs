@@ -26,8 +26,8 @@ async fn lock_granted_while_the_runtime_is_blocked_is_reacquired_with_a_fresh_tt
 
 /// A runtime drops its tasks in no fixed order. Slow destructors widen the time in which it has
 /// closed its connection, but has not ended yet.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 1))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn short_lived_runtimes_on_four_threads_are_not_mistaken_for_a_failover() {
     struct SlowDrop;
     impl Drop for SlowDrop {

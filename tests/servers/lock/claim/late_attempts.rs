@@ -39,8 +39,8 @@ async fn check_late_token_is_removed(redis: &RedisServer, proxy: &Proxy) {
     redis.until_no_key("p:k", FREE_WITHIN).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquire_command_delayed_by_2_s_of_packet_loss_leaves_no_lock() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;

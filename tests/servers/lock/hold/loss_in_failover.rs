@@ -90,35 +90,35 @@ async fn check_empty_restart(holder: fn(&str) -> Locker, downtime: Duration) {
     rivals.check_holders_notice_first().await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_with_notifications_detect_redis_data_loss_before_new_holders_start() {
     check_empty_restart(instance, ms(200)).await;
 }
 
 /// Pauses between reconnections that grow with the downtime would outlast the delay of new work.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_detect_data_loss_after_3_s_of_redis_downtime_before_new_holders_start() {
     check_empty_restart(instance, secs(3)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_without_notifications_detect_redis_data_loss_before_new_holders_start() {
     check_empty_restart(instance_without_watch, ms(200)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_on_a_connection_pool_detect_redis_data_loss_before_new_holders_start() {
     check_empty_restart(instance_with_pool, ms(200)).await;
 }
 
 /// The server accepts connections immediately, and refuses commands for longer than new work is
 /// delayed.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_detect_a_slow_redis_restart_from_an_old_snapshot_before_new_holders_start() {
     let mut redis = start_server().await;
     let fill = "for number = 1, 100 do redis.call('SET', number, string.rep('x', 1024)) end";
@@ -132,8 +132,8 @@ async fn holders_detect_a_slow_redis_restart_from_an_old_snapshot_before_new_hol
     rivals.check_holders_notice_first().await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn no_work_starts_after_redis_data_loss_until_the_old_holder_has_noticed() {
     let mut redis = start_server().await;
     let (holder, keys) =
@@ -190,8 +190,8 @@ async fn start_group_with_cut_replication() -> (Sentinels, Rivals) {
 }
 
 /// The old master keeps its connections and its locks, so only the sentinels know of the change.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_notice_a_planned_sentinel_failover_before_new_work_starts() {
     let (group, rivals) = start_group_with_cut_replication().await;
     let failover = eventually("the sentinel to accept the failover", secs(20), async || {
@@ -200,8 +200,8 @@ async fn holders_notice_a_planned_sentinel_failover_before_new_work_starts() {
     tokio::join!(rivals.check_holders_notice_first(), failover);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_of_unreplicated_locks_detect_a_master_crash_before_new_holders_start() {
     let (mut group, rivals) = start_group_with_cut_replication().await;
     group.master.kill();
@@ -227,8 +227,8 @@ async fn release_that_was_not_replicated_is_repeated_after_a_failover_that_takes
 }
 
 /// As a managed service with one endpoint.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_detect_failover_to_a_stale_replica_before_new_holders_start() {
     let mut master = start_server().await;
     master.config_set("repl-diskless-sync-delay", "0").await;
@@ -251,8 +251,8 @@ async fn holders_detect_failover_to_a_stale_replica_before_new_holders_start() {
 }
 
 /// The master accepts connections immediately, and answers `CLUSTERDOWN` for its first two seconds.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holders_notice_the_empty_restart_of_a_cluster_master_before_new_work_starts() {
     let mut cluster = Cluster::start(3, &USER_WITHOUT_WATCH).await;
     cluster.nodes[0].use_connection_ids(200).await;

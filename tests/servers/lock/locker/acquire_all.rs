@@ -10,8 +10,8 @@ use tokio::time::sleep;
 use tower_redis_lock::LockSettings;
 
 /// `LOAD_FACTOR=20` takes 100 s.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 2))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquire_all_of_16_keys_is_not_starved_by_single_key_clients() {
     let redis = RedisServer::start().await;
     let settings = || LockSettings::builder().command_timeout(secs(5));

@@ -54,8 +54,8 @@ async fn hung_redis_is_detected_although_every_client_gives_up_before_the_comman
 
 /// If the process stalls for 0.5 s, the crate doubts the outage, and rightly answers 503. The bursts
 /// run one after the other, so that they cause no such stall themselves.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 4))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn first_20_fail_open_requests_all_run_unlocked_if_redis_is_down() {
     let url = format!("redis://127.0.0.1:{}", free_port());
     let burst = async |round: u64| {

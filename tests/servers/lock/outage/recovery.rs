@@ -53,8 +53,8 @@ async fn redis_out_of_memory_counts_as_an_outage_until_memory_is_available() {
     within("its end", secs(10), take_turn(&locker, &key("free"))).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn open_connections_keep_working_after_the_redis_password_changes() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
@@ -98,8 +98,8 @@ async fn check_used_although_no_new_clients_are_accepted(user: &str) {
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn open_connection_is_used_after_a_pause_although_redis_accepts_no_new_clients() {
     for user in ["", "shop:secret@"] {
         check_used_although_no_new_clients_are_accepted(user).await;

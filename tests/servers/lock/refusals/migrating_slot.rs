@@ -70,8 +70,8 @@ impl Faults for Migration {
 }
 
 /// With the default timeouts, a starved machine gets only store errors, and no refusal to check.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn every_busy_result_has_a_reason_and_no_token_stays_while_a_slot_migrates() {
     let migration = Migration::with_slow_node(IMPORTING).await;
     let refusals = join_all((0..8).map(|seed| check(seed, 6, &migration))).await;

@@ -60,15 +60,15 @@ async fn check_scripts_for_a_turn(redis: &RedisServer, url: &str, most: u64) {
     assert!(!callers.iter().any(Running::has_ended), "a request has failed");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquisition_with_32_waiting_instances_costs_at_most_30_scripts_with_notifications() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url(), 30).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquisition_with_32_waiting_instances_costs_at_most_35_scripts_with_polling() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url_without_tracking().await, 35).await;

@@ -72,8 +72,8 @@ async fn check_silent_host(
     Ok(())
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn each_instance_delays_new_locks_after_failover_from_an_unresponsive_host() {
     check_in_one_of_four_rounds(async || {
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
@@ -84,8 +84,8 @@ async fn each_instance_delays_new_locks_after_failover_from_an_unresponsive_host
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn each_instance_delays_new_locks_after_failover_even_if_haproxy_keeps_the_hung_master() {
     check_in_one_of_four_rounds(async || {
         let old = RedisServer::start().await;
@@ -105,8 +105,8 @@ async fn each_instance_delays_new_locks_after_failover_even_if_haproxy_keeps_the
 }
 
 /// The `command_timeout` is 5 s, so the request is not sent again before its connection is closed.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn connection_that_hangs_for_1_s_and_then_closes_is_treated_as_a_failover() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
@@ -123,8 +123,8 @@ async fn connection_that_hangs_for_1_s_and_then_closes_is_treated_as_a_failover(
     assert_eq!(recorded.sum(STORE_DELAYED, &[]), 1.0);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn closed_auxiliary_connection_does_not_delay_new_locks_but_a_later_failover_does() {
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;

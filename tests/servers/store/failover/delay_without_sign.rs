@@ -94,8 +94,8 @@ async fn silent_master(
         .map_err(|error| format!("{error}, which came after {hang:?}"))
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn new_locks_wait_for_the_failover_delay_after_a_hung_master_is_replaced() {
     check_many(async |mut random| {
         let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
@@ -107,8 +107,8 @@ async fn new_locks_wait_for_the_failover_delay_after_a_hung_master_is_replaced()
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn new_locks_wait_for_the_failover_delay_after_haproxy_switches_from_a_hung_master() {
     check_many(async |mut random| {
         let old = RedisServer::start().await;

@@ -48,8 +48,8 @@ async fn idle_timeout_of_a_pooled_connection_is_not_treated_as_a_failover() {
 }
 
 /// The host of the old master is gone, so nothing closes its connections.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn holder_detects_failover_from_a_hung_master_before_a_new_holder_starts() {
     let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     old.use_connection_ids(200).await;
@@ -69,8 +69,8 @@ async fn holder_detects_failover_from_a_hung_master_before_a_new_holder_starts()
     assert!(!overlaps, "two holders for {:?}", started.elapsed());
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn request_left_unpolled_during_the_failover_delay_leaves_no_lock() {
     let mut redis = RedisServer::start().await;
     redis.use_connection_ids(200).await;
@@ -86,8 +86,8 @@ async fn request_left_unpolled_during_the_failover_delay_leaves_no_lock() {
     assert!(request.await.unwrap().held().is_held(), "a new lock when it is polled again");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn renewals_back_off_while_a_restarted_redis_refuses_writes() {
     let mut redis = RedisServer::start().await;
     let (locker, mut guards) = (at(&redis.url()), Vec::new());
@@ -106,8 +106,8 @@ async fn renewals_back_off_while_a_restarted_redis_refuses_writes() {
     assert!(sent <= 200 * 9, "{sent} scripts in 2 s for 200 locks");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn redis_stall_during_the_first_release_does_not_disable_the_wait_queue() {
     let (mut redis, logged) = (RedisServer::start().await, Logged::start());
     let locker = at(&redis.url());

@@ -36,8 +36,8 @@ async fn start_after_switch(mut random: fastrand::Rng) -> u128 {
     switched.elapsed().as_millis()
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn closing_all_connections_of_a_lock_holder_is_treated_as_a_failover() {
     let mut starts = Vec::new();
     for round in 0..2 * u64::from(load_factor()) {

@@ -51,8 +51,8 @@ async fn try_acquire_after_a_redis_restart_is_delayed_but_succeeds() {
 }
 
 /// A stall of a third of this TTL lets a renewal time out.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn lock_with_a_ttl_shorter_than_the_failover_delay_is_renewed_until_its_work_starts() {
     check_in_one_of_four_rounds(async || {
         let logged = Logged::start();
@@ -72,8 +72,8 @@ async fn lock_with_a_ttl_shorter_than_the_failover_delay_is_renewed_until_its_wo
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn request_cancelled_during_the_failover_delay_releases_its_lock() {
     check_in_one_of_four_rounds(async || {
         let (redis, locker, before) = restarted_while_idle().await;
@@ -158,8 +158,8 @@ async fn connection_closed_by_the_redis_idle_timeout_is_not_treated_as_a_failove
     assert_eq!(logged.lines_with(WARNING), [""; 0]);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn hung_connection_is_treated_as_a_failover_but_a_slow_one_is_not() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let faults: [fn(&Proxy); 2] = [|proxy| proxy.delay_replies(ms(400)), |proxy| proxy.swallow(1)];
@@ -181,8 +181,8 @@ async fn hung_connection_is_treated_as_a_failover_but_a_slow_one_is_not() {
     }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn client_kill_under_load_fails_no_request_and_delays_each_process_at_most_once() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let lockers = [(); 3].map(|()| instance_on_this_thread(&redis.url()));

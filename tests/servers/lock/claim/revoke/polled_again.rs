@@ -10,8 +10,8 @@ use test_support::lockers::default_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn job_left_unpolled_while_connecting_still_runs_when_polled_again() {
     let redis = RedisServer::start().await;
     let rounds = (0..10).map(async |round| {
@@ -25,8 +25,8 @@ async fn job_left_unpolled_while_connecting_still_runs_when_polled_again() {
     assert!(!skipped.contains(&true), "skipped on free locks: {skipped:?}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn drain_finishes_within_1_s_after_unpolled_acquisitions_were_revoked() {
     let redis = RedisServer::start().await;
     let own = default_locker(&redis.url(), "p:");

@@ -15,8 +15,8 @@ use crate::scenarios::all_places::{last_start_before_job, limited, run_jobs};
 
 /// Turns are counted instead of the time, which depends on the machine. A job that takes one place
 /// after the other is passed about once by each client for each place.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn waiter_for_a_whole_semaphore_is_overtaken_by_few_requests_across_two_instances() {
     let redis = RedisServer::start().await;
     let lockers = [instance(&redis.url()), instance(&redis.url())];
@@ -29,8 +29,8 @@ async fn waiter_for_a_whole_semaphore_is_overtaken_by_few_requests_across_two_in
     }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn later_request_cannot_overtake_a_job_waiting_for_the_last_place_of_a_semaphore() {
     let redis = RedisServer::start().await;
     let [slow, importer, later] = [(); 3].map(|()| instance(&redis.url()));
@@ -47,8 +47,8 @@ async fn later_request_cannot_overtake_a_job_waiting_for_the_last_place_of_a_sem
     guards.release().await.unwrap();
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn waiter_for_a_whole_semaphore_does_not_delay_earlier_requests_of_other_instances() {
     let redis = RedisServer::start().await;
     check_in_one_of_four_rounds(async || {
@@ -81,8 +81,8 @@ async fn two_waiters_for_a_whole_semaphore_both_succeed_after_redis_is_flushed()
     join_all((0..10 * u64::from(load_factor())).map(pair)).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn waiter_for_a_whole_semaphore_runs_before_a_later_request_when_all_places_free_up() {
     let check_job_is_first = async |_| {
         let redis = RedisServer::start().await;

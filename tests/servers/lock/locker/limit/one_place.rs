@@ -61,8 +61,8 @@ async fn check_late_attempt(end: End) {
     assert_eq!(redis.pttl(&second).await > 3_500_000, end != End::Released);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn semaphore_acquire_command_that_arrives_after_the_release_leaks_no_place() {
     tokio::join!(
         check_late_attempt(End::Released),

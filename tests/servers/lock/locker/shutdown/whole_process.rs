@@ -115,6 +115,7 @@ impl Instance {
     async fn start(redis: &RedisServer, test: &str) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args([
+            "--include-ignored",
             "--exact",
             &format!("lock::locker::shutdown::whole_process::{test}"),
             "--nocapture",
@@ -153,8 +154,8 @@ impl Instance {
     }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn process_with_a_stream_a_leader_and_a_job_ends_within_25_s_and_leaves_no_lock() {
     if is_instance().await {
         return;

@@ -80,8 +80,8 @@ async fn check_order_of_all_kinds(url: &str) {
     check_order(url, &[key("a"), key("m")]).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_run_in_order_with_the_documented_permissions_and_leave_no_key() {
     let redis = RedisServer::start().await;
     let user = "ACL SETUSER locks on >pw resetkeys ~p:* -@all +set +get +del +pexpire +pttl +eval +evalsha +client|tracking";
@@ -91,15 +91,15 @@ async fn requests_run_in_order_with_the_documented_permissions_and_leave_no_key(
     eventually("no key", secs(5), async || redis.keys("*").await.is_empty()).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_run_in_arrival_order_without_redis_notifications() {
     let redis = RedisServer::start().await;
     check_order_of_all_kinds(&redis.url_without_tracking().await).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_run_in_order_in_a_cluster_with_sentinel_and_behind_twemproxy() {
     check_order_of_all_kinds(&Cluster::without_replicas().await.url()).await;
     let group = Sentinels::start().await;
@@ -243,8 +243,8 @@ async fn locks_stay_exclusive_while_their_cluster_slot_migrates() {
 }
 
 /// The rival asks every millisecond, so it needs the lock to be free, but no luck.
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 2))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn plain_set_nx_client_is_not_starved_by_queued_waiters() {
     let redis = RedisServer::start().await;
     let rival = async {

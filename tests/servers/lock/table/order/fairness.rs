@@ -70,8 +70,8 @@ async fn check_other_process_gets_turns(busy_clients: usize, one_way: Duration, 
     assert!(other.count >= 2, "{other:?} beside {busy:?}");
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test(flavor = "multi_thread", worker_threads = 2))]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn client_is_not_starved_by_another_process_that_saturates_a_semaphore() {
     tokio::join!(
         check_other_process_gets_turns(1, ms(1), 1),

@@ -33,8 +33,8 @@ async fn granted_at_once(
     if start.elapsed() < ms(250) { Ok(guard) } else { Err(format!("granted after {:?}", start.elapsed())) }
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn try_acquire_succeeds_immediately_after_a_release_with_a_slow_reply() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
@@ -51,8 +51,8 @@ async fn try_acquire_succeeds_immediately_after_a_release_with_a_slow_reply() {
 }
 
 /// The pause is due at the third release.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquire_succeeds_immediately_after_each_of_three_slow_releases() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
@@ -93,20 +93,20 @@ async fn check_order_over_a_pause(before: &[usize], after: &[usize]) {
     .await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn local_waiter_does_not_overtake_an_older_remote_waiter_during_the_fairness_pause() {
     check_order_over_a_pause(&[1, 0], &[]).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn waiters_of_three_instances_keep_their_order_across_the_fairness_pause() {
     check_order_over_a_pause(&[1, 2, 0, 1], &[]).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn new_local_request_does_not_jump_the_queue_during_the_fairness_pause() {
     check_order_over_a_pause(&[1, 2], &[0]).await;
 }

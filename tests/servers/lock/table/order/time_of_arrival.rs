@@ -15,16 +15,16 @@ async fn lock_calls_in_a_stream_keep_their_order_on_redis_if_the_consumer_pauses
     assert_eq!(order_with_pauses(&instance(&redis.url()), ms(1400), &[1]).await, [1, 2, 3, 4]);
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquire_all_queues_in_redis_for_its_second_key_by_the_time_the_call_started() {
     let redis = RedisServer::start().await;
     check_second_key_has_the_rank_of_the_call(&instance(&redis.url()), &instance(&redis.url())).await;
 }
 
 /// The later request of the same process has an entry in the queue when the call comes to its key.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn acquire_all_gets_its_second_key_before_a_later_request_already_queued_for_it() {
     let redis = RedisServer::start().await;
     let (own, other) = (instance(&redis.url()), instance(&redis.url()));

@@ -18,8 +18,8 @@ use test_support::twemproxy::Twemproxy;
 use tokio::time::sleep;
 use tower_redis_lock::{AcquireError, LockKey, Locker};
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn instance_with_80_ms_latency_is_not_starved_by_low_latency_instances() {
     check_in_one_of_four_rounds(async || {
         let redis = RedisServer::start().await;
@@ -102,8 +102,8 @@ async fn check_store_fails(locker: &Locker, key: &LockKey) {
 }
 
 /// No script with the queue has succeeded before the first error.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_requests_to_a_dead_shard() {
     let (mut proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     let (healthy, dead) = (name_in(&proxy, 0).await, key(&name_in(&proxy, 1).await));
@@ -115,8 +115,8 @@ async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_requests_to_a_dead_s
     check_queue_is_used(&lockers, &healthy, &proxy.shards[0], &logged).await;
 }
 
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_a_shard_with_waiters_dies() {
     let (mut proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     let (healthy, dying) = (name_in(&proxy, 0).await, key(&name_in(&proxy, 1).await));
@@ -134,8 +134,8 @@ async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_a_shard_with_waiters
 }
 
 /// The backend is back immediately, so the script without the queue would succeed.
-#[cfg_attr(tower_lock_timing, tokio::test)]
-#[cfg_attr(not(tower_lock_timing), allow(dead_code))]
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn wait_queue_stays_enabled_after_one_backend_error_from_a_proxy() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let fails_next = Arc::new(AtomicBool::new(false));
