@@ -4,9 +4,9 @@
 //! [`super`]).
 
 use super::key_queue::KeyQueue;
-use super::state::{ClaimState, Leftovers, Phase};
+use super::state::{ClaimState, Phase, Releases};
 use super::{ClaimId, Table, Update};
-use crate::clock::Moment;
+use crate::clock::{Moment, OptionalMoment};
 use crate::store::Holder;
 
 /// What has kept the store from granting a lock.
@@ -50,12 +50,12 @@ impl<H> ClaimState<H> {
 }
 
 impl<H> KeyQueue<H> {
-    /// Returns the leftovers for the attempt that the claim at `index` is about to send.
+    /// Returns the pending releases for the attempt that the claim at `index` is about to send.
     #[cold]
-    pub(super) fn leftovers_for(&self, index: usize, now: Moment) -> Option<Box<Leftovers>> {
+    pub(super) fn releases_for(&self, index: usize, now: Moment) -> Option<Box<Releases>> {
         let claim = &self.claims[index];
         let token_since = claim.wait.as_ref()?.token_since;
-        let mut leftovers: Option<Box<Leftovers>> = None;
+        let mut releases: Option<Box<Releases>> = None;
         for other in &self.claims {
             let was_awaited = other.is_predecessor_of(claim);
             let is_overdue = was_awaited && other.orphaned_at.is_some_and(|at| at < token_since);
@@ -64,45 +64,48 @@ impl<H> KeyQueue<H> {
             let is_being_released = other.has_lock()
                 && (was_awaited || other.orphaned_at.is_some())
                 && other.places() == claim.wants;
-            if is_overdue || is_being_released || other.is_leftover(now) {
-                let leftovers = leftovers.get_or_insert_default();
-                leftovers.tokens.push(other.token_state.token.clone());
-                leftovers.is_removal_overdue |= is_overdue && other.token_state.traces().may_hold_lock();
+            if is_overdue || is_being_released {
+                let releases = releases.get_or_insert_default();
+                releases.is_removal_overdue |= is_overdue && other.token_state.traces().may_hold_lock();
+                // The queue knows the leftovers. A copy of each for each attempt would need memory
+                // that grows with the square of the attempts while the store hangs.
+                if !other.is_leftover(now) {
+                    releases.tokens.push(other.token_state.token.clone());
+                }
             }
         }
-        leftovers
+        releases
     }
 
-    /// If the claim at `index` has just become a leftover, notes it for the attempts in flight.
-    pub(super) fn announce_leftover(&mut self, index: usize, now: Moment) {
+    /// If the claim at `index` is a leftover, keeps its token for the attempts that are in flight.
+    pub(super) fn remember_leftover(&mut self, index: usize, now: Moment) {
         if !self.claims[index].is_leftover(now) {
             return;
         }
-        let token = self.claims[index].token_state.token.clone();
-        // A request that is never polled again must not collect tokens forever.
-        let is_in_flight = |other: &&mut ClaimState<H>| {
-            other.phase == Phase::Asking
-                && other.token_state.traces().is_asking
-                && !other.token_state.is_abandoned()
+        self.removed_leftovers.push((now, self.claims[index].token_state.token.clone()));
+        // A request that is never polled again must not keep tokens here forever.
+        let asked_at = |other: &ClaimState<H>| {
+            other.wait.as_ref()?.asked_at.get().filter(|_| !other.token_state.is_abandoned())
         };
-        for wait in self.claims.iter_mut().filter(is_in_flight).filter_map(|other| other.wait.as_mut()) {
-            wait.leftovers.get_or_insert_default().tokens.push(token.clone());
-        }
+        let oldest = self.claims.iter().filter_map(asked_at).min();
+        self.removed_leftovers.retain(|(removed_at, _)| oldest.is_some_and(|oldest| oldest <= *removed_at));
     }
 
     fn obstacle(&mut self, index: usize, holder: &Holder, update: &mut Update<'_>) -> Obstacle {
         let is_named = |other: &ClaimState<H>| holder.token() == Some(&other.token_state.token);
         let is_local = self.claims.iter().any(is_named);
+        let is_leftover = self.claims.iter().any(|other| is_named(other) && other.is_leftover(update.now))
+            || self.removed_leftovers.iter().any(|(_, token)| holder.token() == Some(token));
         let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {
             return Obstacle::Other;
         };
-        let Leftovers { tokens, is_removal_overdue } =
-            wait.leftovers.take().map(|boxed| *boxed).unwrap_or_default();
+        let Releases { tokens, is_removal_overdue } =
+            wait.releases.take().map(|boxed| *boxed).unwrap_or_default();
         // The store names only one holder of a semaphore, so the leftover may have another place.
         if is_removal_overdue && wants.has_limit() {
             return Obstacle::StuckLeftover;
         }
-        if !holder.token().is_some_and(|token| tokens.contains(token)) {
+        if !is_leftover && !holder.token().is_some_and(|token| tokens.contains(token)) {
             // One local holder says nothing about the other places of a semaphore.
             return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
@@ -114,6 +117,7 @@ impl<H> KeyQueue<H> {
         // Make the leftover a predecessor, as if this request had arrived just now (rule 3).
         wait.token_since = update.counts.next_sequence();
         wait.awaits_removals_from = from;
+        wait.asked_at = OptionalMoment::NONE;
         wait.set_refusal(None, update);
         // A late attempt may have stored the token again, even in another place of its semaphore.
         // The request has to wait for the cleanup's next release, or it would retry without a pause.

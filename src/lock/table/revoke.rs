@@ -124,6 +124,7 @@ impl<H> Table<H> {
                 // lock held by its own old token.
                 wait.token_since = update.counts.next_sequence();
                 wait.awaits_removals_from = options.since;
+                wait.asked_at = OptionalMoment::NONE;
                 wait.handed_over_at = None;
                 wait.set_refusal(None, update);
             }
@@ -204,9 +205,6 @@ impl<H> KeyQueue<H> {
             }
         };
         self.leave(index, presence, answer, update);
-        if presence != Presence::Gone {
-            self.announce_leftover(index, update.now);
-        }
         left
     }
 
@@ -251,7 +249,6 @@ impl<H> KeyQueue<H> {
                 let entry = self.claims[index].leaving(update.counts.next_sequence());
                 let abandoned = entry.abandoned(entry.id(key));
                 self.claims.push(entry);
-                self.announce_leftover(self.claims.len() - 1, update.now);
                 Left { abandoned: Some(abandoned), task: None }
             }
             Disposal::CleanupRuns => {

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::Notify;
 
 use super::options::{AcquireOptions, IfHeld, POLL_GRACE};
+use super::shared_attempt::SharedAttempt;
 use super::token_state::TokenState;
 use super::{Sequence, Update};
 use crate::clock::{Moment, OptionalMoment};
@@ -81,7 +82,13 @@ pub(super) struct WaitState {
     pub(super) token_since: Sequence,
     /// The wait for those releases ends one [`overtime`](AcquireOptions::overtime) after this time.
     pub(super) awaits_removals_from: Moment,
-    pub(super) leftovers: Option<Box<Leftovers>>,
+    /// When the attempt that is in flight was sent.
+    pub(super) asked_at: OptionalMoment,
+    pub(super) releases: Option<Box<Releases>>,
+    /// Whether the key had other claims when this request entered the table.
+    pub(super) found_key_in_use: bool,
+    /// Alive while other requests can join this request's attempt.
+    pub(super) shared_attempt: Weak<SharedAttempt>,
     /// Whether this request is counted as a waiter, against the limit `max_waiters`.
     pub(super) is_admitted: bool,
     /// The time by which the request's future must be polled again, or the request counts as
@@ -116,11 +123,10 @@ pub(super) struct WaitState {
     pub(super) wakeups: Option<Wakeups>,
 }
 
-/// The [leftovers](super::leftovers) that an attempt in flight can meet. They are noted in
-/// advance, because a token can be removed, and its claim be gone from the table, before
-/// the reply that names it is read.
+/// The releases that were pending when an attempt was sent. That attempt treats their tokens as
+/// [leftovers](super::leftovers).
 #[derive(Default)]
-pub(super) struct Leftovers {
+pub(super) struct Releases {
     pub(super) tokens: Vec<OwnerToken>,
     /// The request has already waited in vain for the removal of a token that may hold the lock.
     pub(super) is_removal_overdue: bool,
@@ -161,9 +167,14 @@ impl<H> ClaimState<H> {
     ) -> Self {
         let wait = WaitState {
             options: *options,
-            token_since: number,
+            // A request that has joined an attempt in vain has been here before. Waiting for that
+            // attempt's token would add an `overtime` while the store hangs.
+            token_since: if options.has_joined { Sequence::START } else { number },
             awaits_removals_from: options.since,
-            leftovers: None,
+            asked_at: OptionalMoment::NONE,
+            releases: None,
+            found_key_in_use: false,
+            shared_attempt: Weak::new(),
             is_admitted: false,
             overdue_at: options.since,
             refusal: None,

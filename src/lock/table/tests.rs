@@ -29,6 +29,7 @@ impl Rig {
             lock: "orders",
             arrived: now,
             restarts: 0,
+            has_joined: false,
             extra_grace: Duration::ZERO,
             since: now,
             give_up: now + max_wait,
@@ -56,7 +57,7 @@ impl Rig {
     }
 
     fn asks(&self, id: &ClaimId, now: Moment) -> bool {
-        matches!(self.0.step(id, now).step, Step::Ask)
+        matches!(self.0.step(id, now).step, Step::Ask { .. })
     }
 
     fn leave(&self, id: &ClaimId) {
@@ -192,18 +193,18 @@ fn late_handover_result_is_ignored_after_the_waiter_restarts_with_a_new_token() 
 fn new_request_overtakes_an_unpolled_request_even_with_max_waiters_zero() {
     let rig = Rig::new();
     rig.enter("a");
-    assert!(matches!(rig.enter_at("a", SECOND, 0, NOW + SECOND * 2).1, Step::Ask));
+    assert!(matches!(rig.enter_at("a", SECOND, 0, NOW + SECOND * 2).1, Step::Ask { .. }));
 }
 
 #[test]
 fn non_waiting_request_queries_the_store_unless_the_lock_is_known_to_be_held() {
     let rig = Rig::new();
     let (first, _) = rig.enter("a");
-    assert!(matches!(rig.try_once(), Step::Ask));
+    assert!(matches!(rig.try_once(), Step::Ask { .. }));
     rig.0.refused(&first, Refusal { error: contended(), is_last: false }, NOW);
     assert!(matches!(rig.try_once(), Step::Refuse(AcquireError::Contended(_))));
     rig.0.refused(&first, Refusal { error: down(), is_last: false }, NOW);
-    assert!(matches!(rig.try_once(), Step::Ask));
+    assert!(matches!(rig.try_once(), Step::Ask { .. }));
 }
 
 #[test]

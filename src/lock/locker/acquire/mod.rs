@@ -8,11 +8,13 @@
 //! Its [`Claim`] records each attempt before sending, and the claim's destructor removes any token
 //! that may have been stored.
 
+mod join;
 mod results;
 mod telemetry;
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -29,7 +31,7 @@ use crate::lock::claim::{Claim, ProvisionalLocks};
 use crate::lock::engine::LockContext;
 use crate::lock::hold::{Hold, LockGuard};
 use crate::lock::table::{
-    AcquireOptions, Grant, IfDown, IfHeld, Interruption, Next, Obstacle, Refusal, Step, WaitReason,
+    AcquireOptions, Grant, IfDown, Interruption, Next, Obstacle, Refusal, SharedAttempt, Step, WaitReason,
 };
 use crate::store::queue::QueueEntry;
 use crate::store::{Acquire, AcquirePlace, Attempt, StoreError, StoreErrorKind};
@@ -49,6 +51,15 @@ pub(super) enum StartDelay {
     LeaveToCaller,
 }
 
+/// Why [`Acquisition::take_steps`] has stopped.
+enum Progress {
+    Granted(Grant),
+    /// The future went unpolled for so long that the background task revoked its token.
+    Revoked,
+    /// See [`Step::Join`].
+    Join(Weak<SharedAttempt>, Moment),
+}
+
 struct Acquisition<'a> {
     locker: &'a Locker,
     options: AcquireOptions,
@@ -64,6 +75,8 @@ struct Acquisition<'a> {
     /// The state used to schedule retries. Allocated only after a failed attempt, because the first
     /// attempt usually succeeds.
     retry: Option<Box<RetryState>>,
+    /// Set from the start of an attempt that other requests may join until its result is known.
+    shared_attempt: Option<Arc<SharedAttempt>>,
     metrics: AcquisitionMetrics<'a>,
 }
 
@@ -87,6 +100,7 @@ pub(super) fn acquire(
         was_queued: false,
         logged_wait: None,
         retry: None,
+        shared_attempt: None,
     };
     async move {
         let mut has_yielded = false;
@@ -118,11 +132,11 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Acquires the lock. Starts over with a new token if the lock is lost during the start delay
-    /// that follows a Redis restart.
+    /// that follows a Redis restart, or if the request has joined an attempt in vain.
     async fn run(&mut self, key: &LockKey) -> Result<LockGuard, AcquireError> {
         let context = self.context();
         let engine = &context.engine;
-        loop {
+        'start: loop {
             self.check_engine()?;
             let mut now = self.options.since;
             if engine.background.backlog().is_crowded() {
@@ -137,25 +151,35 @@ impl<'a> Acquisition<'a> {
             let (mut claim, mut next) =
                 Claim::new(&self.locker.context, key.clone(), self.locker.new_token(), &self.options, now);
             // The request ahead may have begun after this one, see `Availability::is_outage`.
-            if !matches!(next.step, Step::Ask) {
+            if !matches!(next.step, Step::Ask { .. }) {
                 let entered = engine.clock.now();
                 self.entered = (!engine.table.is_behind_removal(&claim.id, entered)).then_some(entered);
             }
             let (guard, delay) = loop {
-                let grant = self.take_steps(&mut claim, next, &mut now).await?;
+                let progress = self.take_steps(&mut claim, next, &mut now).await?;
                 let wakeups = self.retry.take().and_then(|retry| retry.into_wakeups());
-                if let Some(grant) = grant {
-                    let delay = engine.start_delay();
-                    match LockGuard::new(claim, wakeups, grant, delay) {
-                        Ok(guard) => break (guard, delay),
-                        Err(revoked) => claim = revoked,
+                match progress {
+                    Progress::Granted(grant) => {
+                        let delay = engine.start_delay();
+                        match LockGuard::new(claim, wakeups, grant, delay) {
+                            Ok(guard) => break (guard, delay),
+                            Err(revoked) => claim = revoked,
+                        }
                     }
+                    Progress::Join(attempt, until) => {
+                        drop((claim, wakeups));
+                        Box::pin(self.join(attempt, until)).await?;
+                        continue 'start;
+                    }
+                    Progress::Revoked => {}
                 }
+                self.shared_attempt = None;
                 self.options.restart(Interruption::Revoked { polled_at: now }, engine.clock.now())?;
                 self.check_engine()?;
                 now = self.options.since;
                 next = claim.restart(key.clone(), self.locker.new_token(), &self.options);
             };
+            self.publish(|| AcquireError::Contended(guard.held().hold().holder().in_this_process(true)));
             // Count the acquisition now, before any delay caused by a Redis restart. Otherwise, a
             // lock lost during the delay would appear in the metrics as held but never acquired.
             self.metrics.acquired(guard.held().hold().starts_at());
@@ -224,22 +248,20 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Alternates between attempts and waits, as directed by the local waiter table, until the lock
-    /// is acquired. Returns the send and reply times of the successful command.
-    ///
-    /// Returns `None` if this future went unpolled for so long that the background task revoked its
-    /// token. `stepped_at` then contains the time of the last step before the stall.
+    /// is acquired. After a revocation, `stepped_at` contains the time of the last step before the
+    /// stall.
     async fn take_steps(
         &mut self,
         claim: &mut Claim,
         mut next: Next<Hold>,
         stepped_at: &mut Moment,
-    ) -> Result<Option<Grant>, AcquireError> {
+    ) -> Result<Progress, AcquireError> {
         let context = self.context();
         let engine = &context.engine;
         let mut now = *stepped_at;
         loop {
             if matches!(next.step, Step::Revoked) {
-                return Ok(None);
+                return Ok(Progress::Revoked);
             }
             *stepped_at = now;
             if next.is_contended {
@@ -251,11 +273,14 @@ impl<'a> Acquisition<'a> {
                 return Err(AcquireError::ShuttingDown);
             }
             match next.step {
-                Step::Ask => {
+                Step::Ask { shared } => {
+                    self.shared_attempt = shared;
                     if let Some(error) = engine.availability.forbidden_command() {
                         return Err(AcquireError::Store(error));
                     }
-                    let Some(may_hold_lock) = claim.token_state.begin_attempt() else { return Ok(None) };
+                    let Some(may_hold_lock) = claim.token_state.begin_attempt() else {
+                        return Ok(Progress::Revoked);
+                    };
                     let sent = now;
                     let result = self.attempt(claim, sent, may_hold_lock).await;
                     now = engine.clock.now();
@@ -265,7 +290,7 @@ impl<'a> Acquisition<'a> {
                             if let Some(place) = place {
                                 claim.id.set_key(place);
                             }
-                            return Ok(Some(Grant { sent, answered: now }));
+                            return Ok(Progress::Granted(Grant { sent, answered: now }));
                         }
                         // The store granted the lock, but the reply arrived so late that the lock
                         // may already have expired. Treat this as a timeout. If the key still
@@ -281,7 +306,7 @@ impl<'a> Acquisition<'a> {
                     continue;
                 }
                 Step::Take { sent } if now < context.deadline(sent) => {
-                    return Ok(Some(Grant { sent, answered: now }));
+                    return Ok(Progress::Granted(Grant { sent, answered: now }));
                 }
                 // Another local request handed the lock over, but the lease has since expired. This
                 // request sends its own acquire attempt next, which succeeds if the key still
@@ -290,6 +315,7 @@ impl<'a> Acquisition<'a> {
                 Step::Wait { woken, until, reason } => {
                     Box::pin(self.wait(claim, &woken, until, reason)).await
                 }
+                Step::Join { attempt, until } => return Ok(Progress::Join(attempt, until)),
                 Step::Refuse(error) => return Err(error),
                 Step::RefuseFor(hold) => return Err(held_by(&hold)),
             }
@@ -347,16 +373,18 @@ impl<'a> Acquisition<'a> {
     }
 
     /// Reports a failed attempt to the local waiter table, which forwards the error to the requests
-    /// queued behind this one.
+    /// queued behind this one, and to the requests that joined the attempt.
     #[cold]
     fn refused(&mut self, claim: &Claim, error: AcquireError, sent: Moment, now: Moment) -> Next<Hold> {
         let LockContext { engine, settings, metrics, .. } = self.context();
-        let options = self.options;
         let error = match error {
             AcquireError::Contended(holder) => match engine.table.obstacle(&claim.id, &holder, now) {
                 Obstacle::Other => AcquireError::Contended(holder),
                 Obstacle::LocalRequest => AcquireError::Contended(holder.in_this_process(true)),
-                Obstacle::Leftover => return engine.table.step(&claim.id, now),
+                Obstacle::Leftover => {
+                    self.shared_attempt = None;
+                    return engine.table.step(&claim.id, now);
+                }
                 Obstacle::StuckLeftover => stuck_leftover(),
             },
             error => error,
@@ -366,14 +394,8 @@ impl<'a> Acquisition<'a> {
         {
             metrics.no_expiry(claim.key(), holder);
         }
-        let give_up = match &error {
-            // A timeout on a connection that is new or still being opened does not prove that the
-            // store is down. Extend the deadline past `max_wait` to allow a retry.
-            AcquireError::Store(error) if error.is_connecting() => options.give_up + options.overtime(),
-            AcquireError::Store(error) if !error.kind().is_transient() => now,
-            AcquireError::Contended(_) if options.if_held != IfHeld::Wait => now,
-            _ => options.give_up,
-        };
+        self.publish(|| error.clone());
+        let give_up = self.options.retry_until(&error, now);
         let is_spent = settings.tuning().max_attempts.is_some_and(|most| self.attempts >= most);
         let backoff = || settings.backoff(claim.token().seed());
         let retry = self.retry.get_or_insert_with(|| Box::new(RetryState::new(backoff(), sent, give_up)));

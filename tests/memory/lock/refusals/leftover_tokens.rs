@@ -5,7 +5,7 @@ use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
 use test_support::running::Running;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, Locker};
 
 #[derive(Clone, Copy, Debug)]
@@ -154,4 +154,43 @@ async fn try_with_lock_gets_no_store_error_from_a_full_semaphore_whose_releases_
         results.push(locker.try_with_lock(&key, async |_| ()).await.unwrap());
     }
     assert!(results.contains(&None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_fails_within_four_timeouts_if_each_of_its_attempts_meets_a_new_leftover() {
+    let store = ScriptedStore::new();
+    let (locker, key) = (locker(store.clone(), LockSettings::builder()), key("k"));
+    store.next(Op::Acquire, [[Act::Slow(ms(100)), Act::LateReply(ms(50))]; 50].concat());
+    store.always(Op::CleanUp, Act::Slow(ms(150)));
+    // Overtakes each attempt of the call, and leaves before the reply.
+    let impatient_clients = async {
+        loop {
+            if store.count(Op::Acquire) % 2 == 1 {
+                timeout(ms(10), locker.try_acquire(&key)).await.unwrap_err();
+            }
+            sleep(ms(1)).await;
+        }
+    };
+    let started = Instant::now();
+    let result = tokio::select! {
+        result = locker.try_with_lock(&key, async |_| ()) => result,
+        () = impatient_clients => unreachable!(),
+    };
+    check_is_store_error_but_no_outage(result.err(), Cause::CancelledAttempt);
+    let timeout = locker.settings().command_timeout();
+    assert!((timeout * 3..timeout * 4).contains(&started.elapsed()), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_with_lock_is_busy_if_a_full_semaphore_names_a_place_that_is_being_released() {
+    let store = ScriptedStore::new();
+    let key = key("k").at_most(2.try_into().unwrap());
+    // The local place expires first, so the store names its token.
+    let rival = locker(store.clone(), LockSettings::builder().ttl(secs(60)));
+    let locker = locker(store.clone(), LockSettings::builder());
+    let (own, _other) = (locker.acquire(&key).await.unwrap(), rival.acquire(&key).await.unwrap());
+    store.always(Op::Release, Act::Slow(ms(300)));
+    let locker = locker.with_settings(LockSettings::builder().command_timeout(ms(40)).build().unwrap());
+    let call = sleep(ms(1)).then(|()| locker.try_with_lock(&key, async |_| ()));
+    assert_eq!(tokio::join!(own.release(), call).1.unwrap(), None);
 }

@@ -1,0 +1,51 @@
+//! Shares the result of one attempt with the requests that joined it. The table decides which
+//! requests join, see `table/shared_attempt.rs`.
+
+use std::sync::Weak;
+
+use tokio::time::timeout;
+
+use super::Acquisition;
+use crate::clock::Moment;
+use crate::error::AcquireError;
+use crate::lock::table::SharedAttempt;
+
+impl Acquisition<'_> {
+    /// Ends this request's shared attempt, and fails the requests that joined it with `error`.
+    pub(super) fn publish(&mut self, error: impl FnOnce() -> AcquireError) {
+        if let Some(attempt) = self.shared_attempt.take() {
+            attempt.send_replace(Some(error()));
+        }
+    }
+
+    /// Fails with the result of another request's `attempt`, as if this request had sent it.
+    ///
+    /// Returns `Ok` if this request has to send its own attempt after all. That happens if the
+    /// other request was cancelled, met a leftover, or was not polled by `until`, or if this
+    /// request would retry the error.
+    pub(super) async fn join(
+        &mut self,
+        attempt: Weak<SharedAttempt>,
+        until: Moment,
+    ) -> Result<(), AcquireError> {
+        let engine = &self.context().engine;
+        let error = async {
+            let mut result = attempt.upgrade()?.subscribe();
+            let error = timeout(until.since(engine.clock.now()), result.wait_for(Option::is_some)).await;
+            error.ok()?.ok()?.clone()
+        };
+        let error = tokio::select! {
+            biased;
+            () = engine.caller_refused() => return Err(AcquireError::ShuttingDown),
+            error = error => error,
+        };
+        let now = engine.clock.now();
+        match error {
+            Some(error) if now >= self.options.retry_until(&error, now) => Err(error),
+            _ => {
+                (self.options.has_joined, self.options.since) = (true, now);
+                Ok(())
+            }
+        }
+    }
+}

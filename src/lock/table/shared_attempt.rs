@@ -1,0 +1,59 @@
+//! Lets a request that cannot wait take the result of an attempt that is already in flight (rule 2
+//! in [`super`]). Otherwise, each such request for a hot key would send its own attempt.
+//!
+//! The request that *joins* an attempt leaves the table, so a burst of them costs the table nothing.
+//! The request that sent the attempt publishes the result, see `locker/acquire/join.rs`.
+
+use std::sync::{Arc, Weak};
+
+use tokio::sync::watch;
+
+use super::key_queue::KeyQueue;
+use super::state::ClaimState;
+use super::step::Step;
+use crate::clock::Moment;
+use crate::error::AcquireError;
+
+/// Publishes the error that an attempt means for the requests that joined it. Dropping the value
+/// without an error makes those requests send their own attempts.
+pub(crate) type SharedAttempt = watch::Sender<Option<AcquireError>>;
+
+impl<H> ClaimState<H> {
+    /// Returns the channel for the attempt that this request is about to send, if others may join it.
+    ///
+    /// A request that found its key idle shares nothing. An uncontended lock then needs no channel,
+    /// and a lone caller that is no longer polled delays no other caller. A semaphore shares
+    /// nothing either, because a granted place says nothing about the other places.
+    pub(super) fn share_attempt(&mut self) -> Option<Arc<SharedAttempt>> {
+        let wait = self.wait.as_mut().filter(|wait| wait.found_key_in_use && !self.wants.has_limit())?;
+        let attempt = Arc::default();
+        wait.shared_attempt = Arc::downgrade(&attempt);
+        Some(attempt)
+    }
+}
+
+impl<H> KeyQueue<H> {
+    /// Returns [`Step::Join`] if the request at `index` can take the result of another attempt.
+    #[cold]
+    pub(super) fn join_attempt(&self, index: usize, now: Moment) -> Option<Step<H>> {
+        let claim = &self.claims[index];
+        let options = &claim.wait.as_ref()?.options;
+        // Only a request's own attempt can show whether its token is in the store already, or
+        // whether a token that it has waited for in vain still blocks the key.
+        let needs_own_attempt = claim.token_state.has_traces() || self.has_predecessors(index);
+        if options.has_time(now) || options.has_joined || needs_own_attempt {
+            return None;
+        }
+        self.claims.iter().filter(|other| other.wants == claim.wants && other.is_polled(now)).find_map(
+            |other| {
+                let wait = other.wait.as_ref()?;
+                // An attempt from before a local release could report the released lock as held.
+                let is_current = wait.shared_attempt.strong_count() > 0 && !wait.is_refusal_outdated;
+                (is_current && wait.options.command_timeout == options.command_timeout).then(|| Step::Join {
+                    attempt: Weak::clone(&wait.shared_attempt),
+                    until: wait.overdue_at,
+                })
+            },
+        )
+    }
+}
