@@ -6,11 +6,12 @@ use fastrand::Rng;
 use futures_util::future::join_all;
 use test_support::cluster::Cluster;
 use test_support::doubles::key;
+use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::proxy::{Connection, Proxy};
 use tokio::time::timeout;
-use tower_redis_lock::RedisStore;
+use tower_redis_lock::{AcquireError, LockSettings, RedisStore};
 
 use crate::scenarios::refusals::{Faults, check};
 
@@ -111,4 +112,19 @@ async fn release_that_is_resent_on_a_new_connection_succeeds_while_its_slot_migr
     migration.proxies[IMPORTING].hold_back("EVAL", Connection::Closes);
     guard.release().await.unwrap();
     migration.check_no_lock_stays().await;
+}
+
+/// An inconclusive timeout would be retried for three more command timeouts.
+#[tokio::test]
+async fn call_fails_after_one_attempt_if_the_importing_node_hangs() {
+    let (mut migration, recorded) = (Migration::with_slow_node(IMPORTING).await, Recorded::start());
+    let settings = LockSettings::builder().max_wait(secs(0)).command_timeout(secs(3));
+    let locker = builder_on(migration.store(), "{b}", settings).build().unwrap();
+    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    // Lets the last query for the slot map become too old to show that the cluster works.
+    tokio::time::sleep(secs(1)).await;
+    migration.cluster.nodes[IMPORTING].pause().await;
+    let result = locker.acquire(&key("k")).await;
+    assert!(matches!(&result, Err(AcquireError::Store(error)) if !error.is_outage()), "{result:?}");
+    assert_eq!(recorded.sum("tower_lock_store_errors_total", &[("operation", "acquire")]), 1.0);
 }

@@ -9,6 +9,7 @@ use test_support::lockers::{redis_locker, tolerant};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use tokio::net::TcpListener;
+use tokio::time::timeout;
 use tower_redis_lock::{AcquireError, LockSettings, Locker};
 
 /// Opens only the connection for requests, because no lock is held.
@@ -64,4 +65,25 @@ async fn blocked_runtime_after_a_cancelled_attempt_is_no_outage_if_new_connectio
 async fn blocked_runtime_after_a_cancelled_attempt_is_no_outage_if_new_connections_hang() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     check_blocked_runtime_is_no_outage(|proxy| proxy.repoint(mute.local_addr().unwrap())).await;
+}
+
+#[tokio::test]
+async fn hung_redis_is_detected_although_clients_leave_early_and_a_second_runtime_is_idle() {
+    let mut redis = RedisServer::start().await;
+    let locker = connected(&redis.url()).await;
+    let at_startup = locker.clone();
+    let idle = tokio::task::spawn_blocking(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(at_startup.check()).unwrap();
+        runtime
+    });
+    let idle = idle.await.unwrap();
+    redis.pause().await;
+    let is_outage = async || {
+        let result = timeout(ms(300), locker.acquire(&key("k"))).await;
+        matches!(result, Ok(Err(AcquireError::Store(error))) if error.is_outage())
+    };
+    let detected = timeout(secs(20), async { while !is_outage().await {} }).await;
+    idle.shutdown_background();
+    detected.unwrap();
 }

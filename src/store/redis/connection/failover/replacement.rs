@@ -37,6 +37,7 @@ use tokio::sync::watch;
 
 use crate::clock::{Clock, Moment};
 use crate::log;
+use crate::store::StoreError;
 
 /// Users filter logs by this target, so it stays fixed instead of following the module path.
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::replacement";
@@ -130,6 +131,9 @@ struct State {
     delay: Option<Delay>,
     addresses: Vec<SocketAddr>,
     has_connected: bool,
+    /// The error of the latest attempt to connect. A command that borrows a connection instead
+    /// succeeds, and never sees this error.
+    connect_error: Option<StoreError>,
     /// Set if the server rejects a command as not ready (for example, while loading its data)
     /// during a suspected failover. `retry_if_not_ready` clears the flag and makes the engine retry
     /// one failed renewal to probe the server.
@@ -217,7 +221,16 @@ impl Server {
     }
 
     pub(crate) fn connected(&self) {
-        self.state.lock().has_connected = true;
+        let mut state = self.state.lock();
+        (state.has_connected, state.connect_error) = (true, None);
+    }
+
+    pub(crate) fn failed_to_connect(&self, error: &StoreError) {
+        self.state.lock().connect_error = Some(error.clone());
+    }
+
+    pub(crate) fn connect_error(&self) -> Option<StoreError> {
+        self.state.lock().connect_error.clone()
     }
 
     /// Records a sign that the server was replaced, so that connections opened at or after `since`

@@ -44,6 +44,7 @@ const OUTAGE_WINDOW: Duration = Duration::from_secs(2);
 /// How many redirects one command follows immediately. Any more redirects indicate that the nodes
 /// disagree about the slot's owner, so the command pauses before each subsequent retry.
 const REDIRECTS: u32 = 2;
+const MIGRATING: &str = "the key's slot is migrating: try again when the migration has finished";
 
 /// The latest slot map. A store has separate routers for requests, renewals and watching keys, and
 /// they all share this map. A renewal thus finds its master without fetching the map again, which
@@ -146,23 +147,22 @@ impl Cluster {
         let mut may_be_executed = false;
         let mut redirects = 0;
         // Set after an `ASK` redirect: the slot is being moved, and its owner does not have the
-        // key. The next attempt goes to the node that imports the slot.
+        // key. The next attempt goes to the first node, which imports the slot from the second.
         let mut importing = None;
         loop {
             let request = if importing.is_some() { request.asking() } else { *request };
-            let server = {
+            let (server, source) = {
                 let State { slots, seeds, .. } = &mut *self.state();
-                let server = importing.take().unwrap_or_else(|| slots.owner(slot));
+                let (server, source) = importing.take().unzip();
+                let server = server.unwrap_or_else(|| slots.owner(slot));
                 seeds.note_target(&server, slot, slots);
-                server
+                (server, source)
             };
             server.note_use();
             let result = tokio::select! {
                 biased;
                 result = server.run(budget.for_command(), &request) => result,
-                // A node that imports the slot does not own it yet, so it would always look
-                // replaced, and no reply that takes longer than `pause` would ever be read.
-                () = self.replaced(slot, &server, pause), if !request.is_asking => {
+                () = self.replaced(slot, &server, source.as_ref(), pause) => {
                     may_be_executed = true;
                     continue;
                 }
@@ -198,7 +198,7 @@ impl Cluster {
                 if has_moved {
                     self.moved(slot, node);
                 } else {
-                    importing = Some(node);
+                    importing = Some((node, Arc::clone(&server)));
                 }
                 redirects += 1;
                 if redirects <= REDIRECTS {
@@ -206,12 +206,18 @@ impl Cluster {
                 }
                 error = StoreError::new(
                     StoreErrorKind::ClusterDown,
-                    "the cluster nodes disagree about which of them owns the key's slot: if this \
-                     persists, run `redis-cli --cluster check`",
+                    format!(
+                        "the cluster nodes disagree about which of them owns the key's slot ({error}): \
+                         if this persists, run `redis-cli --cluster check`"
+                    ),
                 );
                 if may_be_executed {
                     error = error.maybe_sent();
                 }
+            } else if is_split(&error) {
+                // The retry needs the same redirect again, which is no sign of a disagreement.
+                redirects = 0;
+                error = error.with_advice(Some(MIGRATING));
             }
             let is_time_left = || left() > pause;
             // Retry only if enough time is left, both before and after the pause.

@@ -70,10 +70,21 @@ impl Cluster {
 
     /// Polls the other nodes until the slot has an owner other than `server`. This lets a command
     /// that is stuck on a dead master switch to the new master.
-    pub(super) async fn replaced(self: &Arc<Self>, slot: usize, server: &Arc<Node>, pause: Duration) {
+    ///
+    /// If `server` imports the slot from `source`, that node is no new owner either. The polls also
+    /// show whether the rest of the cluster works, without which a timeout would be inconclusive.
+    pub(super) async fn replaced(
+        self: &Arc<Self>,
+        slot: usize,
+        server: &Arc<Node>,
+        source: Option<&Arc<Node>>,
+        pause: Duration,
+    ) {
+        let is_new =
+            |owner| !Arc::ptr_eq(&owner, server) && source.is_none_or(|source| !Arc::ptr_eq(&owner, source));
         loop {
             self.pause(server, pause + server.round_trip()).await;
-            if self.state().slots.owners[slot].as_ref().is_some_and(|owner| !Arc::ptr_eq(owner, server)) {
+            if self.state().slots.owners[slot].clone().is_some_and(is_new) {
                 return;
             }
         }
