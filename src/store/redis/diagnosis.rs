@@ -53,7 +53,8 @@ impl fmt::Display for Diagnosis {
     }
 }
 
-fn advice(error: &StoreError) -> &'static str {
+/// The general advice for an error, where no test has a more specific explanation.
+pub(super) fn advice(error: &StoreError) -> &'static str {
     use crate::store::StoreErrorKind::*;
     let says = |words| error.to_string().contains(words);
     match error.kind() {
@@ -61,7 +62,9 @@ fn advice(error: &StoreError) -> &'static str {
         _ if says(SEVERAL_SERVERS) => {
             "Check the load balancer or proxy: it must send a key to the same master on every connection."
         }
-        _ if says("unknown command") => {
+        _ if says("is migrating") => "Repeat the check when the slot migration has finished.",
+        _ if says("open files") => "Raise this process's limit of open files.",
+        _ if says("unknown command") && !says("selecting the database") => {
             "Check the scheme: redis+sentinel:// is required for sentinels, and does not work for other \
              servers."
         }
@@ -71,7 +74,9 @@ fn advice(error: &StoreError) -> &'static str {
              the replicas, or lower min-replicas-to-write."
         }
         ReadOnly if says("sentinels") => "Wait for the failover, or start one with SENTINEL FAILOVER.",
-        Server => "Check the scheme, the database and the master name of the URL.",
+        Server if says("selecting the database") || says("sentinel") => {
+            "Check the scheme, the database and the master name of the URL."
+        }
         Connect | Timeout | Protocol => {
             "Check the scheme, host and port of the URL, the network, and the servers behind a proxy."
         }

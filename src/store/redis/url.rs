@@ -115,14 +115,23 @@ impl Parts<'_> {
         if !hosts.iter().all(is_host) {
             return Err(refuse("host", HOST));
         }
-        if hosts.len() > 1
-            && (matches!(topology, Topology::One) || self.hosts.ends_with(':') && self.database.contains(':'))
-        {
+        // A second URL follows the hosts, as in `redis://host:tcp://10.0.0.1:6379`. The rest of that
+        // URL is then mistaken for the database, which must not be blamed.
+        let has_second_url =
+            self.hosts.ends_with(':') && self.database.contains(|c: char| !c.is_ascii_digit());
+        if hosts.len() > 1 && (matches!(topology, Topology::One) || has_second_url) {
             return Err(refuse(
                 "hosts",
                 "must be listed after a single cluster or sentinel scheme: redis-cluster://host1,host2 or \
                  redis+sentinel://host1,host2/name",
             ));
+        }
+        if has_second_url && self.hosts.trim_end_matches(':').contains(':') {
+            let rule = "must be a number, but is a URL. Kubernetes sets REDIS_PORT to one: use \
+                 REDIS_SERVICE_PORT instead";
+            return Err(refuse("port", rule));
+        } else if has_second_url {
+            return Err(refuse("host", HOST));
         }
         match self.database.parse::<u32>() {
             Ok(1..) if matches!(topology, Topology::Cluster) => {

@@ -72,10 +72,9 @@ impl KeyWatch for RedisWatch {
             // Borrowing is still useful, because the read keeps that connection from being closed
             // as idle. Renewals may depend on it, and might be unable to open a new one.
             let borrowed = || {
-                let error = StoreError::new(
-                    StoreErrorKind::Connect,
-                    "could not open a separate connection for key change notifications",
-                );
+                let step = "opening a separate connection for key change notifications";
+                let unknown = || StoreError::new(StoreErrorKind::Connect, "the connection is not open yet");
+                let error = reply.link.connect_error().unwrap_or_else(unknown).in_step(step);
                 // In a cluster, fail only for this key, so that the keys on other nodes stay
                 // watched.
                 Err(if self.router.cluster().is_some() { error.key_only() } else { error })

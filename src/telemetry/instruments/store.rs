@@ -10,7 +10,7 @@ use super::process_wide::Report;
 use super::zero_series::register_store;
 use crate::clock::{Clock, Moment};
 use crate::log;
-use crate::store::{Operation, StoreError, StoreErrorKind};
+use crate::store::{Evidence, Operation, StoreError, StoreErrorKind};
 use crate::telemetry::log::throttle::{Throttle, contain_panic};
 use crate::telemetry::names::*;
 use crate::telemetry::recorder::cached_handle::CachedHandle;
@@ -133,9 +133,11 @@ impl StoreMetrics {
         let (store, kind, label) = (self.0.store, error.kind(), operation.as_str());
         counter(STORE_ERRORS, &[("store", store), ("operation", label), ("kind", kind.as_str())])
             .increment(1);
-        if operation == Operation::Watch {
-            // Do not log a failure to subscribe to key change notifications. Locks still work
-            // without them, and the notification connection logs its own disconnects.
+        // Do not log a failure to subscribe to key change notifications. Locks still work without
+        // them, and the watch logs its own failures, except for those of a single cluster node. A
+        // refused login there must not go unnoticed, because the next reconnect will stop all locks.
+        let is_login_to_one_node = kind == StoreErrorKind::Auth && error.evidence() == Evidence::KeyOnly;
+        if operation == Operation::Watch && !is_login_to_one_node {
             return;
         }
         self.0.failures[kind as usize].log(|suppressed| {

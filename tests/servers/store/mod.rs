@@ -5,6 +5,7 @@ mod failover;
 mod distant;
 mod false_reports;
 mod fencing;
+mod hints;
 mod login;
 mod lua;
 mod over_pool;

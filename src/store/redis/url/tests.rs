@@ -18,6 +18,11 @@ fn invalid_url_error_names_the_invalid_part_of_the_url() {
     check("redis://", "host");
     check("redis://:secret@0.0.0.0/", "host");
     check("redis://:secret@localhost/secret", "database");
+    check("redis://:secret@host:tcp://10.0.0.1:6379", "port");
+    check("redis://host:tcp://10.0.0.1:6379/0", "port");
+    check("redis+sentinel://host:tcp://10.0.0.1:26379/name", "port");
+    check("redis://tcp://10.0.0.1:6379", "host");
+    check("redis://redis://localhost", "host");
     check("redis://localhost/0?protocol=secret", "protocol");
     check("redis://localhost/?db=3", "options of the Redis URL cannot select the database");
     check("redis://localhost/?secret=3", "options");

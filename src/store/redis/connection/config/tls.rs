@@ -1,6 +1,7 @@
 //! TLS streams and server certificate verification.
 
 use std::fmt::Display;
+use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -43,6 +44,7 @@ pub(crate) async fn connect(
     }
     let Parsed { given, roots, identity } = parse(certificates).map_err(unusable)?;
     let roots = (!peer.is_insecure).then(|| roots.map_or_else(system_roots, Arc::new));
+    let has_no_roots = roots.as_ref().is_some_and(|roots| roots.is_empty());
     let config = ClientConfig::builder_with_provider(ensure_provider())
         .with_safe_default_protocol_versions()
         .map_err(unusable)?;
@@ -56,7 +58,13 @@ pub(crate) async fn connect(
         }
         None => config.with_no_client_auth(),
     };
-    Ok(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
+    match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
+        Err(error) if has_no_roots && error.to_string().contains("UnknownIssuer") => {
+            Err(io::Error::new(error.kind(), format!("{error}, and the system has no root certificates"))
+                .into())
+        }
+        stream => Ok(stream?),
+    }
 }
 
 /// Returns the process's default crypto provider, and installs ours if the application has

@@ -114,7 +114,8 @@ impl Connector {
         {
             self.server().suspect_from_now(FailoverSign::RefusedConnection);
         }
-        let link = Arc::new(link.map_err(|error| self.explain(error, progress.stage()).never_sent())?);
+        let link = link.map_err(|error| self.explain(error, progress.stage()).never_sent());
+        let link = Arc::new(link.inspect_err(|error| self.server().failed_to_connect(error))?);
         let took = Clock::system().now().since(started);
         let mut fastest = self.shared.fastest_handshake.lock();
         *fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));

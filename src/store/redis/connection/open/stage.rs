@@ -31,10 +31,15 @@ impl Stage {
         error.source()?.downcast_ref().copied()
     }
 
+    /// Returns a hint, but only one that explains `error`.
     pub(crate) fn advice(self, error: &StoreError, is_announced: bool) -> Option<&'static str> {
-        use StoreErrorKind::{Connect, Protocol, Timeout, Tls};
+        use StoreErrorKind::{Connect, NoPermission, Protocol, Server, Timeout, Tls};
         let says = |words| error.to_string().contains(words);
+        let is_select = says("selecting the database");
         Some(match (self, error.kind()) {
+            (_, Tls) if says("no root certificates") => {
+                "install the package `ca-certificates`; for a private CA, set `ca_certificates` instead"
+            }
             (_, Tls) if says("UnknownIssuer") || says("CaUsedAsEndEntity") || says("BadSignature") => {
                 "the certificate is from an unknown authority: add the CA that signed it to \
                  `ca_certificates`"
@@ -52,11 +57,26 @@ impl Stage {
             (_, Tls) if says("not valid for name") => {
                 "set `server_name` to a name in the server's certificate"
             }
-            (_, Tls) if says("fatal alert") => "the server may require a valid `client_certificate`",
-            _ if says("selecting the database") => {
+            (_, Tls) if says("fatal alert") && !says("ProtocolVersion") => {
+                "the server may require a valid `client_certificate`"
+            }
+            (_, NoPermission) if is_select && says("permission") => {
+                "the Redis user may not use this database: add +select to its ACL, and allow the \
+                 database if the ACL has a `db=` rule"
+            }
+            (_, NoPermission | Server) if is_select && !says("DENIED") => {
                 "the server may have only database 0: remove the database number from the URL"
             }
-            (_, Connect) if says("max number of clients") || says("after the reply") => return None,
+            // These errors name their cause, which is neither the address nor the scheme.
+            (_, Connect)
+                if says("max number of clients") || says("after the reply") || says("open files") =>
+            {
+                return None;
+            }
+            // twemproxy closes the connection after `SELECT`, as a port with TLS does.
+            (Self::PlainGreeting, Connect) if is_select => {
+                "if this port requires TLS, write rediss://; a proxy may have only database 0"
+            }
             (Self::Credentials, Timeout) => {
                 "the `credentials` function has not returned in time: check what that callback of \
                  the application waits for"

@@ -1,0 +1,100 @@
+//! An error keeps the server's own words, and has a hint only if the hint explains it.
+
+use std::process::Command;
+
+use test_support::cluster::Cluster;
+use test_support::doubles::logged::Logged;
+use test_support::doubles::recorded::Recorded;
+use test_support::doubles::{key, prefixed_locker_builder};
+use test_support::eventually::{eventually, secs};
+use test_support::lockers::tolerant;
+use test_support::process::output_of;
+use test_support::redis_server::RedisServer;
+use tower_redis_lock::RedisStore;
+
+use super::lock_once;
+
+fn check(text: &str, expected: &[&str], misleading: &[&str]) {
+    assert!(expected.iter().all(|words| text.contains(words)), "{expected:?} is not in: {text}");
+    assert!(!misleading.iter().any(|words| text.contains(words)), "{misleading:?} is in: {text}");
+}
+
+async fn diagnosis(url: &str) -> String {
+    RedisStore::new(url).unwrap().diagnose("{b}").await.to_string()
+}
+
+#[tokio::test]
+async fn system_without_root_certificates_is_told_to_install_them() {
+    if std::env::var_os("TEST_ALONE").is_none() {
+        let mut alone = Command::new(std::env::current_exe().unwrap());
+        alone.args(["--exact", std::thread::current().name().unwrap()]).env("TEST_ALONE", "1");
+        let output = output_of(alone.env("SSL_CERT_FILE", "/dev/null").env_remove("SSL_CERT_DIR"));
+        return check(&String::from_utf8_lossy(&output.stdout), &["ok. 1 passed"], &[]);
+    }
+    let redis = RedisServer::start_over(true, &[]).await;
+    let report = diagnosis(&format!("rediss://localhost:{}", redis.announced().port())).await;
+    check(&report, &["UnknownIssuer", "no root certificates", "`ca-certificates`"], &["add the CA"]);
+}
+
+#[tokio::test]
+async fn forbidden_select_names_the_permission_and_not_database_0() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-select"]).await;
+    let url = format!("redis://app:secret@{}/3", redis.addr());
+    check(&diagnosis(&url).await, &["NoPerm", "+select"], &["database 0", "remove the database"]);
+}
+
+#[tokio::test]
+async fn missing_password_or_tls_is_not_blamed_on_the_database_number() {
+    let redis = RedisServer::start_with(&["--requirepass", "secret"]).await;
+    check(&diagnosis(&format!("redis://{}/3", redis.addr())).await, &["NOAUTH"], &["database 0"]);
+    let redis = RedisServer::start_over(true, &[]).await;
+    check(&diagnosis(&format!("redis://{}/3", redis.announced())).await, &["rediss://"], &["remove the"]);
+}
+
+/// The open connection keeps working, so only the watch's new connection meets the new password.
+async fn check_changed_password(url: &str, server: &RedisServer) {
+    let (logged, recorded) = (Logged::start(), Recorded::start());
+    let () = server.command(&["ACL", "SETUSER", "app", "on", ">old", "~*", "+@all"]).await;
+    let store = RedisStore::new(&url.replace("://", "://app:old@")).unwrap();
+    lock_once(&store, &key("{b}first")).await.unwrap();
+    let locker = prefixed_locker_builder(store, "{b}", tolerant()).build().unwrap();
+    let () = server.command(&["ACL", "SETUSER", "app", "resetpass", ">new"]).await;
+    let _guard = locker.acquire(&key("k")).await.unwrap();
+    let errors =
+        |kind| recorded.sum("tower_lock_store_errors_total", &[("operation", "watch"), ("kind", kind)]);
+    eventually("an error of the watch", secs(30), async || errors("auth") + errors("connect") > 0.0).await;
+    assert_eq!(errors("connect"), 0.0, "{}", logged.text());
+    eventually("the server's error in the log", secs(30), async || logged.text().contains("WRONGPASS")).await;
+}
+
+#[tokio::test]
+async fn changed_password_is_logged_as_wrongpass_and_counted_as_auth() {
+    let redis = RedisServer::start().await;
+    check_changed_password(&redis.url(), &redis).await;
+}
+
+#[tokio::test]
+async fn changed_password_of_a_cluster_node_is_logged_as_wrongpass_and_counted_as_auth() {
+    let cluster = Cluster::without_replicas().await;
+    let url = format!("redis-cluster://{}", cluster.nodes[0].addr());
+    check_changed_password(&url, &cluster.nodes[0]).await;
+}
+
+#[tokio::test]
+async fn fencing_token_in_a_migrating_slot_names_the_migration_and_no_permission() {
+    let cluster = Cluster::without_replicas().await;
+    cluster.start_moving_keys().await;
+    let locker = test_support::lockers::default_locker(&cluster.url(), "{b}");
+    let misleading = ["TIME", "+time", "ACL", "proxy", "disagree"];
+    let in_handler = async {
+        let locker = locker.with_settings(tolerant().build().unwrap());
+        let guard = locker.acquire(&key("k")).await.unwrap();
+        format!("{:?}", guard.held().fencing_token().await.unwrap_err())
+    };
+    let url = cluster.url();
+    let (in_handler, at_startup, report) = tokio::join!(in_handler, locker.check(), diagnosis(&url));
+    for text in [in_handler, at_startup.unwrap_err().to_string(), report] {
+        check(&text, &["rehashing", "is migrating"], &misleading);
+    }
+}
