@@ -133,7 +133,7 @@ impl Locker {
     fn lock_of_leader(&self, key: &LockKey) -> Option<HeldLock> {
         // Clone the list, so that its read lock is released before the search. The search can
         // discover that a leader's lock was lost, and reporting the loss can run application code.
-        let leaders = self.context.engine.leaders.borrow().clone();
+        let leaders = self.context.engine.jobs.leaders.borrow().clone();
         leaders.iter().filter_map(Weak::upgrade).map(HeldLock::new).find(|held| self.holds(held, key))
     }
 
@@ -156,7 +156,7 @@ impl Locker {
     ///
     /// Can be dropped and called again at any time.
     pub async fn leadership_changed(&self, key: &LockKey, was_leader: bool) -> bool {
-        let mut leaders = self.context.engine.leaders.subscribe();
+        let mut leaders = self.context.engine.jobs.leaders.subscribe();
         loop {
             let held = self.lock_of_leader(key);
             if held.is_some() != was_leader {
@@ -212,7 +212,7 @@ struct Term(Arc<Hold>);
 impl Term {
     fn begin(held: &HeldLock) -> Self {
         let hold = Arc::clone(held.hold());
-        hold.context().engine.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(&hold)));
+        hold.context().engine.jobs.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(&hold)));
         Self(hold)
     }
 }
@@ -220,7 +220,7 @@ impl Term {
 impl Drop for Term {
     fn drop(&mut self) {
         let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(&self.0));
-        self.0.context().engine.leaders.send_modify(|leaders| leaders.retain(is_other));
+        self.0.context().engine.jobs.leaders.send_modify(|leaders| leaders.retain(is_other));
     }
 }
 

@@ -205,7 +205,7 @@ impl Locker {
         let engine = &self.context.engine;
         let key = &self.context.prefixed(key);
         let give_up = engine.clock.now() + self.settings().max_wait();
-        let Some(caller) = engine.flights.join(key.clone()) else {
+        let Some(caller) = engine.jobs.flights.join(key.clone()) else {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull);
             return Err(AcquireError::QueueFull.into());
         };

@@ -165,18 +165,18 @@ struct Registered {
 
 impl Registered {
     fn new(engine: &Arc<Engine>, key: &LockKey) -> Self {
-        *engine.jobs.lock().entry(key.clone()).or_default() += 1;
+        *engine.jobs.scheduled.lock().entry(key.clone()).or_default() += 1;
         Self { engine: Arc::clone(engine), key: key.clone() }
     }
 
     fn is_shared(&self) -> bool {
-        self.engine.jobs.lock().get(&self.key).is_some_and(|count| *count > 1)
+        self.engine.jobs.scheduled.lock().get(&self.key).is_some_and(|count| *count > 1)
     }
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        let mut jobs = self.engine.jobs.lock();
+        let mut jobs = self.engine.jobs.scheduled.lock();
         match jobs.get_mut(&self.key) {
             Some(count @ 2..) => *count -= 1,
             _ => drop(jobs.remove(&self.key)),

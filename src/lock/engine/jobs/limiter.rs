@@ -14,9 +14,9 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
-use super::Engine;
 use crate::clock::Moment;
 use crate::lock::background::{Scheduled, TimerSlot};
+use crate::lock::engine::Engine;
 use crate::lock::outage::MeteredStore;
 
 /// The delay before the background task checks whether waiting jobs can use a free or expired

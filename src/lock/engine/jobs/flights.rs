@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::Engine;
 use crate::clock::Moment;
 use crate::key::LockKey;
+use crate::lock::engine::Engine;
 
 /// The maximum number of callers waiting for one key. This bounds the burst of cache reads when the
 /// value becomes available and they all wake up.
@@ -20,9 +20,9 @@ const MAX_OF_KEY: usize = 10_000;
 /// is accepted even beyond this limit, so that a few hot keys cannot starve the others.
 const MAX_OF_ALL: usize = 50_000;
 /// How often a waiting caller checks whether the store is down, and whether it can take over an
-/// expired `Permit` from another caller.
+/// expired `FillPermit` from another caller.
 const READ_EVERY: Duration = Duration::from_millis(250);
-/// How long a `Permit` stays valid. Only the caller holding the permit may try to acquire the lock.
+/// How long a `FillPermit` stays valid. Only the caller holding the permit may try to acquire the lock.
 /// The expiry lets the next caller take over if the holder's future stops being polled.
 const PERMIT_LIFETIME: Duration = Duration::from_secs(1);
 
@@ -69,14 +69,14 @@ pub(crate) enum Filled {
 /// The permit only reduces load: the distributed lock is what prevents duplicate computation. A
 /// mutex with a timeout would not work here, because if its owner stalled, all callers would time
 /// out together and hit the store simultaneously.
-pub(crate) struct Permit<'a> {
+pub(crate) struct FillPermit<'a> {
     flight: &'a Flight,
     pub(crate) expires: Moment,
 }
 
 /// Why a caller stopped waiting for the permit to fill the cache after a miss.
 pub(crate) enum Woken<'a> {
-    Permit(Permit<'a>),
+    Permit(FillPermit<'a>),
     Filled(Filled),
     Outage,
 }
@@ -150,15 +150,15 @@ impl Caller<'_> {
 }
 
 impl Flight {
-    fn take_permit(&self, now: Moment) -> Option<Permit<'_>> {
+    fn take_permit(&self, now: Moment) -> Option<FillPermit<'_>> {
         let mut permit = self.permit.lock();
         permit
             .is_none_or(|expires| now >= expires)
-            .then(|| Permit { flight: self, expires: *permit.insert(now + PERMIT_LIFETIME) })
+            .then(|| FillPermit { flight: self, expires: *permit.insert(now + PERMIT_LIFETIME) })
     }
 }
 
-impl Drop for Permit<'_> {
+impl Drop for FillPermit<'_> {
     fn drop(&mut self) {
         // Clear the entry only if it is still ours. If our permit expired, the entry may now belong
         // to another caller.

@@ -11,10 +11,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::Engine;
 use super::limiter::{Expiry, Limiter, Permit, Priority};
 use super::round_trip::RoundTrip;
 use crate::clock::Moment;
+use crate::lock::engine::Engine;
 
 /// How many jobs with the same name may send commands concurrently. This is enough to keep a
 /// low-latency Redis busy, yet requests on the same connection queue behind only a few dozen
@@ -83,7 +83,7 @@ impl StoreLimit {
 impl JobGroup {
     /// Adds a job to the group for `name`. The job is a member until the returned `Arc` is dropped.
     pub(crate) fn join(engine: &Arc<Engine>, name: &'static str) -> Arc<Self> {
-        let mut groups = engine.job_groups.lock();
+        let mut groups = engine.jobs.groups.lock();
         let entry = groups.entry(name).or_default();
         let group = entry.upgrade().unwrap_or_else(|| {
             Arc::new(Self {

@@ -1,0 +1,38 @@
+//! The part of the engine's state that only `src/jobs` uses. No request touches it.
+//!
+//! | file | purpose |
+//! |---|---|
+//! | `flights` | the callers of `single_flight` that wait for the same value |
+//! | `job_group` | the concurrency limits of the scheduled jobs with one name |
+//! | `limiter` | the priority semaphore behind those limits |
+//! | `round_trip` | the distance to the store, which scales those limits |
+
+mod flights;
+mod job_group;
+mod limiter;
+mod round_trip;
+
+use std::collections::BTreeMap;
+use std::sync::Weak;
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use self::flights::Flights;
+pub(crate) use self::flights::{Filled, Woken};
+pub(crate) use self::job_group::{JobGroup, StoreLimit};
+pub(crate) use self::limiter::{Limiter, Permit, Priority};
+use crate::key::LockKey;
+use crate::lock::hold::Hold;
+
+#[derive(Default)]
+pub(crate) struct Jobs {
+    pub(crate) flights: Flights,
+    /// The keys of the scheduled jobs that run on this engine, and how many jobs use each key.
+    pub(crate) scheduled: Mutex<BTreeMap<LockKey, u32>>,
+    /// The concurrency limits for scheduled jobs, keyed by job name.
+    groups: Mutex<BTreeMap<&'static str, Weak<JobGroup>>>,
+    /// The locks for the leader elections in which this process is currently the leader.
+    /// `is_leader` searches this list, and `leadership_changed` waits for it to change.
+    pub(crate) leaders: watch::Sender<Vec<Weak<Hold>>>,
+}
