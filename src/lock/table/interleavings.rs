@@ -82,7 +82,7 @@ impl Model {
                 // Wait without a timeout. In this model, every holder uses the same table, so each
                 // release must wake the next waiter.
                 Step::Wait { woken, .. } => block_on(woken.notified()),
-                Step::Join { .. } | Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
+                Step::Join(_) | Step::Refuse(_) | Step::RefuseFor(_) => return self.leave(&id),
                 Step::Revoked => panic!("no claim is overdue"),
             }
             next = self.table.step(&id, NOW);

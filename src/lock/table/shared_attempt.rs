@@ -1,22 +1,22 @@
 //! Lets a request that cannot wait take the result of an attempt that is already in flight (rule 2
 //! in [`super`]). Otherwise, each such request for a hot key would send its own attempt.
 //!
-//! The request that *joins* an attempt leaves the table, so a burst of them costs the table nothing.
-//! The request that sent the attempt publishes the result, see `locker/acquire/join.rs`.
+//! The request that *joins* an attempt leaves its key's queue, because each update of a queue scans
+//! all of its claims. The request that sent the attempt publishes the result, see
+//! `locker/acquire/join.rs`.
 
 use std::sync::{Arc, Weak};
 
-use tokio::sync::watch;
-
 use super::key_queue::KeyQueue;
-use super::state::ClaimState;
-use super::step::Step;
+use super::state::{ClaimState, SharedAttempt};
 use crate::clock::Moment;
-use crate::error::AcquireError;
 
-/// Publishes the error that an attempt means for the requests that joined it. Dropping the value
-/// without an error makes those requests send their own attempts.
-pub(crate) type SharedAttempt = watch::Sender<Option<AcquireError>>;
+/// Another request's attempt, whose result this request can take.
+pub(crate) struct Joinable {
+    pub(crate) attempt: Weak<SharedAttempt>,
+    /// When the other request counts as no longer polled.
+    pub(crate) until: Moment,
+}
 
 impl<H> ClaimState<H> {
     /// Returns the channel for the attempt that this request is about to send, if others may join it.
@@ -33,9 +33,9 @@ impl<H> ClaimState<H> {
 }
 
 impl<H> KeyQueue<H> {
-    /// Returns [`Step::Join`] if the request at `index` can take the result of another attempt.
+    /// Returns an attempt whose result the request at `index` can take, instead of sending its own.
     #[cold]
-    pub(super) fn join_attempt(&self, index: usize, now: Moment) -> Option<Step<H>> {
+    pub(super) fn attempt_to_join(&self, index: usize, now: Moment) -> Option<Joinable> {
         let claim = &self.claims[index];
         let options = &claim.wait.as_ref()?.options;
         // Only a request's own attempt can show whether its token is in the store already, or
@@ -49,10 +49,8 @@ impl<H> KeyQueue<H> {
                 let wait = other.wait.as_ref()?;
                 // An attempt from before a local release could report the released lock as held.
                 let is_current = wait.shared_attempt.strong_count() > 0 && !wait.is_refusal_outdated;
-                (is_current && wait.options.command_timeout == options.command_timeout).then(|| Step::Join {
-                    attempt: Weak::clone(&wait.shared_attempt),
-                    until: wait.overdue_at,
-                })
+                (is_current && wait.options.command_timeout == options.command_timeout)
+                    .then(|| Joinable { attempt: Weak::clone(&wait.shared_attempt), until: wait.overdue_at })
             },
         )
     }

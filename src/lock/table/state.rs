@@ -4,10 +4,9 @@ use std::num::NonZeroU8;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Weak};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use super::options::{AcquireOptions, IfHeld, POLL_GRACE};
-use super::shared_attempt::SharedAttempt;
 use super::token_state::TokenState;
 use super::{Sequence, Update};
 use crate::clock::{Moment, OptionalMoment};
@@ -122,6 +121,10 @@ pub(super) struct WaitState {
     /// acquired a place, so that this request does not have to subscribe again.
     pub(super) wakeups: Option<Wakeups>,
 }
+
+/// Publishes the error that an attempt means for the requests that joined it. Dropping the value
+/// without an error makes those requests send their own attempts.
+pub(crate) type SharedAttempt = watch::Sender<Option<AcquireError>>;
 
 /// The releases that were pending when an attempt was sent. That attempt treats their tokens as
 /// [leftovers](super::leftovers).

@@ -22,8 +22,8 @@ const MAX_OF_ALL: usize = 50_000;
 /// How often a waiting caller checks whether the store is down, and whether it can take over an
 /// expired `FillPermit` from another caller.
 const READ_EVERY: Duration = Duration::from_millis(250);
-/// How long a `FillPermit` stays valid. Only the caller holding the permit may try to acquire the lock.
-/// The expiry lets the next caller take over if the holder's future stops being polled.
+/// How long a `FillPermit` stays valid. Only the caller holding the permit may try to acquire the
+/// lock. The expiry lets the next caller take over if the holder's future stops being polled.
 const PERMIT_LIFETIME: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

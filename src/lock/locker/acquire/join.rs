@@ -1,14 +1,12 @@
 //! Shares the result of one attempt with the requests that joined it. The table decides which
 //! requests join, see `table/shared_attempt.rs`.
 
-use std::sync::Weak;
-
 use tokio::time::timeout;
 
 use super::Acquisition;
-use crate::clock::Moment;
 use crate::error::AcquireError;
-use crate::lock::table::SharedAttempt;
+use crate::key::LockKey;
+use crate::lock::table::Joinable;
 
 impl Acquisition<'_> {
     /// Ends this request's shared attempt, and fails the requests that joined it with `error`.
@@ -25,10 +23,11 @@ impl Acquisition<'_> {
     /// request would retry the error.
     pub(super) async fn join(
         &mut self,
-        attempt: Weak<SharedAttempt>,
-        until: Moment,
+        key: &LockKey,
+        Joinable { attempt, until }: Joinable,
     ) -> Result<(), AcquireError> {
         let engine = &self.context().engine;
+        let _listed = engine.table.list_joined(key.clone(), self.options);
         let error = async {
             let mut result = attempt.upgrade()?.subscribe();
             let error = timeout(until.since(engine.clock.now()), result.wait_for(Option::is_some)).await;

@@ -14,7 +14,7 @@ mod telemetry;
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -31,7 +31,8 @@ use crate::lock::claim::{Claim, ProvisionalLocks};
 use crate::lock::engine::LockContext;
 use crate::lock::hold::{Hold, LockGuard};
 use crate::lock::table::{
-    AcquireOptions, Grant, IfDown, Interruption, Next, Obstacle, Refusal, SharedAttempt, Step, WaitReason,
+    AcquireOptions, Grant, IfDown, Interruption, Joinable, Next, Obstacle, Refusal, SharedAttempt, Step,
+    WaitReason,
 };
 use crate::store::queue::QueueEntry;
 use crate::store::{Acquire, AcquirePlace, Attempt, StoreError, StoreErrorKind};
@@ -57,7 +58,7 @@ enum Progress {
     /// The future went unpolled for so long that the background task revoked its token.
     Revoked,
     /// See [`Step::Join`].
-    Join(Weak<SharedAttempt>, Moment),
+    Join(Joinable),
 }
 
 struct Acquisition<'a> {
@@ -166,9 +167,9 @@ impl<'a> Acquisition<'a> {
                             Err(revoked) => claim = revoked,
                         }
                     }
-                    Progress::Join(attempt, until) => {
+                    Progress::Join(attempt) => {
                         drop((claim, wakeups));
-                        Box::pin(self.join(attempt, until)).await?;
+                        Box::pin(self.join(key, attempt)).await?;
                         continue 'start;
                     }
                     Progress::Revoked => {}
@@ -315,7 +316,7 @@ impl<'a> Acquisition<'a> {
                 Step::Wait { woken, until, reason } => {
                     Box::pin(self.wait(claim, &woken, until, reason)).await
                 }
-                Step::Join { attempt, until } => return Ok(Progress::Join(attempt, until)),
+                Step::Join(attempt) => return Ok(Progress::Join(attempt)),
                 Step::Refuse(error) => return Err(error),
                 Step::RefuseFor(hold) => return Err(held_by(&hold)),
             }
