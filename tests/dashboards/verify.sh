@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# Checks the files in this folder: their form, their names against those that the product exports, and the rules with
-# promtool. incidents/run.py checks them on services under load. README.md says more.
+# Checks the files in dashboards/: their form, their names against those that the product exports, and the rules with
+# promtool. incidents/run.py checks them on services under load.
 #
 #   ./verify.sh    ORDERS=path/of/orders saves the build; the examples `leader` and `faulty_job` have to be beside it
 #   MUTANTS=yes ./verify.sh    also checks that the checks find deliberate defects, which takes minutes
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-root=$(dirname "$here")
+root=$(cd "$here/../.." && pwd)
+dashboards=$root/dashboards
 tools=$here/verify
 work=$(mktemp -d)
 servers=()
@@ -67,11 +68,11 @@ if [ -z "${ORDERS:-}" ]; then
     ORDERS=$(cd "$root" && cargo build --quiet --example orders --example leader --example faulty_job --all-features --message-format json |
         jq -r 'select(.target.name == "orders" and .executable != null).executable')
 fi
-boards=("$here/tower-lock-overview.json" "$here/tower-lock-detail.json")
+boards=("$dashboards/tower-lock-overview.json" "$dashboards/tower-lock-detail.json")
 
-check "dashboards are generated" python3 "$here/generate.py" --check
-check "promtool check rules" promtool check rules --lint=all --lint-fatal "$here"/tower-lock.{rules,alerts,latency-slo}.yml
-check "promtool test rules" promtool test rules "$here"/tests/*.yml
+check "dashboards are generated" python3 "$dashboards/generate.py" --check
+check "promtool check rules" promtool check rules --lint=all --lint-fatal "$dashboards"/tower-lock.{rules,alerts,latency-slo}.yml
+check "promtool test rules" promtool test rules "$here"/rules/*.yml
 check "Grafana's types" node "$tools/typecheck.mjs" "${boards[@]}"
 check "compose stack" node "$tools/compose.mjs" "$root/examples/observability" "$work"
 
@@ -94,7 +95,7 @@ check "each event counts once" python3 "$tools/counts.py" "$work/cold.txt" "${bo
 # The checks must detect deliberate defects.
 if [ -n "${MUTANTS:-}" ]; then
   check "defects in dashboards" python3 "$tools/mutate_dashboards.py" "$prometheus" "$work/cold.txt" "${boards[0]}"
-  check "defects in rules" python3 "$tools/mutate_rules.py" "$here"
+  check "defects in rules" python3 "$tools/mutate_rules.py" "$dashboards"
 fi
 echo "$SECONDS s, $failed checks failed"
 exit $((failed > 0))

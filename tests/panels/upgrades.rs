@@ -1,5 +1,5 @@
 //! Instances that do not export `tower_lock_calls_total`. Their metrics count keys, so only requests
-//! with one key can be compared. `dashboards/tests/upgrades.yml` has the cases that last for hours.
+//! with one key can be compared. `tests/dashboards/rules/upgrades.yml` has the cases that last for hours.
 
 use crate::clients::Seen::{self, *};
 use crate::simulation::Version::{Current, Old};

@@ -31,6 +31,8 @@ import time
 from collections.abc import Iterator
 
 HERE = pathlib.Path(__file__).resolve().parent
+ROOT = HERE.parents[2]
+DASHBOARDS = ROOT / "dashboards"
 sys.path.insert(0, str(HERE.parent / "verify"))
 
 import whole_run  # noqa: E402
@@ -41,7 +43,7 @@ from service import Service, free_port, start, stop  # noqa: E402
 FACTOR = 20
 HEALTHY = 75  # seconds before the cause: 25 minutes for the rules
 LIMIT = 150  # seconds after it
-OVERVIEW = json.loads((HERE.parent / "tower-lock-overview.json").read_text())
+OVERVIEW = json.loads((DASHBOARDS / "tower-lock-overview.json").read_text())
 
 
 def path_of(program: str) -> str:
@@ -55,7 +57,7 @@ def path_of(program: str) -> str:
 
 def build(program: str, *options: str) -> str:
     command = ["cargo", "build", "--quiet", *options, "--message-format", "json"]
-    lines = subprocess.run(command, cwd=HERE.parent.parent, stdout=subprocess.PIPE, check=True, text=True).stdout.splitlines()
+    lines = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True, text=True).stdout.splitlines()
     built = [json.loads(line) for line in lines]
     return next(one["executable"] for one in built if one.get("executable") and one["target"]["name"] == program)
 
@@ -74,7 +76,7 @@ def start_prometheus(folder, services):
     rules = []
     for name in ("tower-lock.rules.yml", "tower-lock.alerts.yml"):
         rules.append(str(folder / name))
-        subprocess.run([sys.executable, HERE.parent / "verify/squeeze.py", HERE.parent / name, rules[-1], str(FACTOR)], check=True)
+        subprocess.run([sys.executable, HERE.parent / "verify/squeeze.py", DASHBOARDS / name, rules[-1], str(FACTOR)], check=True)
     for service in services:
         if CAUSES[service.name].busy_yesterday:
             write_yesterday(folder, service.name)
@@ -139,7 +141,7 @@ def panel_shows(prometheus, job, title, labels, begin, end):
 
 
 def section_of(alert):
-    text = (HERE.parent / "RUNBOOK.md").read_text()
+    text = (DASHBOARDS / "RUNBOOK.md").read_text()
     return re.search(rf"^## {alert}$(.*?)(?=^## |\Z)", text, re.M | re.S)[1]
 
 
@@ -199,7 +201,7 @@ def main():
     if "--quick" in sys.argv:
         sys.exit(run_quick_causes())
     required = {name: {CAUSES[name].alert} - {None} | CAUSES[name].must for name in CAUSES}
-    shipped = re.findall(r"alert: (\w+)", (HERE.parent / "tower-lock.alerts.yml").read_text())
+    shipped = re.findall(r"alert: (\w+)", (DASHBOARDS / "tower-lock.alerts.yml").read_text())
     if untested := set(shipped).difference(*required.values()):
         sys.exit(f"no cause raises {sorted(untested)}")
     kinds = {name: CAUSES[name].service for name in names}

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 from prometheus import Prometheus
 
-DASHBOARDS = pathlib.Path(__file__).resolve().parent.parent
+VERIFY = pathlib.Path(__file__).resolve().parent.parent / "verify"
+DASHBOARDS = VERIFY.parents[2] / "dashboards"
 BOARDS = [DASHBOARDS / "tower-lock-overview.json", DASHBOARDS / "tower-lock-detail.json"]
 # Together, these causes move the metrics and fill the panels, except for those in verify/exceptions.txt.
 ORDERS = ("outage", "overwritten", "too_long", "hot_order", "blocked", "direct_calls")
@@ -17,7 +18,7 @@ NEEDED = {*BUSY, "idle"}
 
 def failure(script: str, *arguments: object) -> str:
     """The output of a script in `verify` if it fails, otherwise nothing."""
-    command = [sys.executable, DASHBOARDS / "verify" / script, *map(str, arguments)]
+    command = [sys.executable, VERIFY / script, *map(str, arguments)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     return f"{script}: {result.stdout}{result.stderr}" if result.returncode else ""
 
@@ -50,4 +51,4 @@ def draw(prometheus: Prometheus, job: str, phases: pathlib.Path) -> None:
     """Replaces the pictures. One service leaves some panels empty, which does not matter here."""
     frames = phases.with_name("frames.json")
     failure("panels.py", "loaded", prometheus.url, job, phases, frames, *BOARDS)
-    subprocess.run([DASHBOARDS / "verify/pictures/draw.sh", frames, DASHBOARDS], check=True)
+    subprocess.run([VERIFY / "pictures/draw.sh", frames, DASHBOARDS], check=True)

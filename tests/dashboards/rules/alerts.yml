@@ -1,7 +1,7 @@
 # promtool test rules alerts.yml
 # Every alert has a case that fires and one that stays just below. Values sit off the scrape grid's edges:
 # Prometheus 3 leaves the left end of a range open, 2.x does not.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml, ../tower-lock.latency-slo.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml, ../../../dashboards/tower-lock.latency-slo.yml]
 evaluation_interval: 1m
 # Without an order the groups run at random, and an alert may read the recording of the minute before.
 group_eval_order:

@@ -5,7 +5,7 @@
 #
 # A range includes a sample at its very start in Prometheus 2, but not in 3. The extra millisecond
 # of each interval keeps samples off that boundary, so both versions count the same minutes.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml, ../tower-lock.latency-slo.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml, ../../../dashboards/tower-lock.latency-slo.yml]
 evaluation_interval: 1m1ms
 group_eval_order:
   - tower-lock.rules

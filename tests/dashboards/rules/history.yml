@@ -1,7 +1,7 @@
 # promtool test rules history.yml
 # The counters have a history, but the recorded series begin after 3 hours, as when the rules are loaded or
 # get new labels. promtool would record from the start, so the recorded series are input here.
-rule_files: [../tower-lock.alerts.yml]
+rule_files: [../../../dashboards/tower-lock.alerts.yml]
 evaluation_interval: 5m
 tests:
   - name: usual refusals do not warn when the rules are new, and more than twice as many do

@@ -1,7 +1,7 @@
 # promtool test rules jobs.yml
 # Unless a case says otherwise, the job has ticks at 10, 70 and 130 minutes (600, 4200 and 7800 s), and may
 # start 5 minutes late. So its deadlines are at 900, 4500 and 8100 s.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml]
 evaluation_interval: 1m
 group_eval_order:
   - tower-lock.rules

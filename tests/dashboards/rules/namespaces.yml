@@ -1,6 +1,6 @@
 # promtool test rules namespaces.yml
 # One job with the same instance in two namespaces. Each alert fires for prod, and only for prod.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml, ../tower-lock.latency-slo.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml, ../../../dashboards/tower-lock.latency-slo.yml]
 evaluation_interval: 5m
 group_eval_order:
   - tower-lock.rules

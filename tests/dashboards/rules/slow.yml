@@ -1,6 +1,6 @@
 # promtool test rules slow.yml
 # The cases that last for days, evaluated every 15 minutes; the others are in alerts.yml.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml, ../tower-lock.latency-slo.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml, ../../../dashboards/tower-lock.latency-slo.yml]
 evaluation_interval: 15m
 group_eval_order:
   - tower-lock.rules

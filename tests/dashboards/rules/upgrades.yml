@@ -1,6 +1,6 @@
 # promtool test rules upgrades.yml
 # Versions up to 0.1.5 count keys, and lack tower_lock_calls_total. The instance keeps its labels.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml]
 evaluation_interval: 15m
 group_eval_order:
   - tower-lock.rules

@@ -1,7 +1,7 @@
 # promtool test rules workers.yml
 # Web and worker instances share the label `job`, as with one PodMonitor. Only workers have the job
 # and the leader. The job's deadline is at 15 minutes, and each disruption starts at 5 minutes.
-rule_files: [../tower-lock.rules.yml, ../tower-lock.alerts.yml]
+rule_files: [../../../dashboards/tower-lock.rules.yml, ../../../dashboards/tower-lock.alerts.yml]
 evaluation_interval: 1m
 group_eval_order:
   - tower-lock.rules

@@ -13,7 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 FOLDER = pathlib.Path(sys.argv[1])
 RULE_FILES = ["tower-lock.rules.yml", "tower-lock.alerts.yml", "tower-lock.latency-slo.yml"]
-TEST_FILES = ["tests/upgrades.yml", "tests/alerts.yml", "tests/slow.yml", "tests/jobs.yml", "tests/disruptions.yml", "tests/workers.yml"]
+TESTS = pathlib.Path(__file__).resolve().parent.parent / "rules"
+TEST_FILES = ["upgrades.yml", "alerts.yml", "slow.yml", "jobs.yml", "disruptions.yml", "workers.yml"]
 
 
 def read_rules():
@@ -31,7 +32,7 @@ def read_rules():
 def read_cases():
     """(line with the evaluation interval, text) of every test case"""
     for file in TEST_FILES:
-        head, cases = (FOLDER / file).read_text().split("\ntests:\n")
+        head, cases = (TESTS / file).read_text().split("\ntests:\n")
         interval = re.search(r"^evaluation_interval: .*$", head, re.M)[0]
         for case in re.split(r"\n(?=  - name: )", cases):
             yield interval, case

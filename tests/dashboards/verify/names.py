@@ -12,6 +12,7 @@ from prometheus import panels, read_exceptions
 
 root, metrics = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]).read_text()
 here = root / "dashboards"
+rule_tests = root / "tests/dashboards/rules"
 NAME = re.compile(r"\btower_lock_[a-z_]+[a-z]\b")
 problems = []
 
@@ -89,13 +90,13 @@ same("the table of reasons in RUNBOOK.md",
      scraped["tower_lock_lost_total"]["reason"])
 same("the table of alerts in README.md",
      set(re.findall(r"^\| `(TowerLock\w+)` ", (here / "README.md").read_text(), re.M)), alerts)
-tests = "\n".join((here / name).read_text() for name in ("tests/alerts.yml", "tests/slow.yml", "tests/jobs.yml"))
+tests = "\n".join((rule_tests / name).read_text() for name in ("alerts.yml", "slow.yml", "jobs.yml"))
 tested = {a for a in alerts if re.search(rf"alertname: {a}\n +exp_alerts", tests)}
 silent = {a for a in alerts if re.search(rf"alertname: {a}(\}}|\n(?! +exp_alerts))", tests)}
 same("the set of tests that fire", tested, alerts)
 same("the set of tests that stay silent", silent, alerts)
 same("the set of tests with two namespaces",
-     set(re.findall(r'alertname="(\w+)"', (here / "tests/namespaces.yml").read_text())), alerts)
+     set(re.findall(r'alertname="(\w+)"', (rule_tests / "namespaces.yml").read_text())), alerts)
 
 # Conventions of the alerts.
 for file, text in rule_texts.items():

@@ -10,7 +10,7 @@ trap 'rm -rf "$work"' EXIT
 cd "$here"
 programs=(chromium=chromium pngquant=pngquant pamcut=netpbm jq=jq npm=npm)
 [[ $(fc-list) == *Inter* ]] || programs+=(Inter=fonts-inter)
-../../../tests/install.sh "${programs[@]}"
+../../../install.sh "${programs[@]}"
 [ -d node_modules/@grafana/ui ] || npm ci --ignore-scripts --legacy-peer-deps --no-audit --no-fund
 echo 'export default {}; export const editor = {}, languages = {};' >"$work/empty.js"
 node_modules/@esbuild/linux-x64/bin/esbuild main.jsx --bundle --minify --format=iife --jsx=automatic --log-level=error \
