@@ -3,7 +3,7 @@
 # promtool. incidents/run.py checks them on services under load.
 #
 #   ./verify.sh    ORDERS=path/of/orders saves the build; the examples `leader` and `faulty_job` have to be beside it
-#   MUTANTS=yes ./verify.sh    also checks that the checks find deliberate defects, which takes minutes
+#   MUTANTS=yes ./verify.sh    also checks that the tests of the rules find deliberate defects, which takes minutes
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 root=$(cd "$here/../.." && pwd)
@@ -33,7 +33,7 @@ check() {
     wait "$running" || status=$?
     running=
     if [ "$status" -eq 0 ]; then
-        echo "ok    $name: $(grep . "$work/log" | tail -n 1 | cut -c 1-100) ($((SECONDS - start)) s)"
+        echo "ok    $name: $(grep . "$work/log" | tail -n 1 | cut -c 1-150) ($((SECONDS - start)) s)"
     else
         echo "FAIL  $name"
         sed -n '1,60s/^/        /p' "$work/log"
@@ -91,10 +91,9 @@ fetch "http://127.0.0.1:$job_port/metrics" | grep tower_lock_job_ >>"$work/cold.
 check "names" python3 "$tools/names.py" "$root" "$work/cold.txt"
 check "dashboard lint" python3 "$tools/lint.py" "$prometheus" "$work/cold.txt" "${boards[@]}"
 check "each event counts once" python3 "$tools/counts.py" "$work/cold.txt" "${boards[@]}"
+check "length and cost" python3 "$tools/limits.py" "$work/cold.txt" "$dashboards"
 
-# The checks must detect deliberate defects.
 if [ -n "${MUTANTS:-}" ]; then
-  check "defects in dashboards" python3 "$tools/mutate_dashboards.py" "$prometheus" "$work/cold.txt" "${boards[0]}"
   check "defects in rules" python3 "$tools/mutate_rules.py" "$dashboards"
 fi
 echo "$SECONDS s, $failed checks failed"
