@@ -267,10 +267,10 @@ tests:
   - name: fast burn, 1.5 % against 1.44 %
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9850x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+150x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9857x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+143x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9850x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+150x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9857x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+143x60'}
     alert_rule_test:
       - {eval_time: 2m, alertname: TowerLockErrorBudgetBurn}
       - eval_time: 5m
@@ -284,10 +284,10 @@ tests:
   - name: burn over six hours, 0.61 % against 0.6 %
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9939x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+61x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9941x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+59x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9939x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+61x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9941x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+59x60'}
     alert_rule_test:
       - {eval_time: 15m, alertname: TowerLockErrorBudgetBurn}
       - eval_time: 19m
@@ -303,12 +303,12 @@ tests:
   - name: a burn of 1h that has ended, or has only begun, is silent
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+942400x10 9424000+989920x7'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+57600x10 576000+10080x7'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+942400x10 9424000+989920x7'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+57600x10 576000+10080x7'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="ended",outcome="acquired",le="0.25"}', values: '0+424000x10 4240000+899200x7'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+1000000x10 10000000+1000000x7'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+991360x40 39654400+956800x5'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+8640x40 345600+43200x5'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+991360x40 39654400+956800x5'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+8640x40 345600+43200x5'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="begun",outcome="acquired",le="0.25"}', values: '0+913600x40 36544000+568000x5'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+1000000x40 40000000+1000000x5'}
     promql_expr_test:
@@ -321,15 +321,15 @@ tests:
   - name: contended and queue_full count as decided, cancelled does not count
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+400x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+450x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="queue_full"}', values: '0+100x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+50x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+9000x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+100x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="contended"}', values: '0+890x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+10x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="cancelled"}', values: '0x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+400x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+450x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="queue_full"}', values: '0+100x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+50x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+9000x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+100x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="contended"}', values: '0+890x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+10x40'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="cancelled"}', values: '0x40'}
     alert_rule_test:
       - eval_time: 5m
         alertname: TowerLockErrorBudgetBurn
@@ -350,10 +350,10 @@ tests:
   - name: errors on one of two instances are a share of both
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9700x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+300x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+10000x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9700x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+300x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+10000x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x60'}
     alert_rule_test:
       - eval_time: 5m
         alertname: TowerLockErrorBudgetBurn
@@ -366,8 +366,8 @@ tests:
   - name: a restart in the middle changes nothing
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9850x30 0+9850x30'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+150x30 0+150x30'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9850x30 0+9850x30'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+150x30 0+150x30'}
     promql_expr_test:
       - expr: round(10000 * sum(job_lock:tower_lock_errors_per_acquisitions:ratio_rate5m))
         eval_time: 33m
@@ -385,7 +385,9 @@ tests:
     interval: 1m
     input_series:
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x60'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x60'}
       - {series: 'tower_lock_contention_total{job="shop",instance="a",lock="orders"}', values: '0x60'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="0.25"}', values: '0x60'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="+Inf"}', values: '0x60'}
@@ -438,23 +440,23 @@ tests:
   - name: requests without a lock page if they replace those with one (no_key)
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="no_key"}', values: '0x60 0+210x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="b",lock="orders",reason="no_key"}', values: '0x60 0+210x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="more",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="more",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="more",reason="no_key"}', values: '0+360x60 21600+1080x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="quiet",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="quiet",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="quiet",reason="no_key"}', values: '0+600x150'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="grown",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="grown",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="grown",reason="no_key"}', values: '0+600x60 36000+900x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="little",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="little",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="little",reason="no_key"}', values: '0x60 0+180x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="mixed",outcome="acquired"}', values: '0+1200x60 72000+60x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="mixed",outcome="acquired"}', values: '0+1200x60 72000+60x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="mixed",reason="no_key"}', values: '0x60 0+600x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0x30 1x120'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0x30 1x120'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="rare",reason="no_key"}', values: '0x60 0+600x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="never",outcome="acquired"}', values: '0x150'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="never",outcome="acquired"}', values: '0x150'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="never",reason="no_key"}', values: '0x60 0+600x90'}
     promql_expr_test:
       - expr: round(job_lock:tower_lock_acquisitions:rate5m{lock="orders"})
@@ -491,23 +493,23 @@ tests:
   - name: requests without a lock page if they replace those with one (disabled)
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+600x60 36000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="disabled"}', values: '0x60 0+210x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="b",lock="orders",reason="disabled"}', values: '0x60 0+210x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="more",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="more",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="more",reason="disabled"}', values: '0+360x60 21600+1080x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="quiet",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="quiet",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="quiet",reason="disabled"}', values: '0+600x150'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="grown",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="grown",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="grown",reason="disabled"}', values: '0+600x60 36000+900x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="little",outcome="acquired"}', values: '0+1200x60 72000x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="little",outcome="acquired"}', values: '0+1200x60 72000x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="little",reason="disabled"}', values: '0x60 0+180x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="mixed",outcome="acquired"}', values: '0+1200x60 72000+60x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="mixed",outcome="acquired"}', values: '0+1200x60 72000+60x90'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="mixed",reason="disabled"}', values: '0x60 0+600x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0x30 1x120'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0x30 1x120'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="rare",reason="disabled"}', values: '0x60 0+600x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="never",outcome="acquired"}', values: '0x150'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="never",outcome="acquired"}', values: '0x150'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="never",reason="disabled"}', values: '0x60 0+600x90'}
     promql_expr_test:
       - expr: round(job_lock:tower_lock_acquisitions:rate5m{lock="orders"})
@@ -544,7 +546,7 @@ tests:
   - name: bypasses that have ended do not page
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+600x60 36000x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+600x60 36000x60'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="no_key"}', values: '0x60 0+600x4 2400x60'}
     alert_rule_test:
       - {eval_time: 73m, alertname: TowerLockNotLocking}
@@ -594,11 +596,11 @@ tests:
     input_series:
       - {series: 'tower_lock_rejections_total{job="shop",instance="a",lock="orders",status="500"}', values: '0x10 0+60x10 600x30'}
       - {series: 'tower_lock_rejections_total{job="shop",instance="b",lock="orders",status="503"}', values: '0x10 0+60x10 600x30'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x5 300x50'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x5 300x50'}
       - {series: 'tower_lock_rejections_total{job="shop",instance="a",lock="some",status="500"}', values: '0+60x50'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="some",outcome="acquired"}', values: '0+60x50'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="some",outcome="acquired"}', values: '0+60x50'}
       - {series: 'tower_lock_rejections_total{job="shop",instance="a",lock="clients",status="400"}', values: '0+60x50'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="clients",outcome="acquired"}', values: '0x50'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="clients",outcome="acquired"}', values: '0x50'}
     alert_rule_test:
       - {eval_time: 14m, alertname: TowerLockAllRejected}
       - eval_time: 18m
@@ -613,16 +615,16 @@ tests:
   - name: refused requests above 3 % warn after ten minutes
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+967x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+11x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="queue_full"}', values: '0+11x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+11x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+971x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="contended"}', values: '0+29x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="failing",outcome="acquired"}', values: '0+900x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="failing",outcome="error"}', values: '0+100x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0+4x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="rare",outcome="contended"}', values: '0+1x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+967x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+11x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="queue_full"}', values: '0+11x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+11x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+971x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="contended"}', values: '0+29x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="failing",outcome="acquired"}', values: '0+900x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="failing",outcome="error"}', values: '0+100x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0+4x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="rare",outcome="contended"}', values: '0+1x60'}
     alert_rule_test:
       - {eval_time: 10m, alertname: TowerLockRequestsRefused}
       - eval_time: 13m
@@ -644,9 +646,9 @@ tests:
   - name: refused requests on two instances are a share of both, and seven a minute are enough
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+3x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+1x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+3x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+3x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+1x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="acquired"}', values: '0+3x60'}
     alert_rule_test:
       - eval_time: 18m
         alertname: TowerLockRequestsRefused
@@ -688,8 +690,8 @@ tests:
   - name: refused requests are forgotten five minutes later
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+900x60'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+100x7 700x50'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+900x60'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+100x7 700x50'}
     alert_rule_test:
       - {eval_time: 11m, alertname: TowerLockRequestsRefused}
       - {eval_time: 14m, alertname: TowerLockRequestsRefused}

@@ -309,41 +309,32 @@ tests:
         eval_time: 30m1s
         exp_samples:
           - {labels: '{job="twice"}', value: 1}
-  # The store is away for seconds. ended: the job's instance ends afterwards. shared, open: requests have the name of a leader.
+  # The store is away for seconds. Jobs and leaders make no calls. shared: requests have the name of a leader.
   - name: errors that a job or a leader retries burn no budget, and those of requests burn it once
     interval: 1m1ms
     input_series:
       - {series: 'tower_lock_acquisitions_total{job="job",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
       - {series: 'tower_lock_acquisitions_total{job="leader",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
-      - {series: 'tower_lock_acquisitions_total{job="ended",instance="a",lock="bills",outcome="error"}', values: '0x4 40x4 stale'}
-      - {series: 'tower_lock_acquisitions_total{job="requests",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
-      - {series: 'tower_lock_acquisitions_total{job="shared",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
-      - {series: 'tower_lock_acquisitions_total{job="open",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
+      - {series: 'tower_lock_calls_total{job="leader",instance="a",lock="bills",outcome="error"}', values: '0x45'}
+      - {series: 'tower_lock_calls_total{job="requests",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
+      - {series: 'tower_lock_calls_total{job="shared",instance="a",lock="bills",outcome="error"}', values: '0x4 40x40'}
       - {series: 'tower_lock_job_period_seconds{job="job",instance="a",lock="bills"}', values: '3600x45'}
-      - {series: 'tower_lock_job_period_seconds{job="ended",instance="a",lock="bills"}', values: '3600x9 stale'}
       - {series: 'tower_lock_leader{job="leader",instance="a",lock="bills"}', values: '1x45'}
       - {series: 'tower_lock_leader{job="shared",instance="a",lock="bills"}', values: '1x45'}
-      - {series: 'tower_lock_leader{job="open",instance="a",lock="bills"}', values: '1x45'}
-      - {series: 'tower_lock_rejections_total{job="shared",instance="a",lock="bills",status="503"}', values: '0x4 40x40'}
-      - {series: 'tower_lock_bypassed_total{job="open",instance="a",lock="bills",reason="fail_open"}', values: '0x4 40x40'}
-      - {series: 'tower_lock_rejections_total{job="leader",instance="a",lock="bills",status="503"}', values: '0x45'}
-      - {series: 'tower_lock_bypassed_total{job="leader",instance="a",lock="bills",reason="fail_open"}', values: '0x45'}
-      - {series: 'tower_lock_bypassed_total{job="leader",instance="a",lock="bills",reason="disabled"}', values: '0+1x45'}
     promql_expr_test:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="TowerLockErrorBudgetBurn",alertstate="firing"}[1d]))
         eval_time: 45m1s
         exp_samples:
           - {labels: '{job="requests"}', value: 2}
           - {labels: '{job="shared"}', value: 2}
-          - {labels: '{job="open"}', value: 2}
-      - expr: job_lock:tower_lock_background:group{job="job"} + 0
-        eval_time: 1m1s
-        exp_samples: [{labels: '{job="job",lock="bills"}', value: 1}]
+      - expr: job_lock:tower_lock_background:group + 0
+        eval_time: 45m1s
+        exp_samples: [{labels: '{job="job",lock="bills"}', value: 1}, {labels: '{job="leader",lock="bills"}', value: 1}]
   - name: slower burn that continues after a fast one pages half an hour later
     interval: 1m1ms
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="bills",outcome="acquired"}', values: '0+1000x70'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="bills",outcome="error"}', values: '0 500+10x70'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="bills",outcome="acquired"}', values: '0+1000x70'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="bills",outcome="error"}', values: '0 500+10x70'}
     promql_expr_test:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="TowerLockErrorBudgetBurn",alertstate="firing",long="6h"}[1d]))
         eval_time: 55m1s
@@ -365,21 +356,21 @@ tests:
   - name: new service whose requests mostly need no lock does not page, and one that stops locking does
     interval: 1m1ms
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="single",instance="a",lock="orders",outcome="acquired"}', values: '0 0 1x40'}
+      - {series: 'tower_lock_calls_total{job="single",instance="a",lock="orders",outcome="acquired"}', values: '0 0 1x40'}
       - {series: 'tower_lock_bypassed_total{job="single",instance="a",lock="orders",reason="no_key"}', values: '0+60x40'}
-      - {series: 'tower_lock_acquisitions_total{job="later",instance="a",lock="orders",outcome="acquired"}', values: '0 0 7x40'}
+      - {series: 'tower_lock_calls_total{job="later",instance="a",lock="orders",outcome="acquired"}', values: '0 0 7x40'}
       - {series: 'tower_lock_bypassed_total{job="later",instance="a",lock="orders",reason="no_key"}', values: '0x7 0+60x40'}
-      - {series: 'tower_lock_acquisitions_total{job="dozen",instance="a",lock="orders",outcome="acquired"}', values: '0 0 12x40'}
+      - {series: 'tower_lock_calls_total{job="dozen",instance="a",lock="orders",outcome="acquired"}', values: '0 0 12x40'}
       - {series: 'tower_lock_bypassed_total{job="dozen",instance="a",lock="orders",reason="no_key"}', values: '0x7 0+60x40'}
-      - {series: 'tower_lock_acquisitions_total{job="steady",instance="a",lock="orders",outcome="acquired"}', values: '0+120x20 2400x20'}
+      - {series: 'tower_lock_calls_total{job="steady",instance="a",lock="orders",outcome="acquired"}', values: '0+120x20 2400x20'}
       - {series: 'tower_lock_bypassed_total{job="steady",instance="a",lock="orders",reason="no_key"}', values: '0+60x40'}
-      - {series: 'tower_lock_acquisitions_total{job="grown",instance="a",lock="orders",outcome="acquired"}', values: '0+120x20 2400x20'}
+      - {series: 'tower_lock_calls_total{job="grown",instance="a",lock="orders",outcome="acquired"}', values: '0+120x20 2400x20'}
       - {series: 'tower_lock_bypassed_total{job="grown",instance="a",lock="orders",reason="no_key"}', values: '0+60x19 1200+90x20'}
-      - {series: 'tower_lock_acquisitions_total{job="doubled",instance="a",lock="orders",outcome="acquired"}', values: '0+120x20 2400x20'}
+      - {series: 'tower_lock_calls_total{job="doubled",instance="a",lock="orders",outcome="acquired"}', values: '0+120x20 2400x20'}
       - {series: 'tower_lock_bypassed_total{job="doubled",instance="a",lock="orders",reason="no_key"}', values: '0+60x19 1200+150x20'}
-      - {series: 'tower_lock_acquisitions_total{job="sixth",instance="a",lock="orders",outcome="acquired"}', values: '0+10x20 200x20'}
+      - {series: 'tower_lock_calls_total{job="sixth",instance="a",lock="orders",outcome="acquired"}', values: '0+10x20 200x20'}
       - {series: 'tower_lock_bypassed_total{job="sixth",instance="a",lock="orders",reason="no_key"}', values: '0+60x19 1200+180x20'}
-      - {series: 'tower_lock_acquisitions_total{job="third",instance="a",lock="orders",outcome="acquired"}', values: '0+20x20 400x20'}
+      - {series: 'tower_lock_calls_total{job="third",instance="a",lock="orders",outcome="acquired"}', values: '0+20x20 400x20'}
       - {series: 'tower_lock_bypassed_total{job="third",instance="a",lock="orders",reason="no_key"}', values: '0+60x19 1200+180x20'}
     promql_expr_test:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="TowerLockNotLocking",alertstate="firing"}[1d]))
@@ -391,7 +382,7 @@ tests:
   - name: requests without a lock that always come while none is locked do not page
     interval: 1m1ms
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x20 0+120x54 6480x15'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x20 0+120x54 6480x15'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="no_key"}', values: '0+600x20 12000x54 12000+600x15'}
     promql_expr_test:
       - expr: sum by (job) (count_over_time(ALERTS{alertname="TowerLockNotLocking",alertstate="firing"}[1d]))
@@ -412,7 +403,9 @@ tests:
       - {series: 'up{job="shop",instance="a"}', values: '1x80'}
       - {series: 'tower_lock_build_info{job="shop",instance="a"}', values: '1x80'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x4 1x75'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x4 1x75'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x64 1x15'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x64 1x15'}
       - {series: 'tower_lock_contention_total{job="shop",instance="a",lock="orders"}', values: '0x4 1x75'}
       - {series: 'tower_lock_rejections_total{job="shop",instance="a",lock="orders",status="503"}', values: '0x64 1x15'}
       - {series: 'tower_lock_releases_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x4 1x75'}

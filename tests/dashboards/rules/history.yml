@@ -7,11 +7,11 @@ tests:
   - name: usual refusals do not warn when the rules are new, and more than twice as many do
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="usual",outcome="acquired"}', values: '0+900x240'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="usual",outcome="contended"}', values: '0+100x240'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="usual",outcome="acquired"}', values: '0+900x240'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="usual",outcome="contended"}', values: '0+100x240'}
       - {series: 'job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m{cluster="eu",namespace="prod",job="shop",lock="usual"}', values: '_x180 0.1x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="more",outcome="acquired"}', values: '0+900x180 162000+700x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="more",outcome="contended"}', values: '0+100x180 18000+300x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="more",outcome="acquired"}', values: '0+900x180 162000+700x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="more",outcome="contended"}', values: '0+100x180 18000+300x60'}
       - {series: 'job_lock:tower_lock_refused_per_acquisitions:ratio_rate5m{cluster="eu",namespace="prod",job="shop",lock="more"}', values: '_x180 0.3x60'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockRequestsRefused",alertstate="firing"})

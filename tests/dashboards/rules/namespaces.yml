@@ -36,9 +36,9 @@ tests:
   - name: locked requests in staging do not hide that prod locks nothing
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x30 1800x30'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x30 1800x30'}
       - {series: 'tower_lock_bypassed_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",reason="disabled"}', values: '0x30 0+60x30'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x60'}
       - {series: 'tower_lock_bypassed_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",reason="disabled"}', values: '0x60'}
     promql_expr_test:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockNotLocking",alertstate="firing"})
@@ -60,8 +60,10 @@ tests:
     input_series:
       - {series: 'tower_lock_build_info{cluster="eu",namespace="prod",job="shop",instance="a"}', values: '1x1980'}
       - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 114000x80'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 114000x80'}
       - {series: 'tower_lock_build_info{cluster="eu",namespace="staging",job="shop",instance="a"}', values: '1x1980'}
       - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1980'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1980'}
     promql_expr_test:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockRequestsGone",alertstate="firing"})
         eval_time: 32h30m
@@ -79,9 +81,9 @@ tests:
     interval: 1m
     input_series:
       - {series: 'tower_lock_rejections_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",status="500"}', values: '0+60x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x60'}
       - {series: 'tower_lock_rejections_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",status="500"}', values: '0+60x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x60'}
     promql_expr_test:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockAllRejected",alertstate="firing"})
         eval_time: 30m
@@ -89,10 +91,10 @@ tests:
   - name: traffic in staging does not dilute the refusals of prod
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+60x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="contended"}', values: '0x60'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="contended"}', values: '0+60x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="contended"}', values: '0x60'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x60'}
     promql_expr_test:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockRequestsRefused",alertstate="firing"})
         eval_time: 30m
@@ -214,10 +216,10 @@ tests:
   - name: traffic in staging does not dilute the errors of prod, in any window
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="error"}', values: '0+30x220'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x220'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="error"}', values: '0x220'}
-      - {series: 'tower_lock_acquisitions_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x220'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="error"}', values: '0+30x220'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="prod",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x220'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="error"}', values: '0x220'}
+      - {series: 'tower_lock_calls_total{cluster="eu",namespace="staging",job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60000x220'}
     promql_expr_test:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockErrorBudgetBurn",alertstate="firing"})
         eval_time: 3h30m

@@ -19,12 +19,12 @@ tests:
   - name: a step of errors or of slow requests shows, short windows
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x480 48000+47x240'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="contended"}', values: '0+0x480 0+30x240'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="queue_full"}', values: '0+0x480 0+20x240'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x480 0+3x240'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x480 0+0x240'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x480 432000+900x240'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x480 48000+47x240'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="contended"}', values: '0+0x480 0+30x240'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="queue_full"}', values: '0+0x480 0+20x240'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x480 0+3x240'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x480 0+0x240'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x480 432000+900x240'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x480 24000+47x240'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+50x480 24000+50x240'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="b",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x480 24000+50x240'}
@@ -66,12 +66,12 @@ tests:
   - name: a step of errors or of slow requests shows, long windows
     interval: 30m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x168 16800+47x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="contended"}', values: '0+0x168 0+30x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="queue_full"}', values: '0+0x168 0+20x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x168 0+3x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x168 0+0x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x168 151200+900x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x168 16800+47x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="contended"}', values: '0+0x168 0+30x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="queue_full"}', values: '0+0x168 0+20x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+0x168 0+3x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="b",lock="orders",outcome="error"}', values: '0+0x168 0+0x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="cancelled"}', values: '0+900x168 151200+900x12'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x168 8400+47x12'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+50x168 8400+50x12'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="b",lock="orders",outcome="acquired",le="0.25"}', values: '0+50x168 8400+50x12'}
@@ -95,8 +95,8 @@ tests:
   - name: a slow burn warns before the budget is gone and ends with its short window
     interval: 30m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+10000x144 1440000+9975x72 2158200+10000x20'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x144 0+25x72 1800x20'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+10000x144 1440000+9975x72 2158200+10000x20'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0x144 0+25x72 1800x20'}
     alert_rule_test:
       - {eval_time: 100h, alertname: TowerLockErrorBudgetBurn}
       - eval_time: 106h
@@ -113,12 +113,12 @@ tests:
   - name: a burn of 6h that has ended, or has only begun, is silent
     interval: 6m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+976000x10 9760000+995800x7'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+24000x10 240000+4200x7'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+976000x10 9760000+995800x7'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+24000x10 240000+4200x7'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="ended",outcome="acquired",le="0.25"}', values: '0+760000x10 7600000+958000x7'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+1000000x10 10000000+1000000x7'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+996400x40 39856000+982000x5'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+3600x40 144000+18000x5'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+996400x40 39856000+982000x5'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+3600x40 144000+18000x5'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="begun",outcome="acquired",le="0.25"}', values: '0+964000x40 38560000+820000x5'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+1000000x40 40000000+1000000x5'}
     promql_expr_test:
@@ -133,12 +133,12 @@ tests:
   - name: a burn of 1d that has ended, or has only begun, is silent
     interval: 12m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+988000x20 19760000+997900x13'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+12000x20 240000+2100x13'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+988000x20 19760000+997900x13'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+12000x20 240000+2100x13'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="ended",outcome="acquired",le="0.25"}', values: '0+880000x20 17600000+979000x13'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+1000000x20 20000000+1000000x13'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+998200x80 79856000+991000x10'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+1800x80 144000+9000x10'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+998200x80 79856000+991000x10'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+1800x80 144000+9000x10'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="begun",outcome="acquired",le="0.25"}', values: '0+982000x80 78560000+910000x10'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+1000000x80 80000000+1000000x10'}
     promql_expr_test:
@@ -153,12 +153,12 @@ tests:
   - name: a burn of 3d that has ended, or has only begun, is silent
     interval: 30m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+996000x24 23904000+999300x15'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+4000x24 96000+700x15'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+996000x24 23904000+999300x15'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="ended",outcome="error"}', values: '0+4000x24 96000+700x15'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="ended",outcome="acquired",le="0.25"}', values: '0+960000x24 23040000+993000x15'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="ended",outcome="acquired"}', values: '0+1000000x24 24000000+1000000x15'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+999400x96 95942400+997000x12'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+600x96 57600+3000x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+999400x96 95942400+997000x12'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="begun",outcome="error"}', values: '0+600x96 57600+3000x12'}
       - {series: 'tower_lock_acquire_duration_seconds_bucket{job="shop",instance="a",lock="begun",outcome="acquired",le="0.25"}', values: '0+994000x96 95424000+970000x12'}
       - {series: 'tower_lock_acquire_duration_seconds_count{job="shop",instance="a",lock="begun",outcome="acquired"}', values: '0+1000000x96 96000000+1000000x12'}
     promql_expr_test:
@@ -171,10 +171,10 @@ tests:
   - name: burn over a day, 0.31 % against 0.3 %
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9969x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+31x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9971x90'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+29x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9969x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+31x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9971x90'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+29x90'}
     alert_rule_test:
       - {eval_time: 59m, alertname: TowerLockErrorBudgetBurn}
       - eval_time: 80m
@@ -188,10 +188,10 @@ tests:
   - name: burn over three days, 0.11 % against 0.1 %
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9989x300'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+11x300'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9991x300'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+9x300'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+9989x300'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="error"}', values: '0+11x300'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="acquired"}', values: '0+9991x300'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="calm",outcome="error"}', values: '0+9x300'}
     alert_rule_test:
       - {eval_time: 175m, alertname: TowerLockErrorBudgetBurn}
       - eval_time: 200m
@@ -253,7 +253,7 @@ tests:
   - name: lock that is not used for hours is taken as switched off
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x4320 432000x600'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x4320 432000x600'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="no_key"}', values: '0x4320 0+100x600'}
     alert_rule_test:
       - eval_time: 77h
@@ -268,7 +268,7 @@ tests:
   - name: new requests without a key do not page if nothing was locked for a day
     interval: 1m
     input_series:
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x600 60000x1500'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+100x600 60000x1500'}
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="no_key"}', values: '0x2040 0+100x60'}
     alert_rule_test:
       - {eval_time: 35h, alertname: TowerLockNotLocking}
@@ -398,10 +398,15 @@ tests:
     input_series:
       - {series: 'tower_lock_build_info{job="shop",instance="a",version="0.1.0"}', values: '1x2300'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x60 0+60x1840 110400x400'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0x60 0+60x1840 110400x400'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="nightly",outcome="acquired"}', values: '0+60x460 27600x60 27600+60x1380 110400x400'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="nightly",outcome="acquired"}', values: '0+60x460 27600x60 27600+60x1380 110400x400'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0+60x1900 114000+0.1x400'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="rare",outcome="acquired"}', values: '0+60x1900 114000+0.1x400'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="new",outcome="acquired"}', values: '_x1000 0+60x900 54000x400'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="new",outcome="acquired"}', values: '_x1000 0+60x900 54000x400'}
       - {series: 'tower_lock_acquisitions_total{job="removed",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 stale'}
+      - {series: 'tower_lock_calls_total{job="removed",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 stale'}
     alert_rule_test:
       - {eval_time: 32h, alertname: TowerLockRequestsGone}
       - eval_time: 32h15m
@@ -436,8 +441,10 @@ tests:
     input_series:
       - {series: 'tower_lock_build_info{job="shop",instance="a",version="0.1.0"}', values: '1x2000'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="bills",outcome="acquired"}', values: '0+60x1900 stale'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="bills",outcome="acquired"}', values: '0+60x1900 stale'}
       - {series: 'tower_lock_job_period_seconds{job="shop",instance="a",lock="bills"}', values: '2x1900 stale'}
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 stale'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+60x1900 stale'}
     promql_expr_test:
       - expr: count by (lock) (ALERTS{alertname="TowerLockRequestsGone",alertstate="firing"})
         eval_time: 33h
@@ -477,18 +484,28 @@ tests:
       - expr: sum by (lock) (max_over_time(job_lock_outcome:tower_lock_job_runs:increase15m[3h]))
         eval_time: 25h
         exp_samples: [{labels: '{lock="bills"}', value: 0}, {labels: '{lock="forgotten"}', value: 1}]
-  # removed: the name has lost its leader.
+  # removed: the name has lost its leader, and now belongs to requests.
   - name: errors of a job or leader burn no budget over days
     interval: 5m
     input_series:
       - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="bills",outcome="error"}', values: '0+10x84'}
       - {series: 'tower_lock_job_period_seconds{job="shop",instance="a",lock="bills"}', values: '3600x84'}
-      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="removed",outcome="error"}', values: '0+10x84'}
+      - {series: 'tower_lock_calls_total{job="shop",instance="a",lock="removed",outcome="error"}', values: '0+10x84'}
       - {series: 'tower_lock_leader{job="shop",instance="a",lock="removed"}', values: '1 stale'}
     promql_expr_test:
       - expr: count by (lock) (count_over_time(ALERTS{alertname="TowerLockErrorBudgetBurn"}[1d])) > bool 0
         eval_time: 7h
         exp_samples: [{labels: '{lock="removed"}', value: 1}]
+  - name: a name counts as background work for six hours after its leader was removed
+    interval: 5m
+    input_series:
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="removed"}', values: '1 stale'}
+    promql_expr_test:
+      - expr: count(job_lock:tower_lock_background:group)
+        eval_time: 5h
+        exp_samples: [{labels: '{}', value: 1}]
+      - expr: count(job_lock:tower_lock_background:group)
+        eval_time: 7h
   - name: route that stops locking pages, even if it had far more requests over a day ago
     interval: 1m
     input_series:

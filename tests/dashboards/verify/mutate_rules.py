@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 FOLDER = pathlib.Path(sys.argv[1])
 RULE_FILES = ["tower-lock.rules.yml", "tower-lock.alerts.yml", "tower-lock.latency-slo.yml"]
 TESTS = pathlib.Path(__file__).resolve().parent.parent / "rules"
-TEST_FILES = ["upgrades.yml", "alerts.yml", "slow.yml", "jobs.yml", "disruptions.yml", "workers.yml"]
+TEST_FILES = ["alerts.yml", "slow.yml", "jobs.yml", "disruptions.yml", "workers.yml"]
 
 
 def read_rules():
@@ -97,9 +97,6 @@ def mutants(text):
         ("removed job recorded", r"\n +and on \(.*\)\n +tower_lock_job_deadline.*", ""),
         ("removed job expected", r":max \+ Inf", ":max"),
         ("gone job counts as removed", r"\n +and on \(.*\) job:tower_lock_scraped:group", ""),
-        ("old versions ignored", r"\s+or\s+increase\(tower_lock_acquisitions_total.*", ""),
-        ("calls of a part of the window", r"\n +unless ignoring \(outcome\)\n.*", ""),
-        ("keys for calls", r"\) < count_over_time", ") <= count_over_time"),
         ("max for min", r"min by", "max by"),
         ("no unless", r"\n +unless on.*\n.*", ""),
         ("short window ignored", r"\n +and on \(.*job, lock\)\n.*ratio_rate.*", ""),
