@@ -4,7 +4,7 @@ use test_support::eventually::ms;
 use tower_redis_lock::telemetry::names::ACQUIRE_BUCKETS;
 
 use crate::clients::Seen::{self, *};
-use crate::promtool::{assert_empty, outside, panel_query, tile_warnings};
+use crate::promtool::{assert_empty, outside, panel_query, stack_query, tile_warnings};
 use crate::simulation::{Finished, MINUTE, Service};
 
 const TOLERANCE: f64 = 0.05;
@@ -84,7 +84,7 @@ impl Comparison {
             .panel("Requests failed by the store, now", "", store_failed)
             .panel("Requests that ran unlocked, now", "", unlocked)
             .colour_of_unlocked_tile()
-            .panel("Refused and failed requests", "all", unserved)
+            .stack("Refused and failed requests", unserved)
             .panel("Refused and failed by lock", "{{lock}} busy", busy)
             .panel("Refused and failed by lock", "{{lock}} 5xx", failed)
             .rule("acquisitions:rate5m", rate)
@@ -140,6 +140,12 @@ impl Comparison {
     pub(crate) fn panel(self, title: &str, legend: &str, expected: f64) -> Self {
         let query = panel_query(title, legend, self.lock);
         self.near(&format!("{title} {legend}"), &query, expected)
+    }
+
+    /// Checks the height of a stacked graph.
+    fn stack(self, title: &str, expected: f64) -> Self {
+        let query = stack_query(title, self.lock);
+        self.near(title, &query, expected)
     }
 
     /// Checks one series of a panel that has a series for each outcome.

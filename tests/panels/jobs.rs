@@ -15,7 +15,7 @@ use tower_redis_lock::Schedule;
 use crate::clients::Seen::{self, *};
 use crate::clients::give_up_after;
 use crate::direct_calls::with_lock;
-use crate::simulation::{Service, Turn, Version};
+use crate::simulation::{Service, Turn};
 
 #[derive(Clone, Default)]
 struct Cache(Rc<RefCell<HashSet<u32>>>);
@@ -116,7 +116,7 @@ fn scheduled_jobs_and_leaders_do_not_lower_the_dashboards_share_of_refused_reque
 #[test]
 fn failing_lock_calls_fire_the_error_budget_alert_even_if_a_leader_shares_their_lock_name() {
     // The alert needs more than ten failures.
-    let service = Service::default().process("a", Version::Current, 0..35, async |turn| {
+    let service = Service::default().process("a", 0..35, async |turn| {
         if turn.number == 0 {
             start_background_work(&turn, "orders");
         }

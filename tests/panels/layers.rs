@@ -13,7 +13,7 @@ use tower_redis_lock::{KeyError, Keys, LockLayer, OnDisconnect, OnStoreError};
 
 use crate::clients::Seen::*;
 use crate::clients::{give_up_after, handler, post};
-use crate::simulation::{Service, Version};
+use crate::simulation::Service;
 
 const EIGHT: NonZeroU8 = NonZeroU8::new(8).unwrap();
 
@@ -37,8 +37,8 @@ fn refusing_10_percent_of_four_key_requests_fires_the_requests_refused_alert() {
 #[test]
 fn failing_2_percent_of_four_key_requests_fires_the_error_budget_alert() {
     // The alert needs more than ten failures.
-    let service = Service::default()
-        .process("a", Version::Current, 0..35, async |turn| turn.post(turn.unreachable_keys(4, 50)).await);
+    let service =
+        Service::default().process("a", 0..35, async |turn| turn.post(turn.unreachable_keys(4, 50)).await);
     service.clients_saw(2, Unavailable).requests().assert_with_alerts(&["ErrorBudgetBurn"]);
 }
 
@@ -142,7 +142,7 @@ fn dashboard_shows_the_share_of_requests_whose_http_method_bypasses_the_lock() {
 
 #[test]
 fn alert_fires_if_all_requests_of_a_six_key_route_start_to_bypass_the_lock() {
-    let service = Service::default().process("a", Version::Current, 0..24, async |turn| {
+    let service = Service::default().process("a", 0..24, async |turn| {
         let locked = if turn.minute() < 12 { Method::POST } else { Method::PUT };
         post(handler(Duration::ZERO).layer(turn.layer(turn.keys(6)).methods([locked]))).await
     });
@@ -154,7 +154,7 @@ fn alert_fires_if_all_requests_of_a_six_key_route_start_to_bypass_the_lock() {
 
 #[test]
 fn backup_of_unlocked_reads_colours_no_tile_and_the_runbooks_line_excludes_it_from_the_alert() {
-    let service = Service::default().process("a", Version::Current, 0..24, async |turn| {
+    let service = Service::default().process("a", 0..24, async |turn| {
         let is_read = turn.minute() >= 12 || turn.is_one_in(4);
         let key = turn.keys(1).remove(0);
         let keys =

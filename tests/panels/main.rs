@@ -13,6 +13,6 @@ mod promtool;
 mod simulation;
 
 mod direct_calls;
+mod instances;
 mod jobs;
 mod layers;
-mod upgrades;

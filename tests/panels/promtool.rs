@@ -37,6 +37,15 @@ pub(crate) fn panel_query(title: &str, legend: &str, lock: &str) -> String {
     query_of(target, lock)
 }
 
+/// The sum of all series of a panel.
+pub(crate) fn stack_query(title: &str, lock: &str) -> String {
+    let panel = PANELS.iter().find(|panel| panel["title"] == title).expect(title);
+    let targets = panel["targets"].as_array().unwrap().iter();
+    let sums: Vec<_> =
+        targets.map(|target| format!("(sum({}) or vector(0))", query_of(target, lock))).collect();
+    sums.join(" + ")
+}
+
 /// Queries that return a series if a value of the tile is yellow or red.
 pub(crate) fn tile_warnings(title: &str, lock: &str) -> Vec<String> {
     let panel = PANELS.iter().find(|panel| panel["title"] == title).expect(title);

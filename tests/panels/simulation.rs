@@ -47,13 +47,6 @@ pub(crate) struct Finished {
     pub(crate) took: Duration,
 }
 
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Version {
-    Current,
-    /// Stands for 0.1.5: the same code, but its scrapes lack `tower_lock_calls_total`.
-    Old,
-}
-
 #[derive(Default)]
 pub(crate) struct Service {
     /// The values of each series, by the minute of the scrape.
@@ -65,14 +58,13 @@ pub(crate) struct Service {
 impl Service {
     /// Runs one process for long enough that an alert with `for: 10m` fires.
     pub(crate) fn of(client: impl AsyncFn(Turn) -> Seen + Clone + 'static) -> Self {
-        Self::default().process("a", Version::Current, 0..13, client)
+        Self::default().process("a", 0..13, client)
     }
 
     /// Adds a process with its own store. Reusing the name of an instance simulates a restart.
     pub(crate) fn process(
         mut self,
         instance: &str,
-        version: Version,
         minutes: Range<u32>,
         client: impl AsyncFn(Turn) -> Seen + Clone + 'static,
     ) -> Self {
@@ -82,19 +74,16 @@ impl Service {
             async move { client(turn).await }.boxed_local()
         });
         for (minute, text) in (minutes.start..).zip(scrapes) {
-            self.add_scrape(instance, version, minute, &text);
+            self.add_scrape(instance, minute, &text);
         }
         self.requests.extend(requests);
         self.minutes = self.minutes.max(minutes.end);
         self
     }
 
-    fn add_scrape(&mut self, instance: &str, version: Version, minute: u32, text: &str) {
+    fn add_scrape(&mut self, instance: &str, minute: u32, text: &str) {
         for line in text.lines().filter(|line| line.starts_with("tower_lock_")) {
             let (name, rest) = line.split_once('{').unwrap();
-            if version == Version::Old && name == "tower_lock_calls_total" {
-                continue;
-            }
             let (labels, value) = rest.rsplit_once(' ').unwrap();
             let series = format!(r#"{name}{{job="shop",instance="{instance}",{labels}"#);
             // At a restart, the last scrape of the previous process is in the same minute, and stays.

@@ -126,7 +126,7 @@ def series_of(prometheus: Prometheus, job: str, title: str, begin: float, end: f
     """The labels and the greatest value of each series that a panel of the overview draws."""
     panel = next(panel for panel in panels(OVERVIEW) if panel["title"] == title)
     for target in panel["targets"]:
-        expr = target["expr"].replace("$__rate_interval", "5s").replace("$__interval", "1s").replace("$__range", "60s")
+        expr = target["expr"].replace("$__rate_interval", "5s").replace("$__interval", f"{60 // FACTOR}s").replace("$__range", "60s")
         expr = expr.replace("$job", job).replace("$instance", ".+").replace("$lock", ".+")
         expr = expr.replace("$cluster", ".*").replace("$namespace", ".*")
         answer = prometheus.get("/api/v1/query_range", query=expr, start=begin, end=end, step=1)

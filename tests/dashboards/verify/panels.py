@@ -22,7 +22,7 @@ start, end = phases["warm-up"], phases["good again"]
 seconds = round(end - start)
 step = max(1, seconds // 240)
 values = {
-    "__rate_interval": f"{max(step + 1, 4)}s", "__interval": f"{step}s", "__range": f"{seconds}s",
+    "__rate_interval": f"{max(step + 1, 4)}s", "__range": f"{seconds}s",
     "cluster": ".*", "namespace": ".*", "job": job, "instance": ".+", "lock": ".+",
 }
 
@@ -31,11 +31,17 @@ def fill_in(text, values):
     return re.sub(r"\$\{?(\w+)\}?", lambda match: values[match[1]], text)
 
 
+def step_of(target):
+    """The run lasts for minutes instead of an hour, so a bar with a minimum step is 3 s wide."""
+    return max(step, 3) if "interval" in target else step
+
+
 def run(target):
-    expr = fill_in(target["expr"], values)
+    own_step = step_of(target)
+    expr = fill_in(target["expr"], values | {"__interval": f"{own_step}s"})
     if target.get("instant"):
         return prometheus.get("/api/v1/query", query=expr, time=end)
-    return prometheus.get("/api/v1/query_range", query=expr, start=start, end=end, step=step)
+    return prometheus.get("/api/v1/query_range", query=expr, start=start, end=end, step=own_step)
 
 
 problems, count, frames = [], 0, []
@@ -62,7 +68,7 @@ for file in files:
             result = answer["data"]["result"]
             numbers = [float(v) for series in result for _, v in series.get("values") or [series["value"]]]
             frames.append({"dashboard": board["uid"], "panel": panel["id"], "refId": target["refId"],
-                           "legend": target["legendFormat"], "result": result})
+                           "legend": target["legendFormat"], "step": step_of(target), "result": result})
             if mode == "quiet":
                 if panel["type"] == "stat" and any(map(math.isnan, numbers)):
                     problems.append(f"{where}: NaN without traffic")
@@ -71,7 +77,7 @@ for file in files:
                 if not names & still.keys():
                     problems.append(f"{where}: empty")
 
-json.dump({"start": start, "end": end, "step": step, "frames": frames}, open(out, "w"))
+json.dump({"start": start, "end": end, "frames": frames}, open(out, "w"))
 print("\n".join(problems))
 print(f"{count} queries, {len(problems)} problems")
 sys.exit(bool(problems))

@@ -33,13 +33,19 @@ const number = (text) => {
   return Number.isNaN(value) ? null : value;
 };
 
+function timesOf({ start, end }, step) {
+  const times = [];
+  for (let t = start; t <= end + 1e-6; t += step) times.push(Math.round(t * 1000) / 1000);
+  return times;
+}
+
 function framesOf(panel, answers, data) {
   const frames = answers.flatMap((answer) => answer.result.map((series) => {
     const samples = new Map((series.values ?? [series.value]).map(([t, v]) => [t, number(v)]));
     const { __name__, ...labels } = series.metric;
     const name = legend(answer.legend, labels) || panel.title;
     // Gaps stay gaps: every step has a place.
-    const times = series.values ? data.times : [...samples.keys()];
+    const times = series.values ? timesOf(data, answer.step) : [...samples.keys()];
     return {
       refId: answer.refId, name, length: times.length,
       fields: [
@@ -128,8 +134,6 @@ class Guard extends React.Component {
 
 function Dashboard() {
   const { dashboard, data } = window.INPUT;
-  data.times = [];
-  for (let t = data.start; t <= data.end + 1e-6; t += data.step) data.times.push(Math.round(t * 1000) / 1000);
   const range = { from: dateTime(data.start * 1000), to: dateTime(data.end * 1000), raw: { from: 'now-1h', to: 'now' } };
   return <ThemeContext.Provider value={theme}>
     <GlobalStyles /><PortalContainer />
