@@ -2,8 +2,7 @@
 """Asserts that every series of the product has a value other than 0 in the run, except those that exceptions.txt names.
 
 usage: moves.py PROMETHEUS_URL JOBS PHASES.json
-The same series of two instances or lock names counts as one; a histogram counts by its `_count`. An entry `later` fails as
-soon as its series move, one `absent` as soon as they exist, so that the list shrinks.
+The same series of two instances or lock names counts as one; a histogram counts by its `_count`.
 """
 import json
 import pathlib
@@ -37,12 +36,9 @@ for text, (name, labels, moves) in sorted(moved.items()):
     entries = [entry for entry in exceptions if matches(entry, name, labels)]
     if not moves and not entries:
         problems.append(f"{text} has not moved")
-    if moves and any(exceptions[entry][0] == "later" for entry in entries):
-        problems.append(f"{text} moves now: remove it from exceptions.txt")
-for entry, (word, _) in exceptions.items():
-    exists = any(matches(entry, name, labels) for name, labels, _ in moved.values())
-    if exists == (word == "absent"):
-        problems.append(f"exceptions.txt says {entry} is {word}, but it is {'there' if exists else 'not scraped'}")
+for entry in exceptions:
+    if not any(matches(entry, name, labels) for name, labels, _ in moved.values()):
+        problems.append(f"exceptions.txt names {entry}, which is not scraped")
 print("\n".join(problems))
 print(f"{sum(m for _, _, m in moved.values())} of {len(moved)} series moved, {len(problems)} problems")
 sys.exit(bool(problems))

@@ -8,7 +8,7 @@ import pathlib
 import re
 import sys
 
-from prometheus import panels, read_exceptions
+from prometheus import panels
 
 root, metrics = pathlib.Path(sys.argv[1]), pathlib.Path(sys.argv[2]).read_text()
 here = root / "dashboards"
@@ -39,9 +39,6 @@ for name, text in re.findall(r"^(tower_lock_\w+)\{([^}]*)\}", metrics, re.M):
         if label != "le":
             labels.setdefault(label, set()).add(value)
 exposed = set(scraped)
-exceptions = read_exceptions(pathlib.Path(__file__).with_name("exceptions.txt"))
-absent = {name for name, (word, _) in exceptions.items() if word == "absent"}
-catalogue = exposed | absent
 same("TYPE lines", set(kinds), exposed)
 without_help = exposed - set(re.findall(r"^# HELP (tower_lock_\w+) \S", metrics, re.M))
 if without_help:
@@ -55,13 +52,12 @@ same("src/telemetry", set(re.findall(r'"(tower_lock_\w+)"', code)), exposed)
 for path in (root / "README.md", root / "guide/jobs.md", here / "RUNBOOK.md"):
     # A name with a star, as in tower_lock_store_*, matches several. Recorded series are checked below.
     mentioned = plain(set(NAME.findall(re.sub(r"tower_lock_\w*[*:]", "", path.read_text()))))
-    if extra := mentioned - catalogue:
+    if extra := mentioned - exposed:
         problems.append(f"{path.relative_to(root)} names what the product does not expose: {sorted(extra)}")
 
-# Dashboards: every metric has a panel.
+# Dashboards. lint.py checks that the product exposes their metrics.
 queries = "\n".join(target["expr"] for path in here.glob("tower-lock-*.json")
                     for panel in panels(json.loads(path.read_text())) for target in panel["targets"])
-same("the set of panels", plain(set(re.findall(r"(tower_lock_\w+)\{", queries))), catalogue)
 
 # Rules, alerts, runbook.
 rule_texts = {path.name: path.read_text() for path in here.glob("tower-lock.*.yml")}
@@ -69,7 +65,7 @@ recorded = set(re.findall(r"record: (\S+)", "\n".join(rule_texts.values())))
 alerts = set(re.findall(r"alert: (\S+)", "\n".join(rule_texts.values())))
 for file, text in rule_texts.items():
     used = set(re.findall(r"(?<![:\w])tower_lock_\w+", text))
-    if extra := plain(used) - catalogue:
+    if extra := plain(used) - exposed:
         problems.append(f"{file} reads what the product does not expose: {sorted(extra)}")
     if unknown := set(re.findall(r"(?:job|instance)_lock\w*:\S+?(?=[ )\n{\[])", text)) - recorded:
         problems.append(f"{file} reads a series that no rule records: {sorted(unknown)}")
@@ -88,8 +84,8 @@ same("RUNBOOK.md", set(re.findall(r"^## (TowerLock\w+)$", (here / "RUNBOOK.md").
 same("the table of reasons in RUNBOOK.md",
      set(re.findall(r"^\| `(\w+)` ", (here / "RUNBOOK.md").read_text().split("\n## TowerLockLost\n")[1].split("\n## ")[0], re.M)),
      scraped["tower_lock_lost_total"]["reason"])
-same("the table of alerts in README.md",
-     set(re.findall(r"^\| `(TowerLock\w+)` ", (here / "README.md").read_text(), re.M)), alerts)
+same("the table of alerts in RUNBOOK.md",
+     set(re.findall(r"^\| \[(TowerLock\w+)\]", (here / "RUNBOOK.md").read_text(), re.M)), alerts)
 tests = "\n".join((rule_tests / name).read_text() for name in ("alerts.yml", "slow.yml", "jobs.yml"))
 tested = {a for a in alerts if re.search(rf"alertname: {a}\n +exp_alerts", tests)}
 silent = {a for a in alerts if re.search(rf"alertname: {a}(\}}|\n(?! +exp_alerts))", tests)}

@@ -25,12 +25,11 @@ def panels(dashboard):
 
 
 def read_exceptions(path):
-    """{selector: (word, reason)} of exceptions.txt: `selector  # word: reason`."""
+    """{selector: reason} of exceptions.txt: `selector  # reason`."""
     entries = {}
     for line in open(path):
         if line.strip() and not line.startswith("#"):
-            selector, _, note = line.partition("  # ")
-            word, _, reason = note.strip().partition(": ")
-            assert word in ("absent", "later", "rare") and reason, f"no reason: {line}"
-            entries[selector.strip()] = (word, reason)
+            selector, _, reason = line.partition("  # ")
+            assert reason.strip(), f"no reason: {line}"
+            entries[selector.strip()] = reason.strip()
     return entries
