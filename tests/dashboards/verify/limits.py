@@ -10,7 +10,14 @@ import re
 import sys
 from collections.abc import Iterator
 
-from history import DEFAULT_INTERVAL, SCRAPE_INTERVALS, Series, View, prometheus_with, query_range
+from history import (
+    DEFAULT_INTERVAL,
+    SCRAPE_INTERVALS,
+    Series,
+    View,
+    prometheus_with,
+    query_range,
+)
 from prometheus import Prometheus, panels
 
 MAX_PANELS = {"tower-lock-overview": 35, "tower-lock-detail": 10}

@@ -26,7 +26,7 @@ type Json<T> = T extends string ? \`\${T}\`
 type Source = { type: 'prometheus', uid: '\${datasource}' };
 type Target = {
   datasource: Source, expr: string, refId: string, legendFormat: string, editorMode: 'code' | 'builder',
-  range?: boolean, instant?: boolean, format?: 'time_series' | 'table' | 'heatmap',
+  range?: boolean, instant?: boolean, interval?: string, format?: 'time_series' | 'table' | 'heatmap',
 };
 type Of<Id extends string, Options, Custom> =
   Omit<Panel, 'type' | 'options' | 'fieldConfig' | 'targets' | 'datasource'> & {
