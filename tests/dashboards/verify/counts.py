@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from history import SCRAPE_INTERVALS, Series, View, prometheus_with, query_range
 from prometheus import Prometheus, panels
 
-END = 3600
+EARLIEST, END = -120, 3600  # The graphs begin at 0.
 TIMINGS = 40
 # Grafana's intervals for ranges of about an hour, 12 hours, a day, 7 days and 30 days.
 VIEWS = [View(interval) for interval in (5, 60, 120, 1200, 3600)]
@@ -49,6 +49,8 @@ def cases(at: int, interval: int) -> list[Case]:
     before, after = at - interval - 1, at + interval + 1
     return [
         Case("one event", [Process([at])]),
+        # The process is older than the first bar, because a bar in which it starts is only an estimate.
+        Case("steady events", [Process(range(at - 700, at + 1300, 23), start=EARLIEST)]),
         Case("burst on two pods", [Process(range(at, at + 38, 2)), Process([at], instance="b")]),
         Case("event before its pod ends", [Process([at], end=after)]),
         Case("event on a new pod", [Process(end=before), Process([at], start=before, instance="b")]),
@@ -63,7 +65,7 @@ def cases(at: int, interval: int) -> list[Case]:
 
 
 def scrapes(processes: list[Process], first: float, interval: int) -> Iterator[tuple[float, int]]:
-    for second in range(int(first), END, interval):
+    for second in range(EARLIEST + int(first), END, interval):
         for process in processes:
             if process.start <= second < process.end and second not in process.unreachable:
                 count = sum(event <= second for event in process.events)
