@@ -16,7 +16,7 @@ command -v apt-get >/dev/null || {
 }
 
 echo "These packages are missing and will be installed with apt-get: ${missing[*]}"
-echo "Their servers are not started now: /usr/sbin/policy-rc.d forbids that during the installation."
+echo "Their services stay disabled: they start neither now nor at boot."
 if [ "$(id -u)" -ne 0 ]; then
   echo "This needs sudo. If you install them yourself, the tests need no root."
   command -v sudo >/dev/null || { echo "there is no sudo here" >&2; exit 1; }
@@ -37,7 +37,8 @@ if [ ! -e "$policy" ]; then
   printf '#!/bin/sh\nexit 101\n' | as_root tee "$policy" >/dev/null
   as_root chmod 755 "$policy"
 fi
+hook=$(realpath "$(dirname "${BASH_SOURCE[0]}")/steps/keep-services-disabled.sh")
 as_root apt-get update -qq
-as_root env DEBIAN_FRONTEND=noninteractive \
-  apt-get install -qy --no-install-recommends -o Dpkg::Use-Pty=0 "${missing[@]}" |
+as_root env DEBIAN_FRONTEND=noninteractive HOOK="$hook" apt-get install -qy --no-install-recommends \
+  -o Dpkg::Use-Pty=0 -o "DPkg::Pre-Install-Pkgs::=\"\$HOOK\"" "${missing[@]}" |
   sed -un 's/^Get:.* \([^ ]*\) [^ ]* [^ ]* \[.*/downloading \1/p; /^Setting up/p'
