@@ -180,7 +180,7 @@ async fn waiters_retry_their_acquire_commands_at_different_times() {
     for orders in &instances {
         check_settled(orders, Some(WAITERS as u64 / 2)).await;
     }
-    check_no_orphans(&redis, secs(30)).await;
+    check_no_orphans(&redis, secs(300)).await;
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use test_support::proxy::Proxy;
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
 use test_support::running::{Load, Running, ends};
-use test_support::settled::{check_no_orphans, check_settled};
+use test_support::settled::{check_no_orphans, check_orphans_expire, check_settled};
 use test_support::tunnel::with_tls;
 
 const TTL: Duration = ms(600);
@@ -266,7 +266,12 @@ async fn run(url: fn(&str) -> String) {
     chaos.history.check();
     assert!(holdings > 50, "too few requests were served");
     chaos.settle().await;
-    check_no_orphans(&chaos.redis, TTL).await;
+    // The faults killed holders and cut them off. Without faults, each lock must be released again.
+    check_orphans_expire(&chaos.redis, TTL).await;
+    for Instance { orders, .. } in &chaos.instances {
+        orders.ship_when_available("after-the-faults").await;
+        check_no_orphans(&chaos.redis, TTL).await;
+    }
     let end = Footprint::of(&chaos.instances[0].orders).await;
     say(&format!("at the end:   {end}"));
     end.check_since(&start);

@@ -106,7 +106,7 @@ async fn responses_and_logs_never_contain_the_token() {
     }
     assert!(!orders.log().all().iter().any(|line| line.contains(&token)), "{:?}", orders.log().all());
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(3)).await;
+    check_no_orphans(&redis, secs(30)).await;
 }
 
 /// Ships an order with the request id `id`, and returns the whole response as text.

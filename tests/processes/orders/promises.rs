@@ -214,7 +214,7 @@ async fn streamed_response_holds_the_lock_until_its_end() {
     export.read_until("200 OK").await;
     orders.ship("42", 0).await.refused(Refusal::Contended);
     export.read_until("\r\n0\r\n").await;
-    redis.until_no_key(&key_of("42"), secs(10)).await;
+    check_no_orphans(&redis, secs(6)).await;
     orders.ship("42", 0).await.shipped();
 
     assert_eq!(orders.acquisitions("acquired").await, 2.0);

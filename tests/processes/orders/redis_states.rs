@@ -7,7 +7,7 @@ use test_support::http::{Answer, Refusal};
 use test_support::orders_process::{Orders, RunningOrders, key_of, ship_path};
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
-use test_support::settled::{check_lost, check_no_orphans, check_settled};
+use test_support::settled::{check_lost, check_no_orphans, check_orphans_expire, check_settled};
 
 async fn store_errors(orders: &RunningOrders, kind: &str) -> f64 {
     orders.metrics().await.sum("tower_lock_store_errors_total", &[("kind", kind)])
@@ -91,7 +91,7 @@ async fn lock_is_lost_at_its_deadline_while_redis_refuses_writes() {
     }
     check_settled(&orders, Some(2)).await;
     redis.config_set("min-replicas-to-write", "0").await;
-    check_no_orphans(&redis, secs(6)).await;
+    check_orphans_expire(&redis, secs(6)).await;
     orders.ship_when_available("42").await;
 }
 

@@ -12,7 +12,7 @@ use test_support::proxy::Proxy;
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
 use test_support::running::{Load, Running, ends};
-use test_support::settled::{check_no_orphans, check_settled};
+use test_support::settled::{check_no_orphans, check_orphans_expire, check_settled};
 
 /// Asserts that the lock is released when `disconnect` ends a request of a minute, with a TTL of 30
 /// s.
@@ -126,7 +126,7 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
     }
 
     history.check();
-    check_no_orphans(&redis, secs(1)).await;
+    check_orphans_expire(&redis, secs(1)).await;
     monitor.catch_up(&redis).await;
     for set in monitor.commands("SET") {
         let words: Vec<_> = set.words.iter().map(|word| word.to_ascii_uppercase()).collect();
@@ -139,7 +139,8 @@ async fn process_killed_at_any_moment_leaves_no_lock_without_expiry_and_no_secon
 async fn same_process_can_lock_again_after_a_failed_release() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).ttl("6s").max_wait("20s").start().await;
+    // The TTL is longer than the wait, so the second request gets 409 unless the release is repeated.
+    let orders = Orders::at(&proxy.url()).ttl("5m").max_wait("20s").start().await;
     let shipping = orders.start_to_ship("42", 4000);
     orders.until_handler_has_its_token().await;
     proxy.refuse();
@@ -149,7 +150,7 @@ async fn same_process_can_lock_again_after_a_failed_release() {
 
     orders.ship("42", 0).await.shipped();
     check_settled(&orders, Some(2)).await;
-    check_no_orphans(&redis, secs(6)).await;
+    check_no_orphans(&redis, secs(300)).await;
 }
 
 #[tokio::test]

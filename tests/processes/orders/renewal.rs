@@ -230,10 +230,9 @@ async fn lock_of_a_stuck_handler_ends_after_max_hold() {
     let orders = Orders::on(&redis).ttl("6s").option("--max-hold", "7s").start().await;
     orders.ship("42", 60_000).await.refused(Refusal::LockLost);
 
-    redis.until_no_key(&key_of("42"), secs(9)).await;
+    check_no_orphans(&redis, secs(6)).await;
     check_lost(&orders, &["max_hold"]).await;
     check_settled(&orders, Some(1)).await;
-    check_no_orphans(&redis, secs(6)).await;
 }
 
 #[tokio::test]

@@ -42,12 +42,32 @@ pub async fn check_lost(orders: &RunningOrders, reasons: &[&str]) {
     assert_eq!(orders.losses().await, reasons);
 }
 
-/// Asserts that each remaining lock key expires within `ttl`. Call it when no request is running.
+/// Asserts that each remaining lock key has an expiry of at most `ttl`, and is released instead of
+/// expiring. Call it as soon as the last request has ended, because it cannot see a key that has
+/// already expired.
 pub async fn check_no_orphans(redis: &RedisServer, ttl: Duration) {
+    // Without an expiry, only a release removes the key, however long a busy machine needs for it.
+    for key in locks_that_expire_within(redis, ttl).await {
+        let _still_exists: bool = redis.command(&["PERSIST", &key]).await;
+    }
+    eventually("the last lock to be released", secs(15), async || redis.order_locks().await.is_empty()).await;
+}
+
+/// Asserts that each remaining lock key is gone after `ttl`. This passes even if no lock is
+/// released, so use it only if the test killed a holder or cut it off from Redis.
+pub async fn check_orphans_expire(redis: &RedisServer, ttl: Duration) {
+    locks_that_expire_within(redis, ttl).await;
+    eventually("the last lock key to expire", ttl + secs(1), async || redis.order_locks().await.is_empty())
+        .await;
+}
+
+/// Returns all lock keys, and asserts that each has an expiry of at most `ttl`.
+async fn locks_that_expire_within(redis: &RedisServer, ttl: Duration) -> Vec<String> {
+    let mut keys = Vec::new();
     for (key, pttl) in redis.order_locks().await {
         assert_ne!(pttl, -1, "{key} has no expiry");
         assert!(pttl <= ttl.as_millis() as i64, "{key} lives {pttl} ms longer");
+        keys.push(key);
     }
-    eventually("the last lock key to expire", ttl + secs(1), async || redis.order_locks().await.is_empty())
-        .await;
+    keys
 }

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::{Path, Request};
 use axum::{Router, routing::post};
 use test_support::doubles::key;
-use test_support::eventually::{ms, secs};
+use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{default_locker, tolerant_locker};
 use test_support::redis_server::{RedisServer, free_port};
 use test_support::rounds::check_in_one_of_four_rounds;
@@ -18,6 +18,7 @@ use tower_redis_lock::{LockLayer, Locker, OnStoreError, Unguarded};
 
 const LOCKED: Option<u16> = Some(200);
 const UNLOCKED: Option<u16> = Some(202);
+const STORE_ERROR: Option<u16> = Some(503);
 
 fn app(locker: Locker) -> Router {
     let keys = async |Path(keys): Path<String>| Vec::from_iter(keys.split(',').map(key));
@@ -41,12 +42,23 @@ async fn hung_redis_is_detected_although_every_client_gives_up_before_the_comman
     let check = async |was_connected| {
         let mut redis = RedisServer::start().await;
         let app = app(default_locker(&redis.url(), "p:"));
-        while was_connected && send(&app, "k", secs(60)).end().await != LOCKED {}
+        if was_connected {
+            eventually("a request to run with its lock", secs(60), async || {
+                // Each try uses a new key, because a try that timed out may still hold its lock.
+                let status = send(&app, &fastrand::u64(..).to_string(), secs(60)).end().await;
+                assert!([LOCKED, UNLOCKED, STORE_ERROR].contains(&status), "{status:?}");
+                status == LOCKED
+            })
+            .await;
+        }
         redis.pause().await;
         let paused = Instant::now();
-        while send(&app, "k", ms(300)).end().await != UNLOCKED {
-            assert!(paused.elapsed() < secs(60), "was connected: {was_connected}");
-        }
+        eventually(&format!("the outage, was connected: {was_connected}"), secs(60), async || {
+            let status = send(&app, "k", ms(300)).end().await;
+            assert!([UNLOCKED, STORE_ERROR, None].contains(&status), "{status:?}");
+            status == UNLOCKED
+        })
+        .await;
         eprintln!("was connected: {was_connected}, detected after {:?}", paused.elapsed());
     };
     tokio::join!(check(true), check(false));
@@ -67,7 +79,7 @@ async fn first_20_fail_open_requests_all_run_unlocked_if_redis_is_down() {
         check_in_one_of_four_rounds(async || {
             let stalls = Stalls::measure();
             let statuses = burst(round).await;
-            assert!(statuses.iter().all(|status| [UNLOCKED, Some(503)].contains(status)), "{statuses:?}");
+            assert!(statuses.iter().all(|status| [UNLOCKED, STORE_ERROR].contains(status)), "{statuses:?}");
             if statuses == [UNLOCKED; 20] {
                 Ok(())
             } else {

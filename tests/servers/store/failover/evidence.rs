@@ -75,7 +75,7 @@ async fn request_left_unpolled_during_the_failover_delay_leaves_no_lock() {
     let mut redis = RedisServer::start().await;
     redis.use_connection_ids(200).await;
     let locker = instance_on_this_thread(&redis.url());
-    let settings = LockSettings::builder().ttl(secs(2)).max_wait(secs(1)).build().unwrap();
+    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(1)).build().unwrap();
     let (locker, k) = (locker.with_settings(settings), key("k"));
     take_turn(&locker, &k).await;
     redis.restart().await;
