@@ -1,4 +1,4 @@
-//! What commit 7b3d18b added to the layer.
+//! Key functions, and the other options of the layer in version 0.1.0.
 
 mod lock_layer {
     use crate::*;

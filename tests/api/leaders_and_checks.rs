@@ -1,4 +1,4 @@
-//! What commit 7b3d18b added to lockers, stores and metrics.
+//! Leader election, the startup check and their metrics in version 0.1.0.
 
 mod locker {
     use crate::*;

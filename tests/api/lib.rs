@@ -1,6 +1,6 @@
-//! Uses every public item of commits e6190f8, 7b3d18b, ee4acef, 774e89d and b405415, and of versions
-//! 0.1.5 to 0.1.7: paths, signatures, variants, fields, trait implementations and metric names, each
-//! with no more features than it needed then.
+//! Uses every public item of each release: paths, signatures, variants, fields, trait implementations
+//! and metric names, each with no more features than it needed then. A module such as `v0_1_5` has
+//! what that version added, and the modules that are named after a topic have version 0.1.0.
 //!
 //! Nothing here runs. If it no longer compiles, some program of a user does not either: change the
 //! crate, not this package. `./tests/run.sh api` compiles it with each feature.
@@ -51,20 +51,20 @@ macro_rules! implements {
 #[cfg(feature = "store-contract")]
 mod clauses;
 mod custom_store;
-mod drain_and_certificates;
 mod inspection;
 mod key_functions;
 mod layer;
 mod leaders_and_checks;
-mod limits_and_accessors;
 mod locks;
 mod metric_names;
-mod monitor_and_recorders;
 mod other_crates;
-mod schedules_and_serving;
-mod shared_requests;
 mod stores;
-mod tenants_and_tries;
+mod v0_1_1;
+mod v0_1_2;
+mod v0_1_3;
+mod v0_1_4;
+mod v0_1_5;
+mod v0_1_7;
 mod values;
 
 /// All traits that the compiler implements by itself.

@@ -1,4 +1,4 @@
-//! What commit 774e89d added to stores, key functions and metrics.
+//! What version 0.1.2 added to stores, key functions and metrics.
 
 use crate::*;
 

@@ -1,4 +1,4 @@
-//! What commit ee4acef added to lockers, keys, stores and metrics.
+//! What version 0.1.1 added to lockers, keys, stores and metrics.
 
 mod locker {
     use crate::*;

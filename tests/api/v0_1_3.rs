@@ -1,4 +1,4 @@
-//! What commit b405415 added: scheduled jobs, `serve_until`, and their metrics.
+//! What version 0.1.3 added: scheduled jobs, `serve_until`, and their metrics.
 
 mod schedules {
     use crate::*;
