@@ -3,7 +3,7 @@
 
 # The commits whose API and stored format are kept, oldest first.
 releases=(
-  e6190f87965b3fe5e49b5125cddcdc1686648f3e # 0.1.0, an earlier state
+  e6190f87965b3fe5e49b5125cddcdc1686648f3e # 0.1.0 without leader election
   7b3d18be936e6e22652905ca12de456b9f543db1 # 0.1.0
   ee4acefbdc75d43617eb0fb57fdc5738440bdaf5 # 0.1.1
   774e89d6f21eee7ea89a9dc22435aee42a72033e # 0.1.2

@@ -4,8 +4,7 @@
 //! each lock name. There are two sketches, for the current five minutes and the five minutes before, so the counts
 //! cover 5 to 10 minutes.
 //!
-//! The sketch has a known error bound. The crates `topk` and `heavykeeper` have more dependencies
-//! and no better bound.
+//! The sketch has a known error bound.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -3,6 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `acquisition` | one acquisition |
+//! | `call` | one request or public call, as its caller experiences it |
 //! | `hold` | one held lock |
 //! | `job` | the runs and log lines of one job |
 //! | `job_gauges` | the last-success and deadline gauges, shared by jobs with the same name |

@@ -3,8 +3,7 @@
 //!
 //! The `redis` crate also has a multiplexed connection, but it exposes neither replies to cancelled
 //! commands nor whether the socket is closed. The store needs both to tell a slow server from a
-//! failover. This implementation also limits reply sizes, and cuts CPU instructions per request by
-//! about a quarter.
+//! failover. This implementation also limits reply sizes.
 
 #[cfg(test)]
 mod tests;
