@@ -15,14 +15,14 @@ mod contenders;
 mod harness;
 mod servers;
 mod cost;
+mod workers;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::contention::{all_places, crowd, foreign, hot_key, instances, modes, single_flight};
-use self::cost::{curve, instructions, jobs, many, service, uploads};
-use self::faults::{failover, frozen_master, losses, races};
+use self::contention::{crowd, hot_key, instances, single_flight};
+use self::cost::{curve, instructions, jobs, many, service};
+use self::faults::{failover, races};
 use self::harness::plan::Plan;
-use self::harness::processes;
 use self::harness::report::Report;
 use self::servers::server::Server;
 
@@ -30,7 +30,7 @@ fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     rustls::crypto::ring::default_provider().install_default().expect("no other provider");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    if runtime.block_on(processes::run_worker(&arguments)) {
+    if runtime.block_on(workers::run(&arguments)) {
         return;
     }
     // `cargo test --all-targets` runs benches too, without this argument.
@@ -45,7 +45,7 @@ fn main() {
 }
 
 async fn measure(plan: Plan) {
-    let mut server = Server::start().await;
+    let server = Server::start().await;
     let mut report = Report::new(plan.writes);
     report.table("machine", vec!["measured on".to_owned()], vec![vec![server.describe().await]]);
     if plan.includes("instances") {
@@ -78,38 +78,11 @@ async fn measure(plan: Plan) {
     if plan.includes("many") {
         many::measure(&server, &plan, &mut report).await;
     }
-    if plan.includes("uploads") {
-        uploads::measure(&mut report).await;
-    }
     if plan.includes("hot_key") {
         hot_key::measure(&server, &plan, &mut report).await;
     }
-    if plan.includes("one_client") {
-        hot_key::measure_one_client(&server, &plan, &mut report).await;
-    }
     if plan.includes("single_flight") {
         single_flight::measure(&server, &plan, &mut report).await;
-    }
-    if plan.includes("waiters") {
-        hot_key::measure_waiters(&server, &plan).await;
-    }
-    if plan.includes("foreign") {
-        foreign::measure(&server, &plan, &mut report).await;
-    }
-    if plan.includes("frozen_master") {
-        frozen_master::measure(&plan, &mut report).await;
-    }
-    if plan.includes("losses") {
-        losses::measure(&mut server, &plan).await;
-    }
-    if plan.includes("processes") {
-        processes::measure(&server, &plan, &mut report).await;
-    }
-    if plan.includes("all_places") {
-        all_places::measure(&server, &plan, &mut report).await;
-    }
-    if plan.includes("modes") {
-        modes::measure(&server, &plan, &mut report).await;
     }
     report.results();
 }

@@ -3,7 +3,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `peers` | this crate, other crates, and a hand-written lock |
-//! | `reconnecting` | a hand-written middleware that survives a failover |
+//! | `reconnecting` | middlewares around the other locks that survive a failover |
 
 pub(crate) mod peers;
 pub(crate) mod reconnecting;

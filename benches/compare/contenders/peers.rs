@@ -1,12 +1,12 @@
 //! The contenders.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
 use redis::io::tcp::TcpSettings;
 use redis::{IntoConnectionInfo, Script};
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::sleep;
 use tower_redis_lock::{LockGuard, LockKey, LockSettings, Locker, RedisStore};
 use uuid::Uuid;
 
@@ -14,6 +14,11 @@ use crate::servers::server::Server;
 
 pub(crate) const TTL: Duration = Duration::from_secs(30);
 pub(crate) const TTL_MS: u64 = 30_000;
+
+/// The pause of a hand-written lock between two attempts: 50 ms on average.
+pub(crate) fn poll_pause() -> Duration {
+    Duration::from_millis(50).mul_f64(0.5 + fastrand::f64())
+}
 
 pub(crate) trait Peer: Clone + Send + Sync + 'static {
     const NAME: &'static str;
@@ -116,7 +121,12 @@ impl Peer for Handwritten {
     }
 
     async fn acquire(&self, key: &String) -> String {
-        self.try_acquire(key).await.expect("a free lock")
+        loop {
+            if let Some(token) = self.try_acquire(key).await {
+                return token;
+            }
+            sleep(poll_pause()).await;
+        }
     }
 
     async fn release(&self, key: &String, token: String) {
@@ -126,11 +136,11 @@ impl Peer for Handwritten {
 
 /// The crate rslock on one server, as its README shows it.
 #[derive(Clone)]
-pub(crate) struct Rslock(rslock::LockManager);
+pub(crate) struct Rslock(pub(crate) rslock::LockManager);
 
 impl Rslock {
-    pub(crate) fn new(server: &Server) -> Self {
-        Self(rslock::LockManager::new(vec![server.url()]))
+    pub(crate) fn at(url: &str) -> Self {
+        Self(rslock::LockManager::new(vec![url]))
     }
 }
 
@@ -187,45 +197,5 @@ impl Peer for Bare {
         script.arg("EVALSHA").arg(RELEASE.get_hash()).arg(1).arg(key).arg(token);
         let removed: i64 = script.query_async(&mut self.0.clone()).await.expect("the script");
         assert_eq!(removed, 1, "{key} was held");
-    }
-}
-
-/// The optimum for waiting requests of one process: a fair mutex, and one script per turn on an open
-/// connection. No timeout, no renewal, no other process.
-#[derive(Clone)]
-pub(crate) struct Ideal {
-    turn: Arc<Mutex<()>>,
-    connection: MultiplexedConnection,
-}
-
-static SWAP: LazyLock<Script> = LazyLock::new(|| {
-    Script::new("redis.call('GET', KEYS[1]) redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2]) return 1")
-});
-
-impl Ideal {
-    pub(crate) async fn new(server: &Server) -> Self {
-        Self { turn: Arc::default(), connection: server.connection().await }
-    }
-}
-
-impl Peer for Ideal {
-    const NAME: &'static str = "ideal";
-    type Key = String;
-    type Held = OwnedMutexGuard<()>;
-
-    fn key(&self, name: &str) -> String {
-        format!("ideal:{name}")
-    }
-
-    async fn acquire(&self, _: &String) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.turn).lock_owned().await
-    }
-
-    async fn release(&self, key: &String, held: OwnedMutexGuard<()>) {
-        let token = Uuid::new_v4().to_string();
-        let mut swap = SWAP.key(key);
-        let _one: i64 =
-            swap.arg(token).arg(TTL_MS).invoke_async(&mut self.connection.clone()).await.expect("the script");
-        drop(held);
     }
 }

@@ -1,4 +1,5 @@
-//! A hand-written middleware that waits for its lock, and survives the failure of its server.
+//! Middlewares that wait for their lock, and survive the failure of their server: a hand-written
+//! one, and one that uses rslock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +14,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::peers::{COMPARE_AND_DELETE, TTL_MS};
+use super::peers::{COMPARE_AND_DELETE, Peer, Rslock, TTL, TTL_MS, poll_pause};
 
 const MAX_WAIT: Duration = Duration::from_secs(1);
-/// The mean pause between two attempts.
-const POLL: Duration = Duration::from_millis(50);
 
 /// A connection that is replaced after an error. With Sentinel, it then asks for the master again.
 pub(crate) struct Reconnecting {
@@ -71,12 +70,33 @@ pub(crate) async fn lock(
             Ok(Some(_)) => break,
             Ok(None) if Instant::now() >= end => return StatusCode::CONFLICT.into_response(),
             Err(_) if Instant::now() >= end => return StatusCode::SERVICE_UNAVAILABLE.into_response(),
-            _ => sleep(POLL.mul_f64(0.5 + fastrand::f64())).await,
+            _ => sleep(poll_pause()).await,
         }
     }
     let response = next.run(request).await;
     let mut release = redis::cmd("EVAL");
     release.arg(COMPARE_AND_DELETE).arg(1).arg(key).arg(token);
     let _otherwise_expires = redis.run::<()>(&release).await;
+    response
+}
+
+/// rslock reports a held lock and a failed server with the same error, so both get 409.
+pub(crate) async fn lock_with_rslock(
+    State(rslock): State<Rslock>,
+    Path(name): Path<String>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (key, end) = (rslock.key(&name), Instant::now() + MAX_WAIT);
+    // Each call of `lock` makes several attempts, and pauses between them.
+    let lock = loop {
+        match rslock.0.lock(key.as_str(), TTL).await {
+            Ok(lock) => break lock,
+            Err(_) if Instant::now() >= end => return StatusCode::CONFLICT.into_response(),
+            Err(_) => {}
+        }
+    };
+    let response = next.run(request).await;
+    rslock.0.unlock(&lock).await;
     response
 }

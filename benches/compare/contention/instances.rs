@@ -109,7 +109,7 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         let commands = async |server: &Server, lockers: &[Locker]| {
             let (requests, commands) =
                 counting(server, "ours:key", send(lockers, arrivals(share, 500))).await;
-            commands.total() / requests.len() as f64
+            commands / requests.len() as f64
         };
         on_each_kind(commands).await
     };

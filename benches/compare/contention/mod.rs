@@ -6,16 +6,10 @@
 //! | `instances` | one key on many instances |
 //! | `arrivals` | the requests of that section |
 //! | `crowd` | the cost of a turn while many instances wait |
-//! | `foreign` | a lock that another program holds |
-//! | `modes` | several keys, and semaphores |
-//! | `all_places` | a job that takes all permits of a semaphore |
 //! | `single_flight` | callers that wait for a cache fill |
 
 pub(crate) mod hot_key;
 pub(crate) mod instances;
 pub(crate) mod arrivals;
 pub(crate) mod crowd;
-pub(crate) mod foreign;
-pub(crate) mod modes;
-pub(crate) mod all_places;
 pub(crate) mod single_flight;

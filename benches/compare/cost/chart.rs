@@ -1,9 +1,7 @@
-//! Draws the curve of [`curve`](super::curve) as an SVG.
+//! Draws the results of the section `curve` as an SVG.
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
-
-use super::curve::Sample;
 
 const SIZE: (u32, u32) = (1080, 600);
 const COLOURS: [RGBColor; 4] =
@@ -12,6 +10,19 @@ const COLOURS: [RGBColor; 4] =
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 /// A number of tasks, and a sample for each name.
 type Point = (usize, [Sample; 4]);
+
+/// Acquisitions and releases of one contender.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sample {
+    pub(crate) per_second: f64,
+    /// CPU time of this process for each lock, in µs.
+    pub(crate) cpu: f64,
+    /// The same of Redis.
+    pub(crate) server_cpu: f64,
+    /// From the start of the acquisition to the end of the release, in µs.
+    pub(crate) p50: f64,
+    pub(crate) p99: f64,
+}
 
 struct Panel {
     title: &'static str,

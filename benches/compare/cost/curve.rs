@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::chart;
+use super::chart::{self, Sample};
 use crate::contenders::peers::{Bare, Handwritten, Ours, Peer, Rslock};
 use crate::harness::plan::Plan;
 use crate::harness::report::{Report, ratio};
@@ -12,19 +12,6 @@ use crate::servers::server::{Server, own_cpu};
 const TASKS: [usize; 9] = [1, 2, 4, 8, 16, 32, 64, 128, 512];
 
 const NAMES: [&str; 4] = [Ours::NAME, Handwritten::NAME, Rslock::NAME, Bare::NAME];
-
-/// Acquisitions and releases of one contender.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Sample {
-    pub(crate) per_second: f64,
-    /// CPU time of this process for each lock, in µs.
-    pub(crate) cpu: f64,
-    /// The same of Redis.
-    pub(crate) server_cpu: f64,
-    /// From the start of the acquisition to the end of the release, in µs.
-    pub(crate) p50: f64,
-    pub(crate) p99: f64,
-}
 
 /// `tasks` tasks acquire and release locks, as fast as they can, for `span`. Each lock has another key, because a
 /// process that acquires the same lock continuously pauses for others.
@@ -66,7 +53,7 @@ async fn run<P: Peer>(server: &Server, peer: &P, tasks: usize, span: Duration) -
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     let ours = &Ours::new(server).await;
     let handwritten = &Handwritten::at(&server.url()).await;
-    let rslock = &Rslock::new(server);
+    let rslock = &Rslock::at(&server.url());
     let bare = &Bare::new(server).await;
     let span = plan.span(Duration::from_millis(200));
     let (mut points, mut rows) = (Vec::new(), Vec::new());

@@ -66,7 +66,7 @@ fn resident_bytes() -> f64 {
 }
 
 /// A field of this process's status. `NaN` where the system has no `/proc`.
-pub(crate) fn memory_bytes(field: &str) -> f64 {
+fn memory_bytes(field: &str) -> f64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(field));
     let kilobytes = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<f64>().ok());

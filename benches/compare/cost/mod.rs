@@ -7,7 +7,6 @@
 //! | `curve` | throughput by the number of tasks |
 //! | `chart` | draws that curve |
 //! | `many` | many held locks |
-//! | `uploads` | the memory of waiting uploads |
 //! | `jobs` | thousands of scheduled jobs |
 
 pub(crate) mod service;
@@ -15,5 +14,4 @@ pub(crate) mod instructions;
 pub(crate) mod curve;
 pub(crate) mod chart;
 pub(crate) mod many;
-pub(crate) mod uploads;
 pub(crate) mod jobs;

@@ -1,4 +1,4 @@
-//! An axum server over loopback: without a lock, with a hand-written middleware, and with the layer.
+//! An axum server over loopback: without a lock, with other locks, and with the layer.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::telemetry::prometheus::{metrics_exporter_prometheus::PrometheusBuilder, *};
 use tower_redis_lock::{LockLayer, Locker, OnDisconnect, RedisStore, ReleaseMode, RouteKey};
 
-use crate::contenders::peers::{Handwritten, Ours, Peer};
+use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
 use crate::harness::load::Load;
 use crate::harness::plan::Plan;
 use crate::harness::processes::{Child, answer_each};
@@ -66,6 +66,19 @@ async fn lock_by_hand(
     response
 }
 
+async fn lock_with_rslock(
+    State(locks): State<Rslock>,
+    Path(id): Path<String>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let key = format!("rslock:order:{id}");
+    let held = locks.acquire(&key).await;
+    let response = next.run(request).await;
+    locks.release(&key, held).await;
+    response
+}
+
 /// The server process: answers each line on its standard input with its port and its CPU time in µs.
 pub(crate) async fn serve(url: &str, variant: &str) {
     let recorder = with_buckets(PrometheusBuilder::new()).expect("buckets").build_recorder();
@@ -79,6 +92,7 @@ pub(crate) async fn serve(url: &str, variant: &str) {
             let locks = Handwritten::without_delay(url).await;
             app.route_layer(from_fn_with_state(locks, lock_by_hand))
         }
+        Rslock::NAME => app.route_layer(from_fn_with_state(Rslock::at(url), lock_with_rslock)),
         _ => {
             let locker = if variant == POOL {
                 let info = url.into_connection_info().expect("a valid URL");
@@ -136,8 +150,8 @@ impl Service {
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     for (kind, scheme, port) in server.kinds() {
         let is_plain = scheme == "redis";
-        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND, POOL]
-            [..if is_plain { 6 } else { 5 }];
+        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND, POOL, Rslock::NAME]
+            [..if is_plain { 7 } else { 5 }];
         let loads = &LOADS[..if is_plain { 5 } else { 4 }];
         compare(
             &format!("service {kind}"),

@@ -1,6 +1,7 @@
 //! What can happen to Redis while it stores locks.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
@@ -75,6 +76,10 @@ pub(crate) enum Replication {
     Healthy,
     Late,
     Cut,
+}
+
+pub(crate) fn random(within: &RangeInclusive<Duration>) -> Duration {
+    *within.start() + (*within.end() - *within.start()).mul_f64(fastrand::f64())
 }
 
 impl Event {

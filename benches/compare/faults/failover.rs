@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::events::{EVENTS, Event};
 use super::witness::{self, EVENT, Handler, Record, busy_locks};
-use crate::contenders::peers::{Handwritten, Ours, Peer};
+use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
 use crate::harness::plan::Plan;
 use crate::harness::processes::{Child, monotonic_now};
 use crate::harness::report::Report;
@@ -36,12 +36,20 @@ const COLUMNS: [&str; 7] = [
     "slowest free key, ms",
 ];
 
+/// The hand-written lock cannot follow the redirections of a cluster. rslock cannot ask a sentinel,
+/// and is built without its feature `cluster`.
+fn locks_for(event: Event) -> &'static [&'static str] {
+    match event {
+        Event::ClusterFailover => &[Ours::NAME],
+        Event::SentinelCrash(..) | Event::SentinelFailover => &[Ours::NAME, Handwritten::NAME],
+        _ => &[Ours::NAME, Handwritten::NAME, Rslock::NAME],
+    }
+}
+
 pub(crate) async fn measure(plan: &Plan, report: &mut Report) {
     let rows: Vec<_> = EVENTS
         .into_iter()
-        .flat_map(|event| [(event, Ours::NAME), (event, Handwritten::NAME)])
-        // The hand-written lock cannot follow the redirections of a cluster.
-        .filter(|row| *row != (Event::ClusterFailover, Handwritten::NAME))
+        .flat_map(|event| locks_for(event).iter().map(move |lock| (event, *lock)))
         .collect();
     let loaded = &Semaphore::new(LOADED);
     // In reverse, so that the short restarts are last, and no long run continues alone.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use tokio::sync::Semaphore;
 
-use super::events::{Address, Event, SILENT_FOR};
+use super::events::{Address, Event, SILENT_FOR, random};
 use super::failover::{self, LOADED, STARTED, overlaps, range};
 use super::standby::{self, Work};
 use super::witness::{EVENT, Handler};
@@ -37,10 +37,6 @@ impl Race {
             first_work: starts.filter(|after| *after > 0.0).fold(f64::INFINITY, f64::min),
         }
     }
-}
-
-pub(crate) fn random(within: &RangeInclusive<Duration>) -> Duration {
-    *within.start() + (*within.end() - *within.start()).mul_f64(fastrand::f64())
 }
 
 pub(crate) async fn measure_silent_master(plan: &Plan, report: &mut Report) {

@@ -10,7 +10,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::sleep;
 use tower_redis_lock::{LockKey, Locker, RedisStore, Schedule};
 
-use super::races::random;
+use super::events::random;
 use super::witness::{self, Handler, Running, print_record};
 use crate::harness::processes::{Child, monotonic_now, wait_for_line, wait_for_start};
 use crate::servers::server::Server;

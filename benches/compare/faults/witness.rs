@@ -21,15 +21,19 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use uuid::Uuid;
 
-use crate::contenders::peers::{Ours, Peer};
+use crate::contenders::peers::{Ours, Peer, Rslock};
 use crate::contenders::reconnecting::{self, Reconnecting};
 use crate::harness::processes::{Child, monotonic_now, print_all, wait_for_line, wait_for_start};
 
 /// The time from the start of the load to the event.
 pub(crate) const EVENT: Duration = Duration::from_millis(2_500);
-/// Matches the locks of the busy keys, with the prefix of either contender, but not their queues.
+/// Matches the locks of the busy keys, with the prefix of their contender, but not their queues.
 pub(crate) fn busy_locks(lock: &str) -> &'static str {
-    if lock == Ours::NAME { "ours:busy-*" } else { "handwritten:busy-*" }
+    match lock {
+        Ours::NAME => "ours:busy-*",
+        Rslock::NAME => "rslock:busy-*",
+        _ => "handwritten:busy-*",
+    }
 }
 
 const KEYS: usize = 20;
@@ -94,6 +98,9 @@ pub(crate) async fn run(url: &str, lock: &str, pause: Duration, is_busy: bool) {
     let app = match &locker {
         Some(locker) => {
             app.route_layer(LockLayer::new(locker.clone(), RouteKey::new("{name}").expect("valid")))
+        }
+        None if lock == Rslock::NAME => {
+            app.route_layer(from_fn_with_state(Rslock::at(url), reconnecting::lock_with_rslock))
         }
         None => app.route_layer(from_fn_with_state(Reconnecting::new(url), reconnecting::lock)),
     };

@@ -1,6 +1,6 @@
 //! Prints tables and figures, and writes them to `BENCHMARKS.md`.
 
-use super::rounds::{Contender, median, quantile};
+use super::rounds::{median, quantile};
 
 /// What was measured, in order.
 #[derive(Debug)]
@@ -19,10 +19,6 @@ impl Report {
         self.figures.push(vec![name.into(), short(value)]);
     }
 
-    pub(crate) fn ratio(&mut self, name: impl Into<String>, ratio: String) {
-        self.figures.push(vec![name.into(), ratio]);
-    }
-
     /// Prints a table. With `writes`, also updates it in `BENCHMARKS.md`, if that page shows it.
     pub(crate) fn table(&mut self, name: &str, head: Vec<String>, rows: Vec<Vec<String>>) {
         let rule = vec!["---".to_owned(); head.len()];
@@ -34,8 +30,7 @@ impl Report {
         }
     }
 
-    /// Prints the single figures of all sections. A *turn* is one acquisition and release. If a
-    /// section measures several loads, its figure is the worst value.
+    /// Prints the single figures of all sections.
     pub(crate) fn results(mut self) {
         let figures = std::mem::take(&mut self.figures);
         self.table("results", ["figure", "measured"].map(str::to_owned).into(), figures);
@@ -61,24 +56,6 @@ pub(crate) fn ratio(ours: &[f64], theirs: &[f64]) -> String {
     let rounds: Vec<_> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
     let [low, high] = [0.25, 0.75].map(|share| quantile(rounds.clone(), share));
     format!("{:.2} ({low:.2}–{high:.2})", median(rounds))
-}
-
-/// A heading, and the figure to be printed below it.
-type Column<'a, T> = (&'a str, &'a dyn Fn(&T) -> f64);
-
-/// One line per contender: the median over the rounds, and the range.
-pub(crate) fn table<T>(title: &str, contenders: &[Contender<'_, T>], columns: &[Column<'_, T>]) {
-    println!("\n{title}: median of {} rounds (lowest to highest)", contenders[0].samples.len());
-    for contender in contenders {
-        print!("  {:<14}", contender.name);
-        for (name, value) in columns {
-            let values: Vec<f64> = contender.samples.iter().map(value).collect();
-            let low = quantile(values.clone(), 0.0);
-            let high = quantile(values.clone(), 1.0);
-            print!("  {name} {:>8} ({} to {})", short(quantile(values, 0.5)), short(low), short(high));
-        }
-        println!();
-    }
 }
 
 pub(crate) fn short(value: f64) -> String {
