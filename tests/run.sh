@@ -16,13 +16,13 @@ source tests/steps/all.sh
 # `waiting` steps mostly wait. `compiling` steps have no time limits, and use the processor
 # meanwhile. `alone` steps need the processor and have time limits.
 waiting=(dashboards)
-compiling=(format lints member-lints scripts links docs api interleavings)
-alone=(upgrade timing chaos)
-checks=("${waiting[@]}" "${compiling[@]}" model "${alone[@]}")
-# A release needs more. `members` includes the model.
+compiling=(format lints scripts links docs api interleavings model)
+alone=(members upgrade timing chaos)
+checks=("${waiting[@]}" "${compiling[@]}" "${alone[@]}")
+# A release needs more.
 release_waiting=(incidents own-exporter)
 release_compiling=(licences fuzz-targets oldest-rust other-systems package applications requirements)
-release_alone=(versions members portable-clock older-releases)
+release_alone=(versions portable-clock older-releases)
 release=("${release_waiting[@]}" "${release_compiling[@]}" "${release_alone[@]}")
 
 run() {
@@ -58,10 +58,7 @@ fi
 known=(tests "${checks[@]}" "${release[@]}")
 case "$*" in
   "") steps=(tests) ;;
-  --checks)
-    compiling+=(model)
-    steps=("${checks[@]}")
-    ;;
+  --checks) steps=("${checks[@]}") ;;
   --all)
     export MUTANTS=yes
     waiting+=("${release_waiting[@]}")

@@ -77,20 +77,14 @@ step_portable_clock() {
   run_tests "$(test_program --test portable_clock)" runtimes:: runtimes_on_redis:: over_tcp::
 }
 
-# The steps `lints` and `api` check the other packages.
-members=(--workspace --exclude tower-redis-lock --exclude test-support --exclude frozen-api --all-targets)
-
 # Clippy as the compiler lints and builds in one pass, so the dependencies are compiled once.
-cargo_for_members() {
-  RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings cargo "$@" "${members[@]}"
+cargo_with_lints() {
+  RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings cargo "$@" --locked --all-targets
 }
 
-step_member_lints() {
-  if [[ " ${steps[*]:?} " == *" members "* ]]; then
-    cargo_for_members build --keep-going # that step needs the programs anyway
-  else
-    cargo clippy --locked --keep-going "${members[@]}" -- -D warnings
-  fi
+# The steps `lints`, `api` and `model` check the excluded packages.
+cargo_for_members() {
+  cargo_with_lints "$@" --workspace --exclude={tower-redis-lock,test-support,frozen-api,lock-model}
 }
 
 step_members() {
@@ -98,7 +92,7 @@ step_members() {
 }
 
 step_model() {
-  cargo test --quiet --package lock-model
+  cargo_with_lints test --quiet --package lock-model
 }
 
 # The only step that compiles each feature alone.

@@ -61,7 +61,20 @@ check_features() { # lowest | newest
   cargo check --quiet --locked --no-default-features --features tls-rustls-aws-lc
 }
 
+# src/telemetry/recorder/versions.rs relies on the memory layout of `metrics`, which a type check
+# does not cover. Unit tests need the development dependencies, so this uses the whole manifest.
+test_recorder_detection() {
+  build_outside
+  tar -c --exclude=node_modules Cargo.* README.md benches examples guide src tests dashboards | tar -x -C "$outside"
+  cd "$outside" || exit
+  sed -i 's/^version = .*/version = "0.0.0-newest-metrics"/' Cargo.toml # keeps the builds apart
+  CARGO_RESOLVER_INCOMPATIBLE_RUST_VERSIONS=allow cargo update --quiet metrics@0.24 metrics@0.25
+  grep -A1 '^name = "metrics"$' Cargo.lock
+  run_tests "$(test_program --lib)" telemetry::recorder::versions::
+}
+
 step_requirements() {
+  (test_recorder_detection)
   build_outside
   cp -rp src guide README.md "$outside"
   # The library alone: the dependencies of tests and other packages would raise the lowest versions.
