@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "the rules of src do not apply")]
 
 mod combined;
+mod documents;
 mod http;
 mod inspect;
 mod jobs;

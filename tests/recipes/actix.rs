@@ -44,14 +44,6 @@ async fn ship_order(id: u64) -> String {
     format!("order {id} shipped")
 }
 
-#[test]
-fn actix_recipe_matches_the_code_in_the_guide() {
-    let words = |text: &str| text.split_whitespace().collect::<String>();
-    let mut blocks = include_str!("../../guide/jobs.md").split("```").skip(1).step_by(2);
-    let block = blocks.find(|block| block.contains("actix_web")).unwrap().strip_prefix("rs").unwrap();
-    assert!(words(include_str!("actix.rs")).contains(&words(block)), "{block}");
-}
-
 #[track_caller]
 fn check_refusal(response: &str, status: u16, slug: &str) {
     assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use axum::{Router, http::StatusCode, routing::post};
 use axum_login::{AuthManagerLayerBuilder, AuthSession, AuthUser, AuthnBackend};
-use test_support::guide::check_is_pasted;
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
 use test_support::service::{self, send};
@@ -112,12 +111,6 @@ async fn items_after_race(app: fn(Locker, Backend, Sessions) -> Router, sessions
 
 fn sessions() -> Sessions {
     SessionManagerLayer::new(MemoryStore::default())
-}
-
-#[test]
-fn session_recipe_matches_the_code_in_the_guide() {
-    let page = include_str!("../../guide/layers.md").replace("```rs", "```rust");
-    check_is_pasted(&page, "AuthSession", include_str!("sessions.rs"));
 }
 
 #[tokio::test]

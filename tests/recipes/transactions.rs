@@ -48,13 +48,6 @@ async fn deposit_ten_times(address: &str, path: &'static str) {
     }
 }
 
-#[test]
-fn transaction_recipe_matches_the_code_in_the_guide() {
-    let mut code = include_str!("../../guide/layers.md").split('`');
-    let recipe = code.find(|code| code.starts_with("post(deposit)")).unwrap();
-    assert!(include_str!("transactions.rs").contains(&format!("let inside = {recipe};")), "{recipe}");
-}
-
 #[tokio::test]
 async fn deposits_are_lost_only_if_the_transaction_layer_is_outside_the_lock() {
     let (database, redis) = (Postgres::start(), RedisServer::start().await);

@@ -85,16 +85,3 @@ async fn open_telemetry_gets_counters_and_buckets_and_a_second_recorder_is_refus
     };
     assert_eq!(times.data_points().next().unwrap().bounds().collect::<Vec<_>>(), ACQUIRE_BUCKETS);
 }
-
-#[test]
-fn metrics_recipes_match_the_code_in_the_guide() {
-    for recipe in [
-        include_str!("../src/first_metrics.rs"),
-        include_str!("../src/own_builder.rs"),
-        include_str!("../src/beside_axum_prometheus.rs"),
-        include_str!("../src/prometheus_crate.rs"),
-        include_str!("../src/open_telemetry.rs"),
-    ] {
-        assert!(include_str!("../../../guide/metrics.md").contains(recipe), "not in the guide:\n{recipe}");
-    }
-}

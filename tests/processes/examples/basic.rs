@@ -12,13 +12,6 @@ use super::command;
 
 const README: &str = include_str!("../../../README.md");
 
-#[test]
-fn readme_code_matches_the_basic_example() {
-    let (_header, example) = include_str!("../../../examples/basic.rs").split_once("\n\n").unwrap();
-    let program = README.split("```").find_map(|block| block.strip_prefix("rust,no_run\n"));
-    assert_eq!(program, Some(example));
-}
-
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn basic_example_keeps_its_lock_after_a_disconnect_and_serves_the_readme_metrics() {

@@ -5,16 +5,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use test_support::eventually::secs;
-use test_support::guide::check_is_pasted;
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
 use tower_redis_lock::{ConfigError, HeldLock, Locker, OnLost, lock_key};
-
-#[test]
-fn token_refresh_recipe_matches_the_code_in_the_guide() {
-    check_is_pasted(include_str!("../../../guide/jobs.md"), "fn for_token", include_str!("jobs.rs"));
-}
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 

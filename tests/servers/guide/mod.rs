@@ -3,6 +3,6 @@
 mod advice;
 mod jobs;
 mod moving;
+mod permissions;
 mod recipes;
-mod redis_and_tonic;
 mod schedule;

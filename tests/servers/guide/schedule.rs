@@ -8,7 +8,6 @@ use rustix::process::{Signal, getpid, kill_process};
 use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{eventually, ms, secs};
-use test_support::guide::check_is_pasted;
 use test_support::lockers::tolerant_locker;
 use test_support::process::output_of_this_test;
 use test_support::redis_server::RedisServer;
@@ -17,22 +16,6 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tower_redis_lock::{Clock, KeeperMode, LockSettings, Locker, MemoryStore, Run, Schedule, lock_key};
-
-const HOUR: Duration = Duration::from_secs(3600);
-
-#[test]
-fn schedule_recipes_match_the_code_in_the_guide() {
-    let source = include_str!("schedule.rs");
-    let jobs = include_str!("../../../guide/jobs.md");
-    check_is_pasted(jobs, "fn three_in_berlin", source);
-    let dependency = jobs.lines().find(|line| line.starts_with("croner = ")).unwrap();
-    assert!(include_str!("../../../Cargo.toml").contains(dependency), "{dependency}");
-    check_is_pasted(include_str!("../../../guide/layers.md"), "serve_until", source);
-    let migrating = include_str!("../../../guide/migrating.md");
-    let recipe = &migrating
-        [migrating.find("async fn bill_as_before").unwrap()..migrating.find("async fn send_bills").unwrap()];
-    assert!(source.contains(recipe.trim()), "{recipe}");
-}
 
 static SYNCED: Mutex<Vec<SystemTime>> = Mutex::new(Vec::new());
 
@@ -81,6 +64,8 @@ async fn daily_job_runs_at_3_am_berlin_time_on_each_day_of_a_year() {
     }
     assert_eq!(hours, [23, 24, 25].into());
 }
+
+const HOUR: Duration = Duration::from_secs(3600);
 
 async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();

@@ -6,7 +6,6 @@
 //! | `history` | checks exclusion and fencing tokens |
 //! | `settled` | checks that no lock is left |
 //! | `metrics_text` | parses a Prometheus scrape |
-//! | `guide` | compares a test's code with the guide |
 //! | `rounds` | repeats a scenario that missed a deadline |
 //! | `stalls` | measures pauses of the test |
 //! | `environment` | variables that make tests run longer |
@@ -15,7 +14,6 @@ pub mod eventually;
 pub mod history;
 pub mod settled;
 pub mod metrics_text;
-pub mod guide;
 pub mod rounds;
 pub mod stalls;
 pub mod environment;

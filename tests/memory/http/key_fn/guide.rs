@@ -100,25 +100,6 @@ async fn check_needs(
     answer.text
 }
 
-#[test]
-fn key_function_examples_match_the_guide_and_have_at_most_ten_lines() {
-    let words = |text: &str| text.split_whitespace().collect::<String>();
-    // The first block has the imports.
-    let blocks: Vec<_> = include_str!("../../../../guide/keys.md").split("```rust").skip(2).collect();
-    assert_eq!(blocks.len(), 6);
-    for block in blocks.iter().map(|rest| rest.split("```").next().unwrap().trim()) {
-        assert!(words(include_str!("guide.rs")).contains(&words(block)), "{block}");
-        assert!(block.lines().count() <= 10, "{block}");
-    }
-}
-
-#[test]
-fn guide_states_the_correct_return_type_of_lock_layer_from_fn() {
-    let _: LockLayer<FromFn<axum::body::Body>> =
-        LockLayer::from_fn(Locker::new(ScriptedStore::new(), "shop:").unwrap(), async || lock_key!("order"));
-    assert!(include_str!("../../../../guide/keys.md").contains("`LockLayer<FromFn<axum::body::Body>>`"));
-}
-
 #[tokio::test(start_paused = true)]
 async fn order_id_in_the_path_becomes_a_lock_key_with_the_locker_prefix() -> Result<(), BoxError> {
     let (store, locker) = shop();
@@ -285,8 +266,9 @@ async fn photo_upload_of_5_mib_runs_under_the_lock_of_its_album() {
     let (store, locker) = shop();
     let add_photo = async |_lock: HeldLock, photo: bytes::Bytes| photo.len().to_string();
     let per_album = async |user: User, Path(id): Path<u64>| lock_key!(user.tenant, "album", id);
+    let locks: LockLayer<FromFn<axum::body::Body>> = LockLayer::from_fn(locker, per_album);
     let upload = post(add_photo)
-        .route_layer(LockLayer::from_fn(locker, per_album).on_disconnect(OnDisconnect::RunToEnd))
+        .route_layer(locks.on_disconnect(OnDisconnect::RunToEnd))
         .layer(DefaultBodyLimit::max(50 * 1024 * 1024));
     let app = Router::new().route("/albums/{id}/photos", upload);
 

@@ -12,7 +12,7 @@ use test_support::running::Running;
 use tokio::sync::Mutex;
 use tower_redis_lock::{LockError, LockSettings, Locker, lock_key};
 
-use super::{End, JOBS, Work, check_recipe};
+use super::{End, Work};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
@@ -74,14 +74,6 @@ async fn instance(redis: &RedisServer) -> (Locker, Cache) {
 fn request(instance: &(Locker, Cache)) -> Running<Result<String, Error>> {
     let (locker, cache) = instance.clone();
     Running::start(async move { prices(&locker, &cache).await })
-}
-
-#[test]
-fn cache_recipe_and_its_redis_dependency_match_the_guide() {
-    check_recipe(JOBS, "fn for_prices", include_str!("cache.rs"));
-    let dependency = JOBS.lines().find(|line| line.starts_with("redis = ")).unwrap();
-    let manifest = include_str!("../../../../Cargo.toml").replace("default-features = false, ", "");
-    assert!(manifest.contains(dependency), "{dependency}");
 }
 
 #[tokio::test]

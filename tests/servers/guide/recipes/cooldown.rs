@@ -8,7 +8,7 @@ use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, RouteKey, lock_key};
 
-use super::{End, RECIPES, Server, Work, check_recipe};
+use super::{End, Server, Work};
 
 async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
     send_text_message().await?; // after an error, the client can retry immediately
@@ -39,11 +39,6 @@ async fn check_cools_down(server: &Server) {
     assert_eq!(refused.status, 409);
     let left: u64 = refused.header("retry-after").unwrap().parse().unwrap();
     assert!((31..=60).contains(&left), "{left} s");
-}
-
-#[test]
-fn cooldown_recipe_matches_the_code_in_the_guide() {
-    check_recipe(RECIPES, "fn send_code", include_str!("cooldown.rs"));
 }
 
 #[tokio::test]

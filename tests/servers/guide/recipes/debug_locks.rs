@@ -4,13 +4,7 @@ use axum::Router;
 use tower_redis_lock::inspect::InspectService;
 use tower_redis_lock::{Locker, MemoryStore, lock_key};
 
-use super::{Server, check_recipe};
-
-#[test]
-fn debug_endpoint_recipe_matches_the_code_in_the_guide() {
-    let page = include_str!("../../../../guide/troubleshooting.md").replace("```rs", "```rust");
-    check_recipe(&page, "InspectService", include_str!("debug_locks.rs"));
-}
+use super::Server;
 
 #[tokio::test]
 async fn endpoint_lists_a_held_lock() {

@@ -7,7 +7,7 @@ use test_support::service::{TestBody, connect};
 use tower::{BoxError, Layer, service_fn};
 use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, OnDisconnect, RequestBody, lock_key};
 
-use super::{Service, UPLOADS, at, check_recipe};
+use super::{Service, at};
 
 fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
     let keys = async |head: Parts, _empty| {
@@ -42,11 +42,6 @@ async fn count_bytes(request: Request<RequestBody>) -> Result<Response<TestBody>
 async fn send(locker: &Locker, request: Request<TestBody>) -> Response<()> {
     let (mut client, _tasks) = connect(file_locks(locker.clone()).layer(service_fn(count_bytes))).await;
     client.send_request(request).await.unwrap().map(drop)
-}
-
-#[test]
-fn file_server_recipe_matches_the_code_in_the_guide() {
-    check_recipe(UPLOADS, "fn file_locks", include_str!("file_server.rs"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -5,7 +5,7 @@ use axum::{Router, routing::post};
 use test_support::eventually::{eventually, secs};
 use tower_redis_lock::{Locker, MemoryStore, Rejection, lock_key};
 
-use super::{End, JOBS, Server, Work, check_recipe};
+use super::{End, Server, Work};
 
 async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), Rejection> {
     let key = lock_key!("order", id)?;
@@ -26,11 +26,6 @@ async fn shop() -> (MemoryStore, Locker, Server) {
     let locker = Locker::new(store.clone(), "shop:").unwrap();
     let app = Router::new().route("/{id}", post(archive)).route("/plain/{id}", post(archive_without_a_task));
     (store, locker.clone(), Server::start(app.with_state(locker)).await)
-}
-
-#[test]
-fn handler_recipe_matches_the_code_in_the_guide() {
-    check_recipe(JOBS, "State(locker)", include_str!("handler.rs"));
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, OnDisconnect, lock_key};
 
-use super::{End, RECIPES, Server, Work, check_recipe};
+use super::{End, Server, Work};
 
 /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
 const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
@@ -67,11 +67,6 @@ async fn until_all_places_are_free(redis: &RedisServer) {
     let is_free =
         async || redis.keys("shop:place:*").await.is_empty() && redis.get("shop:tenant:7").await.is_none();
     eventually("free places", secs(15), is_free).await;
-}
-
-#[test]
-fn import_recipe_matches_the_code_in_the_guide() {
-    check_recipe(RECIPES, "fn import_as_job", include_str!("import.rs"));
 }
 
 /// `start` begins an import on another instance than that of the bookings.

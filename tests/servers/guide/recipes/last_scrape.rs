@@ -12,18 +12,12 @@ use tokio::net::TcpListener;
 use tower_redis_lock::telemetry::prometheus::install_all;
 use tower_redis_lock::{LockLayer, Locker, MemoryStore, ShutdownReport};
 
-use super::{Server, Work, check_recipe};
+use super::{Server, Work};
 
 async fn wait_for_a_scrape(report: ShutdownReport, scrape_interval: Duration) {
     if report.stopped() > 0 {
         tokio::time::sleep(scrape_interval + Duration::from_secs(1)).await;
     }
-}
-
-#[test]
-fn last_scrape_recipe_matches_the_code_in_the_guide() {
-    let guide = include_str!("../../../../guide/metrics.md");
-    check_recipe(guide, "fn wait_for_a_scrape", include_str!("last_scrape.rs"));
 }
 
 /// Runs in a process of its own, because it installs the global recorder.

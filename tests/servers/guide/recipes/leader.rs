@@ -10,7 +10,7 @@ use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
 use tower_redis_lock::{KeyError, Leadership, Locker, lock_key};
 
-use super::{End, JOBS, Work, check_recipe};
+use super::{End, Work};
 
 fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     let (locker, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
@@ -54,11 +54,6 @@ fn instance(redis: &RedisServer, name: &'static str) -> (Locker, Database) {
     let (locker, db) = (tolerant_locker(&redis.url(), "shop:"), Arc::new(name));
     start_relay(&locker, Arc::clone(&db)).unwrap();
     (locker, db)
-}
-
-#[test]
-fn leader_recipe_matches_the_code_in_the_guide() {
-    check_recipe(JOBS, "fn start_relay", include_str!("leader.rs"));
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, Schedule};
 
-use super::{End, JOBS, MINUTE, Service, Work, at, check_recipe};
+use super::{End, MINUTE, Service, Work, at};
 
 async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
     let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
@@ -25,11 +25,6 @@ fn hourly_job() -> (Service, Running<()>) {
     let hourly = Schedule::every(60 * MINUTE).unwrap().not_before(at(0, 50));
     let job = Running::start(service.instance().run_on_schedule("bills", hourly, |_| Work::run()));
     (service, job)
-}
-
-#[test]
-fn manual_run_recipe_matches_the_code_in_the_guide() {
-    check_recipe(JOBS, "fn bill_by_hand", include_str!("manual_runs.rs"));
 }
 
 #[tokio::test(start_paused = true)]

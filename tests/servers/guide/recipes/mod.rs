@@ -1,6 +1,7 @@
 //! Runs the code of the guide's recipes through restarts, disconnects, panics and drains.
 //!
 //! Recipes that need actix-web or a database are in `tests/recipes`.
+//! `tests/memory/documents.rs` checks that each copy of a recipe matches the guide.
 
 mod manual_runs;
 mod cache;
@@ -32,7 +33,6 @@ use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use parking_lot::Mutex;
 use test_support::eventually::{eventually, secs, within};
-use test_support::guide::check_is_pasted;
 use test_support::http::{Answer, HttpClient, Version};
 use test_support::raw_http::RawRequest;
 use test_support::running::Running;
@@ -40,16 +40,6 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore};
-
-const JOBS: &str = include_str!("../../../../guide/jobs.md");
-const LAYERS: &str = include_str!("../../../../guide/layers.md");
-const RECIPES: &str = include_str!("../../../../guide/recipes.md");
-const UPLOADS: &str = include_str!("../../../../guide/uploads.md");
-
-/// Asserts that `source` contains the recipe, up to the stubs that stand for the user's code.
-fn check_recipe(page: &str, needle: &str, source: &str) {
-    check_is_pasted(&page.replace("// Your code:", "```"), needle, source);
-}
 
 const MINUTE: Duration = Duration::from_secs(60);
 

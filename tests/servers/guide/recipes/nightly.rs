@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use test_support::running::Running;
 use tower_redis_lock::{ConfigError, Locker, Run, Schedule};
 
-use super::{End, JOBS, Service, Work, at, check_recipe};
+use super::{End, Service, Work, at};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -27,11 +27,6 @@ struct Pool(Arc<Mutex<Vec<SystemTime>>>);
 async fn send_bills(db: &Pool, due: SystemTime) -> std::io::Result<u64> {
     db.0.lock().push(due);
     Work::run().await.map(|()| 3)
-}
-
-#[test]
-fn nightly_job_recipe_matches_the_code_in_the_guide() {
-    check_recipe(JOBS, "fn start_bills", include_str!("nightly.rs"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tower_http::timeout::TimeoutLayer;
 use tower_redis_lock::{HeldLock, LockLayer, OnDisconnect, lock_key};
 
-use super::{Service, UPLOADS, at, check_recipe};
+use super::{Service, at};
 
 async fn upload(_lock: HeldLock, headers: HeaderMap, body: Bytes) -> StatusCode {
     let declared = headers.get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
@@ -45,11 +45,6 @@ async fn saved_by(handler: MethodRouter, start: &str, end: &str) -> Option<Bytes
     drop(client);
     sleep(secs(2)).await;
     SAVED.take()
-}
-
-#[test]
-fn partial_upload_recipe_matches_the_code_in_the_guide() {
-    check_recipe(UPLOADS, "fn upload", include_str!("partial_upload.rs"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -13,7 +13,7 @@ use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
 
-use super::{End, RECIPES, Server, Service, Work, at, check_recipe};
+use super::{End, Server, Service, Work, at};
 
 pub(super) fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
@@ -64,11 +64,6 @@ async fn shop(route: MethodRouter) -> Server {
 async fn instance(redis: &RedisServer) -> (Locker, Server) {
     let locker = tolerant_locker(&redis.url(), "shop:");
     (locker.clone(), shop(pay_route(payments(locker).unwrap())).await)
-}
-
-#[test]
-fn payment_recipe_matches_the_code_in_the_guide() {
-    check_recipe(RECIPES, "fn payments", include_str!("payment.rs"));
 }
 
 #[tokio::test(start_paused = true)]

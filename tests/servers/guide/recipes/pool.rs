@@ -5,14 +5,6 @@ use test_support::redis_server::RedisServer;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::{Locker, RedisStore, lock_key};
 
-use super::check_recipe;
-
-#[test]
-fn connection_pool_recipe_matches_the_code_in_the_guide() {
-    let page = include_str!("../../../../guide/redis.md").replace("```rs", "```rust");
-    check_recipe(&page, "bb8::Pool", include_str!("pool.rs"));
-}
-
 #[tokio::test]
 async fn locking_succeeds_while_the_applications_redis_connection_pool_is_exhausted()
 -> Result<(), tower::BoxError> {

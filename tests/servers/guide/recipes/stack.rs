@@ -13,7 +13,7 @@ use tower::{ServiceBuilder, limit::GlobalConcurrencyLimitLayer};
 use tower_http::{timeout::TimeoutLayer, trace::TraceLayer};
 use tower_redis_lock::{LockLayer, Locker, MemoryStore, OnDisconnect, RouteKey};
 
-use super::{End, LAYERS, Server, Service, Work, at, check_recipe};
+use super::{End, Server, Service, Work, at};
 
 fn protect(routes: Router, locks: LockLayer) -> Router {
     let stack = ServiceBuilder::new()
@@ -75,11 +75,6 @@ async fn handlers_of_40_clients_that_leave(stack: fn(Router, LockLayer) -> Route
     }
     until_held(&locker, 0).await;
     Work::started()
-}
-
-#[test]
-fn middleware_stack_recipe_matches_the_code_in_the_guide() {
-    check_recipe(LAYERS, "fn protect", include_str!("stack.rs"));
 }
 
 #[tokio::test]

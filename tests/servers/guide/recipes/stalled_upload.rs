@@ -12,7 +12,7 @@ use tokio::io::AsyncWriteExt;
 use tower_http::timeout::RequestBodyTimeoutLayer;
 use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, lock_key};
 
-use super::{Service, UPLOADS, at};
+use super::{Service, at};
 
 async fn upload(_lock: HeldLock, _body: String) {}
 
@@ -38,12 +38,6 @@ async fn retry_after(pause: Duration, route: MethodRouter) -> u16 {
     client.write_all(b"POST / HTTP/1.1\r\nhost: shop\r\ncontent-length: 8\r\n\r\nhalf").await.unwrap();
     tokio::time::sleep(pause).await;
     send(&app, service::post("/")).await.status.as_u16()
-}
-
-#[test]
-fn stalled_upload_recipe_matches_the_code_in_the_guide() {
-    let recipe = UPLOADS.split('`').find(|code| code.starts_with("post(upload)")).unwrap();
-    assert!(include_str!("stalled_upload.rs").contains(recipe), "{recipe}");
 }
 
 #[tokio::test(start_paused = true)]

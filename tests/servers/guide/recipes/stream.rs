@@ -13,7 +13,7 @@ use tower::ServiceExt;
 use tower_redis_lock::{HeldLock, Locker};
 
 use super::payment::payments;
-use super::{End, LAYERS, Work, check_recipe};
+use super::{End, Work};
 
 async fn chat(lock: HeldLock) -> Result<impl IntoResponse, StatusCode> {
     let kept = lock.keep().ok_or(StatusCode::CONFLICT)?;
@@ -46,11 +46,6 @@ async fn start_chat(locker: Locker) -> Response {
     let response = app.oneshot(Request::post("/42").body(Body::empty()).unwrap()).await.unwrap();
     Work::until_started(1).await;
     response
-}
-
-#[test]
-fn stream_recipe_matches_the_code_in_the_guide() {
-    check_recipe(LAYERS, "fn chat", include_str!("stream.rs"));
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tower_redis_lock::telemetry::names::JOB_DEADLINE;
 use tower_redis_lock::{Locker, Schedule, lock_key};
 
-use super::{End, JOBS, MINUTE, Service, Work, at, check_recipe};
+use super::{End, MINUTE, Service, Work, at};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 type Jobs = HashMap<u64, (Plan, JoinHandle<()>)>;
@@ -89,11 +89,6 @@ async fn update(instances: &mut [(Locker, Jobs)], db: &Pool) {
     for (locker, jobs) in instances {
         update_reports(locker, db, jobs).await.unwrap();
     }
-}
-
-#[test]
-fn tenant_jobs_recipe_matches_the_code_in_the_guide() {
-    check_recipe(JOBS, "fn update_reports", include_str!("tenants.rs"));
 }
 
 #[tokio::test(start_paused = true)]

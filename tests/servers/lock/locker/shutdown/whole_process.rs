@@ -20,7 +20,6 @@ use http::{Method, StatusCode};
 use parking_lot::Mutex;
 use rustix::process::Signal;
 use test_support::eventually::{eventually_some, ms, secs};
-use test_support::guide::check_is_pasted;
 use test_support::history::{History, Holding, now_us};
 use test_support::http::{HttpClient, Version};
 use test_support::process::Process;
@@ -42,15 +41,6 @@ async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std:
     let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
     locker.serve_until(terminate.recv(), Duration::from_secs(20), server).await?;
     Ok(())
-}
-
-#[test]
-fn shutdown_recipe_matches_the_code_in_the_guide() {
-    check_is_pasted(
-        include_str!("../../../../../guide/layers.md"),
-        "async fn serve",
-        include_str!("whole_process.rs"),
-    );
 }
 
 async fn work(held: &HeldLock, work: impl Future<Output = ()>) {

@@ -1,6 +1,5 @@
-//! Checks what the guide says about Redis permissions and tonic.
+//! Checks what the guide says about Redis permissions.
 
-use std::fs;
 use std::num::NonZeroU8;
 
 use redis::Value;
@@ -37,17 +36,6 @@ async fn startup_check_error_names_the_step_that_the_redis_acl_forbids() {
         .await;
     let error = locker(&format!("redis://locks:PASSWORD@{}", redis.addr())).check().await.unwrap_err();
     assert!(error.to_string().contains("acquiring a lock by script failed"), "{error}");
-}
-
-/// GitHub shows the lines that rustdoc hides, and they do not compile.
-#[test]
-fn guide_code_blocks_have_no_hidden_doctest_lines() {
-    for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/guide")).unwrap() {
-        let text = fs::read_to_string(file.unwrap().path()).unwrap();
-        let code = text.split("```rust").skip(1).map(|rest| rest.split("```").next().unwrap());
-        let hidden: Vec<_> = code.flat_map(str::lines).filter(|line| line.trim().starts_with("# ")).collect();
-        assert!(hidden.is_empty(), "{hidden:#?}");
-    }
 }
 
 /// `client|tracking` and `evalsha` are optional.
@@ -105,13 +93,4 @@ async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {
         let refused: Vec<_> = refused.filter(|entry| !entry.contains("client|setinfo")).collect();
         assert_eq!(refused, [""; 0]);
     }
-}
-
-/// The example is compiled and called by a tonic client in its own package.
-#[test]
-fn tonic_code_in_the_guide_matches_the_grpc_example() {
-    let guide = include_str!("../../../guide/uploads.md");
-    let example = include_str!("../../../examples/grpc/src/import.rs");
-    let block = guide.split("```rs\n").last().unwrap().split("```").next().unwrap();
-    assert!(block.contains("is_last") && example.contains(block), "{block}");
 }

@@ -1,0 +1,121 @@
+//! The code in the README and the guide is the code that the tests and the examples run.
+
+use std::fs;
+use std::path::Path;
+
+/// A page, a marker that identifies one piece of code on it, and the file that runs that code.
+#[rustfmt::skip]
+const COPIES: &[(&str, &str, &str)] = &[
+    ("README.md", "async fn main", "examples/basic.rs"),
+    ("guide/jobs.md", "State(locker)", "tests/servers/guide/recipes/handler.rs"),
+    ("guide/jobs.md", "fn refuse", "tests/recipes/actix.rs"),
+    ("guide/jobs.md", "fn start_bills", "tests/servers/guide/recipes/nightly.rs"),
+    ("guide/jobs.md", "croner = ", "Cargo.toml"),
+    ("guide/jobs.md", "fn three_in_berlin", "tests/servers/guide/schedule.rs"),
+    ("guide/jobs.md", "fn update_reports", "tests/servers/guide/recipes/tenants.rs"),
+    ("guide/jobs.md", "fn bill_by_hand", "tests/servers/guide/recipes/manual_runs.rs"),
+    ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/leader.rs"),
+    ("guide/jobs.md", "redis = ", "Cargo.toml"),
+    ("guide/jobs.md", "fn for_prices", "tests/servers/guide/recipes/cache.rs"),
+    ("guide/jobs.md", "fn for_token", "tests/servers/guide/jobs.rs"),
+    ("guide/keys.md", "/orders/{id}/ship", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/keys.md", "fn spend", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/keys.md", "fn refund", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/keys.md", "fn order_of", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/keys.md", "fn note_key", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/keys.md", "fn transfer", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/layers.md", "fn protect", "tests/servers/guide/recipes/stack.rs"),
+    ("guide/layers.md", "post(deposit)", "tests/recipes/transactions.rs"),
+    ("guide/layers.md", "AuthSession<", "tests/recipes/sessions.rs"),
+    ("guide/layers.md", "fn chat", "tests/servers/guide/recipes/stream.rs"),
+    ("guide/layers.md", "fn serve", "tests/servers/guide/schedule.rs"),
+    ("guide/layers.md", "fn serve", "tests/servers/lock/locker/shutdown/whole_process.rs"),
+    ("guide/metrics.md", "install_all()", "examples/metrics/src/first_metrics.rs"),
+    ("guide/metrics.md", "add_global_label", "examples/metrics/src/own_builder.rs"),
+    ("guide/metrics.md", "use axum_prometheus", "examples/metrics/src/beside_axum_prometheus.rs"),
+    ("guide/metrics.md", "metrics_prometheus::", "examples/metrics/src/prometheus_crate.rs"),
+    ("guide/metrics.md", "fn provider", "examples/metrics/src/open_telemetry.rs"),
+    ("guide/metrics.md", "fn wait_for_a_scrape", "tests/servers/guide/recipes/last_scrape.rs"),
+    ("guide/migrating.md", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
+    ("guide/recipes.md", "fn payments", "tests/servers/guide/recipes/payment.rs"),
+    ("guide/recipes.md", "fn send_code", "tests/servers/guide/recipes/cooldown.rs"),
+    ("guide/recipes.md", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
+    ("guide/redis.md", "bb8::Pool", "tests/servers/guide/recipes/pool.rs"),
+    ("guide/troubleshooting.md", "InspectService", "tests/servers/guide/recipes/debug_locks.rs"),
+    ("guide/uploads.md", "fn upload", "tests/servers/guide/recipes/partial_upload.rs"),
+    ("guide/uploads.md", "post(upload)", "tests/servers/guide/recipes/stalled_upload.rs"),
+    ("guide/uploads.md", "fn all_amounts", "examples/grpc/src/import.rs"),
+    ("guide/uploads.md", "fn file_locks", "tests/servers/guide/recipes/file_server.rs"),
+];
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The language and the text of each block of code, each line of TOML, and each span of inline code.
+fn code_of(page: &str) -> Vec<(&str, &str)> {
+    let mut code = Vec::new();
+    for (index, part) in page.split("```").enumerate() {
+        let is_prose = index % 2 == 0;
+        if is_prose {
+            code.extend(part.split('`').skip(1).step_by(2).map(|span| ("inline", span)));
+            continue;
+        }
+        match part.split_once('\n').unwrap() {
+            ("toml", block) => code.extend(block.lines().map(|line| ("toml", line))),
+            block => code.push(block),
+        }
+    }
+    code
+}
+
+/// Returns a part of the code that `source` lacks. Whitespace does not count, and neither do the
+/// stubs after `// Your code:`.
+fn missing_part(language: &str, code: &str, source: &str) -> Option<String> {
+    let recipe = code.split("// Your code:").next().unwrap();
+    let (imports, body): (Vec<_>, Vec<_>) = recipe.lines().partition(|line| line.starts_with("use "));
+    let body = body.join("\n");
+    let mut parts = vec![body.as_str()];
+    // No doctest compiles a block in `rs`, so its imports are compared too.
+    if language == "rs" {
+        parts.extend(imports);
+    }
+    let compact = |text: &str| text.split_whitespace().collect::<String>();
+    // The tests build fewer features of a dependency than a user does.
+    let sources = [source, &source.replace("default-features = false, ", "")].map(compact);
+    let is_in_source = |part: &str| sources.iter().any(|source| source.contains(&compact(part)));
+    parts.into_iter().find(|part| !is_in_source(part)).map(str::to_owned)
+}
+
+#[test]
+fn each_recipe_matches_the_file_that_runs_it() {
+    let mut mistakes = Vec::new();
+    for (page, marker, source) in COPIES {
+        let text = read(page);
+        let marked: Vec<_> = code_of(&text).into_iter().filter(|(_, code)| code.contains(marker)).collect();
+        let [(language, code)] = marked[..] else {
+            mistakes.push(format!("{page} has `{marker}` in {} pieces of code, not in one", marked.len()));
+            continue;
+        };
+        if let Some(part) = missing_part(language, code, &read(source)) {
+            mistakes.push(format!("{source} lacks this code of {page}:\n{part}"));
+        }
+    }
+    assert!(mistakes.is_empty(), "{}", mistakes.join("\n\n"));
+}
+
+/// GitHub shows the lines that rustdoc hides, and they do not compile.
+#[test]
+fn guide_code_blocks_have_no_hidden_doctest_lines() {
+    for file in fs::read_dir(root().join("guide")).unwrap() {
+        let text = fs::read_to_string(file.unwrap().path()).unwrap();
+        let rust = code_of(&text).into_iter().filter(|(language, _)| language.starts_with("rust"));
+        let lines = rust.flat_map(|(_, block)| block.lines());
+        let hidden: Vec<_> = lines.filter(|line| line.trim().starts_with("# ")).collect();
+        assert!(hidden.is_empty(), "{hidden:#?}");
+    }
+}
