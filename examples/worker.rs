@@ -2,6 +2,9 @@
 //!
 //! Start it several times and kill some of the instances:
 //! `REDIS_URL=redis://127.0.0.1/ cargo run --example worker -- --every 10s`
+//!
+//! With `--batches 5`, press Ctrl-C during a run: the run stops after its current batch, and
+//! another instance retries it.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
@@ -12,12 +15,14 @@ mod arguments;
 mod signals;
 
 use std::error::Error;
+use std::num::NonZeroU32;
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Parser;
 use tokio::time::sleep;
-use tower_redis_lock::{LockError, Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule};
+use tower::BoxError;
+use tower_redis_lock::{Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule};
 
 /// How long a run may continue after SIGTERM. Kubernetes kills the process after 30 s.
 const DRAIN_LIMIT: Duration = Duration::from_secs(20);
@@ -37,7 +42,11 @@ struct Options {
     #[arg(long, default_value = "10s", value_parser = period)]
     every: Duration,
 
-    /// How long each simulated run takes
+    /// How many batches of bills each simulated run sends
+    #[arg(long, default_value = "1")]
+    batches: NonZeroU32,
+
+    /// How long each simulated batch takes
     #[arg(long, default_value = "1s", value_parser = arguments::duration)]
     work: Duration,
 }
@@ -50,11 +59,19 @@ fn period(text: &str) -> Result<Duration, String> {
 /// Redis can lose a lock, and a process can be killed after its work and before the lock is kept. If a second run costs
 /// money, let the database decide: `UPDATE periods SET billed = true, fence = :fence WHERE period = :period AND
 /// NOT billed AND fence < :fence`, in the transaction of the work.
-async fn send_bills(run: Run, every: Duration, work: Duration) -> Result<(), LockError> {
+async fn send_bills(run: Run, every: Duration, batches: u32, work: Duration) -> Result<(), BoxError> {
     let period = run.due().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() / every.as_nanos();
     let fence = run.held().fencing_token().await?;
     println!("period {period}: started, with the fencing token {fence}");
-    sleep(work).await;
+    for batch in 1..=batches {
+        sleep(work).await;
+        // Without this check, a backlog would run until the drain stops it in the middle of a batch.
+        if batch < batches && run.is_shutting_down() {
+            println!("period {period}: stopped after batch {batch} of {batches}");
+            // `Ok` would mark the period as done. After an error, another instance retries it.
+            return Err("shutting down".into());
+        }
+    }
     println!("period {period}: finished");
     Ok(())
 }
@@ -67,7 +84,7 @@ async fn main() -> ExitCode {
 async fn run() -> Result<(), Box<dyn Error>> {
     // The log says why Redis cannot be used, and which ticks were missed.
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(arguments::log_has_colours()).init();
-    let Options { redis_url, instance, every, work } = arguments::parse();
+    let Options { redis_url, instance, every, batches, work } = arguments::parse();
     let locker = match redis_url {
         Some(url) => Locker::builder(RedisStore::new(&url)?, "billing:"),
         None => Locker::builder(MemoryStore::new(), "billing:"),
@@ -79,9 +96,8 @@ async fn run() -> Result<(), Box<dyn Error>> {
     }
 
     let terminated = signals::termination()?;
-    let job =
-        locker.run_on_schedule("bills", Schedule::every(every)?, move |run| send_bills(run, every, work));
-    tokio::spawn(job);
+    let send = move |run| send_bills(run, every, batches.get(), work);
+    tokio::spawn(locker.run_on_schedule("bills", Schedule::every(every)?, send));
     terminated.await;
     locker.drain(DRAIN_LIMIT).await;
     Ok(())

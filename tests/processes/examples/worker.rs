@@ -66,6 +66,17 @@ async fn job_due_every_5_s_runs_on_another_instance_within_10_s_of_a_kill() {
     eventually("a run of the other instance", secs(10), async || has_started(&workers[1 - killed])).await;
 }
 
+/// The backlog takes an hour, so a run that ignores the shutdown is stopped by the drain's timeout.
+#[tokio::test]
+async fn run_with_a_backlog_stops_between_two_batches_after_sigterm() {
+    let redis = RedisServer::start().await;
+    let mut worker = Process::start(worker(&redis, "1h", "100ms").args(["--batches", "36000"]), BUILD);
+    worker.stdout.until("started").await;
+    terminate(&mut worker).await;
+    let lines = worker.stdout.to_end().await;
+    assert!(lines.last().unwrap().contains("stopped after batch"), "{lines:?}");
+}
+
 /// The period is an hour, so each process starts after a tick at which all instances were down.
 #[tokio::test]
 async fn missed_tick_runs_once_although_instances_are_added_and_redis_loses_its_data() {
