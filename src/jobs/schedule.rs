@@ -42,6 +42,36 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 /// let on_mondays = Schedule::every(7 * 24 * HOUR)?.offset(4 * 24 * HOUR).start_within(6 * HOUR);
 /// # Ok::<_, tower_redis_lock::ConfigError>(())
 /// ```
+///
+/// # Testing a schedule
+///
+/// With a paused tokio clock, a day passes instantly. The locker, the store and the background task all
+/// have to use that clock. [`Clock::tokio_at`](crate::Clock::tokio_at) also sets the date, so the test
+/// does not depend on when it runs. Each locker here represents one instance. In your test, replace
+/// `tokio::main` with `tokio::test`, and enable tokio's feature `test-util`.
+///
+/// ```
+/// use std::time::{Duration, UNIX_EPOCH};
+/// use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, Run, Schedule};
+///
+/// #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// async fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     let day = Duration::from_secs(24 * 3600);
+///     let midnight = UNIX_EPOCH + 20_000 * day; // 4 October 2024
+///     let clock = Clock::tokio_at(midnight - day / 2);
+///     let store = MemoryStore::with_clock(clock.clone());
+///     let (sender, mut ticks) = tokio::sync::mpsc::unbounded_channel();
+///     for _instance in 0..2 {
+///         let builder = Locker::builder(store.clone(), "test:").clock(clock.clone());
+///         let (locker, sender) = (builder.keeper(KeeperMode::Task).build()?, sender.clone());
+///         let work = move |run: Run| std::future::ready(sender.send(run.due()));
+///         tokio::spawn(locker.run_on_schedule("bills", Schedule::every(day)?, work));
+///     }
+///     assert_eq!(ticks.recv().await, Some(midnight));
+///     assert_eq!(ticks.recv().await, Some(midnight + day)); // no tick has run twice
+///     Ok(())
+/// }
+/// ```
 #[derive(Clone)]
 #[doc(alias = "cron")]
 pub struct Schedule {
@@ -184,6 +214,50 @@ impl Schedule {
     /// Use the same limit for all jobs that share a name. Otherwise the jobs with a higher limit
     /// start first. The limit applies across all lockers derived from the same `Locker::new` call.
     /// Zero is logged as an error and treated as 1.
+    ///
+    /// # How long the window must be
+    ///
+    /// All jobs of a name have to start within the [window](Self::start_within). If their periods
+    /// differ, use the shortest window in this formula:
+    ///
+    /// ```text
+    /// window ≥ 2 × sum of all tries ÷ (healthy instances × max_concurrent) + 4 × longest try + 1 s
+    /// ```
+    ///
+    /// The sum contains one try of each job. The duration of a try has three parts:
+    ///
+    /// - The time that the job's work needs. For a job that hangs, this is `max_hold`.
+    /// - Twice the time that the job waits for its key, if requests also lock that key.
+    /// - Seven round trips to Redis for each instance.
+    ///
+    /// For example, 900 reports take 2 s each, `max_concurrent` is 10, Redis is 1 ms away, and one of
+    /// three instances is broken. A try takes 2.021 s, so the window needs
+    /// 2 × 900 × 2.021 s ÷ 20 + 4 × 2.021 s + 1 s = 191 s.
+    ///
+    /// With a shorter window, tenants take turns at missing ticks, and a tenant whose key is often
+    /// locked by requests can miss all of them. If a tenant's runs fail for a while, that tenant needs
+    /// the computed time after it has recovered, plus a tenth of the window. If you need priorities,
+    /// or runs that are never dropped, use a job queue.
+    ///
+    /// # If one instance is broken
+    ///
+    /// An instance is *broken* if every run on it fails, for example because it has a wrong password.
+    /// Its failed runs count towards [`max_tries`](Self::max_tries). A broken instance can therefore
+    /// take a job's last tries, and the job then misses its tick even if the window satisfies the
+    /// formula. For example, if requests also lock the job's key, the broken instance can be the one
+    /// that acquires the key for every try.
+    ///
+    /// To leave most tries to the healthy instances, an instance pauses after consecutive failures.
+    /// It pauses even if it is the only instance, and can then need a quarter of the window to try
+    /// each job once: 15 minutes by default. Retries are slower still. The pauses end when any run of
+    /// that name succeeds on the instance. They do not delay a job whose window is at most half as
+    /// long as the failing job's window.
+    ///
+    /// # If Redis is slow
+    ///
+    /// Once Redis is over 10 ms away, an instance starts at most about 450 jobs of one name per second.
+    /// If Redis is too slow for all jobs, the jobs take turns at missing ticks, and the log names that
+    /// cause.
     #[must_use]
     pub fn max_concurrent(self, max_concurrent: u32) -> Self {
         Self { max_concurrent: Some(max_concurrent), ..self }
@@ -199,6 +273,15 @@ impl Schedule {
     /// Calling this method again overwrites the previous value. If you need both a tenant's
     /// activation time and a cutoff for a [schedule change](crate::guide::jobs#change-a-schedule),
     /// pass whichever is later, as in `activated_at.max(midnight)`.
+    ///
+    /// During a rolling restart, both the old and the new schedule are active. Without a cutoff, a
+    /// change has these effects:
+    ///
+    /// | change | effect |
+    /// |---|---|
+    /// | at 03:00, you move the tick from 02:00 to 04:00 | the job runs a second time that day |
+    /// | at 03:30, you move the tick from 04:00 to 02:00 | 02:00 is over an hour ago, so the job does not run that day: run it manually |
+    /// | at 02:30, you change the name or the key | the new job repeats the 02:00 run, even if the old job is still running |
     #[must_use]
     pub fn not_before(self, time: WallTime) -> Self {
         Self { not_before: Some(time), ..self }

@@ -98,10 +98,7 @@ impl Locker {
     /// waiting callers. The fill runs as a task, so it must own its data. [`drain`](Self::drain)
     /// waits for it. If the runtime ends before the fill does, the lock stays until it expires.
     ///
-    /// Losing the lock still cancels the fill. If the fill must not be interrupted, for example
-    /// because it uses a one-time refresh token, also set
-    /// [`OnLost::Notify`](crate::OnLost::Notify). See the
-    /// [guide](crate::guide::jobs#a-token-that-can-be-refreshed-only-once).
+    /// Losing the lock still cancels the fill, unless you follow the recipe for tokens below.
     ///
     /// ```
     /// use std::sync::{Arc, OnceLock};
@@ -126,6 +123,27 @@ impl Locker {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # A token that can be refreshed only once
+    ///
+    /// Suppose `fill` exchanges a single-use OAuth refresh token. By default, losing the lock cancels
+    /// `fill`, possibly before it stores the new token. To prevent that, call this method on the locker
+    /// below, and store the token in your database:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use tower_redis_lock::{ConfigError, Locker, OnLost};
+    ///
+    /// fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
+    ///     let max_wait = locker.settings().ttl() + fill_limit;
+    ///     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
+    ///     Ok(locker.with_name("token").with_settings(settings))
+    /// }
+    /// ```
+    ///
+    /// If the lock is lost, a second caller can still submit the used refresh token, which the OAuth
+    /// provider rejects.
     ///
     /// # Errors
     ///

@@ -34,6 +34,28 @@ impl LockKey {
     ///
     /// A manual run does not count as a scheduled run: the job still runs at its next scheduled
     /// time.
+    ///
+    /// # A manual run from a handler
+    ///
+    /// Pass the job's name to `with_name` too, or the `TowerLockHeldLeak` alert mistakes a run of over
+    /// 10 minutes for a leaked lock.
+    ///
+    /// ```
+    /// use tower_redis_lock::{LockKey, Locker};
+    ///
+    /// async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
+    ///     let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
+    ///     let run = async move { locker.try_with_lock(&key, |_held| send_bills()).await };
+    ///     // In a task of its own, so that the run continues if a handler's client disconnects.
+    ///     match tokio::spawn(run).await?? {
+    ///         Some(sent) => Ok(format!("{} bills sent", sent?)),
+    ///         None => Ok("the job is busy: try again later".to_owned()),
+    ///     }
+    /// }
+    ///
+    /// // Your code:
+    /// async fn send_bills() -> std::io::Result<u64> { Ok(3) }
+    /// ```
     pub fn of_job(name: &str) -> Self {
         let mut bytes = NAMED.to_vec();
         escape_into(&mut bytes, name.as_bytes());

@@ -21,6 +21,26 @@
 /// ```compile_fail,E0080
 /// let key = tower_redis_lock::lock_key!("order:{}", 42);
 /// ```
+///
+/// # Two mistakes that compile
+///
+/// **Both mistakes build a key that differs from the route's, so the work runs alongside the
+/// route's handler.** A colon in a formatted string is escaped, and a `serde_json::Value` displays
+/// a string with its quotes:
+///
+/// ```
+/// use tower_redis_lock::lock_key;
+///
+/// let event = serde_json::json!({ "order": "42" });
+/// let id: u64 = event["order"].as_str().ok_or("the event has no order")?.parse()?;
+///
+/// // Wrong:
+/// assert_eq!(lock_key!(format!("order:{id}"))?.as_bytes(), b"order%3A42");
+/// assert_eq!(lock_key!("order", event["order"])?.as_bytes(), br#"order:"42""#);
+/// // Right: separate parts, and the id in the type that the route uses.
+/// assert_eq!(lock_key!("order", id)?.as_bytes(), b"order:42");
+/// # Ok::<_, Box<dyn std::error::Error>>(())
+/// ```
 #[macro_export]
 macro_rules! lock_key {
     ($($part:expr),+ $(,)?) => {

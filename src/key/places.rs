@@ -52,6 +52,62 @@ impl LockKey {
     /// least as high as every other caller's: a job that locks 3 places does not stop a caller
     /// from taking a 4th. Deploy a higher limit to the job first, and a lower limit to the job
     /// last.
+    ///
+    /// # Example: exclusive imports
+    ///
+    /// Each booking of a tenant takes one of 16 places, and an import takes all of them:
+    ///
+    /// ```
+    /// use std::{num::NonZeroU8, time::Duration};
+    ///
+    /// use axum::{BoxError, Router, extract::Path, routing::post};
+    /// use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, OnDisconnect, lock_key};
+    ///
+    /// /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
+    /// const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
+    /// /// How long an import waits. Choose more than the slowest booking takes.
+    /// const IMPORT_WAIT: Duration = Duration::from_secs(10);
+    ///
+    /// fn tenant_key(tenant: u64) -> Result<LockKey, KeyError> {
+    ///     Ok(lock_key!("tenant", tenant)?.at_most(BOOKINGS))
+    /// }
+    ///
+    /// fn routes(locker: Locker) -> Router {
+    ///     let one = LockLayer::from_fn(locker.clone(), async |Path(ids): Path<(u64, u64)>| {
+    ///         let (tenant, seat) = ids;
+    ///         [lock_key!("seat", tenant, seat), tenant_key(tenant)]
+    ///     })
+    ///     .on_disconnect(OnDisconnect::RunToEnd);
+    ///     let all = LockLayer::from_fn(locker, async |Path(tenant): Path<u64>| {
+    ///         tenant_key(tenant).map(|key| key.places())
+    ///     })
+    ///     .on_disconnect(OnDisconnect::RunToEnd);
+    ///     Router::new()
+    ///         .route("/{tenant}/seats/{seat}", post(book).route_layer(one))
+    ///         .route("/{tenant}/import", post(import).route_layer(all.max_wait(IMPORT_WAIT)))
+    /// }
+    ///
+    /// async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
+    ///     let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).build()?;
+    ///     let places = tenant_key(tenant)?.places();
+    ///     let locks = locker.with_settings(settings).acquire_all(&places).await?;
+    ///     locks.run(import()).await?; // stops if a place is lost
+    ///     let _ = locks.release().await; // the import is done, even if this fails
+    ///     Ok(())
+    /// }
+    ///
+    /// // Your code:
+    /// async fn book() {}
+    /// async fn import() {}
+    /// ```
+    ///
+    /// Set the limit above a tenant's peak booking concurrency, because the semaphore also limits
+    /// bookings while no import is running.
+    ///
+    /// The import waits for earlier bookings. Later bookings
+    /// [normally](crate::guide::guarantees#order-of-arrival) wait for the import, and get 429 after
+    /// their `max_wait`. If a process is killed, its places block imports until they expire. To wait
+    /// that long, set `IMPORT_WAIT` above the TTL.
     pub fn places(&self) -> Vec<Self> {
         let Some(limit) = self.limit() else { return vec![self.clone()] };
         (1..=limit.get()).map(|number| self.place(number)).collect()

@@ -1,4 +1,4 @@
-//! The code in the README and the guide is the code that the tests and the examples run.
+//! The recipes in the documentation are the code that the tests and the examples run.
 
 use std::fs;
 use std::path::Path;
@@ -6,28 +6,25 @@ use std::path::Path;
 /// A page, a marker that identifies one piece of code on it, and the file that runs that code.
 #[rustfmt::skip]
 const COPIES: &[(&str, &str, &str)] = &[
+    ("CHANGELOG.md", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
     ("README.md", "async fn main", "examples/basic.rs"),
+    ("guide/hyper_and_tonic.md", "fn all_amounts", "examples/grpc/src/import.rs"),
     ("guide/jobs.md", "State(locker)", "tests/servers/guide/recipes/handler.rs"),
-    ("guide/jobs.md", "fn refuse", "tests/recipes/actix.rs"),
     ("guide/jobs.md", "fn start_bills", "tests/servers/guide/recipes/nightly.rs"),
     ("guide/jobs.md", "croner = ", "Cargo.toml"),
     ("guide/jobs.md", "fn three_in_berlin", "tests/servers/guide/schedule.rs"),
     ("guide/jobs.md", "fn update_reports", "tests/servers/guide/recipes/tenants.rs"),
-    ("guide/jobs.md", "fn bill_by_hand", "tests/servers/guide/recipes/manual_runs.rs"),
     ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/leader.rs"),
     ("guide/jobs.md", "redis = ", "Cargo.toml"),
     ("guide/jobs.md", "fn for_prices", "tests/servers/guide/recipes/cache.rs"),
-    ("guide/jobs.md", "fn for_token", "tests/servers/guide/jobs.rs"),
     ("guide/keys.md", "/orders/{id}/ship", "tests/memory/http/key_fn/guide.rs"),
     ("guide/keys.md", "fn spend", "tests/memory/http/key_fn/guide.rs"),
     ("guide/keys.md", "fn refund", "tests/memory/http/key_fn/guide.rs"),
     ("guide/keys.md", "fn order_of", "tests/memory/http/key_fn/guide.rs"),
-    ("guide/keys.md", "fn note_key", "tests/memory/http/key_fn/guide.rs"),
     ("guide/keys.md", "fn transfer", "tests/memory/http/key_fn/guide.rs"),
+    ("guide/keys.md", "as_str()", "tests/memory/http/key_fn/guide.rs"),
     ("guide/layers.md", "fn protect", "tests/servers/guide/recipes/stack.rs"),
     ("guide/layers.md", "post(deposit)", "tests/recipes/transactions.rs"),
-    ("guide/layers.md", "AuthSession<", "tests/recipes/sessions.rs"),
-    ("guide/layers.md", "fn chat", "tests/servers/guide/recipes/stream.rs"),
     ("guide/layers.md", "fn serve", "tests/servers/guide/schedule.rs"),
     ("guide/layers.md", "fn serve", "tests/servers/lock/locker/shutdown/whole_process.rs"),
     ("guide/metrics.md", "install_all()", "examples/metrics/src/first_metrics.rs"),
@@ -35,17 +32,19 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/metrics.md", "use axum_prometheus", "examples/metrics/src/beside_axum_prometheus.rs"),
     ("guide/metrics.md", "metrics_prometheus::", "examples/metrics/src/prometheus_crate.rs"),
     ("guide/metrics.md", "fn provider", "examples/metrics/src/open_telemetry.rs"),
-    ("guide/metrics.md", "fn wait_for_a_scrape", "tests/servers/guide/recipes/last_scrape.rs"),
-    ("guide/migrating.md", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
     ("guide/recipes.md", "fn payments", "tests/servers/guide/recipes/payment.rs"),
     ("guide/recipes.md", "fn send_code", "tests/servers/guide/recipes/cooldown.rs"),
-    ("guide/recipes.md", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
     ("guide/redis.md", "bb8::Pool", "tests/servers/guide/recipes/pool.rs"),
     ("guide/troubleshooting.md", "InspectService", "tests/servers/guide/recipes/debug_locks.rs"),
     ("guide/uploads.md", "fn upload", "tests/servers/guide/recipes/partial_upload.rs"),
     ("guide/uploads.md", "post(upload)", "tests/servers/guide/recipes/stalled_upload.rs"),
-    ("guide/uploads.md", "fn all_amounts", "examples/grpc/src/import.rs"),
-    ("guide/uploads.md", "fn file_locks", "tests/servers/guide/recipes/file_server.rs"),
+    ("src/http/key_fn/keys.rs", "fn note_key", "tests/memory/http/key_fn/guide.rs"),
+    ("src/http/layer/from_body_fn.rs", "fn file_locks", "tests/servers/guide/recipes/file_server.rs"),
+    ("src/http/layer/from_fn.rs", "AuthSession<", "tests/recipes/sessions.rs"),
+    ("src/http/rejection/mod.rs", "fn refuse", "tests/recipes/actix.rs"),
+    ("src/jobs/single_flight.rs", "fn for_token", "tests/servers/guide/jobs.rs"),
+    ("src/key/job.rs", "fn bill_by_hand", "tests/servers/guide/recipes/manual_runs.rs"),
+    ("src/key/places.rs", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
 ];
 
 fn root() -> &'static Path {
@@ -54,6 +53,16 @@ fn root() -> &'static Path {
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// The Markdown of a page. In a Rust file, that is its doc comments.
+fn markdown(page: &str) -> String {
+    let text = read(page);
+    if page.ends_with(".md") {
+        return text;
+    }
+    let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix("///"));
+    comments.map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
 }
 
 /// The language and the text of each block of code, each line of TOML, and each span of inline code.
@@ -95,7 +104,7 @@ fn missing_part(language: &str, code: &str, source: &str) -> Option<String> {
 fn each_recipe_matches_the_file_that_runs_it() {
     let mut mistakes = Vec::new();
     for (page, marker, source) in COPIES {
-        let text = read(page);
+        let text = markdown(page);
         let marked: Vec<_> = code_of(&text).into_iter().filter(|(_, code)| code.contains(marker)).collect();
         let [(language, code)] = marked[..] else {
             mistakes.push(format!("{page} has `{marker}` in {} pieces of code, not in one", marked.len()));

@@ -1,4 +1,4 @@
-//! "In actix-web" in `guide/jobs.md`.
+//! "In actix-web" in the documentation of `Rejection::to_response`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! "Sessions and axum-login" in `guide/layers.md`.
+//! "Sessions and axum-login" in the documentation of `LockLayer::from_fn`.
 
 use std::convert::Infallible;
 use std::sync::Arc;

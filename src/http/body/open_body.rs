@@ -38,7 +38,7 @@ use crate::lock::{is_being_stopped, until_first_wait};
 const READ_AHEAD_DELAY: Duration = Duration::from_millis(5);
 /// A body of up to this many bytes blocks neither a proxy nor its HTTP/2 connection: 200 of them
 /// (hyper's stream limit) fill a fifth of the flow control window. It needs no [`DiscardOnDrop`], and
-/// no timer until the lock turns out to be busy. The two would add 5 % to its request's cost.
+/// no timer until the lock turns out to be busy. Both would slow down an uncontended request.
 const SMALL_BODY: u64 = 1024;
 
 /// What the layer may do with the body of a request.

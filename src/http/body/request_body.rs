@@ -20,11 +20,50 @@ use crate::http::BoxBody;
 ///
 /// With hyper or tonic, you can also wrap a body in this type before it reaches
 /// [`LockLayer::new`](crate::LockLayer::new), so that the layer
-/// [can read and check it](crate::guide::uploads#hyper-and-tonic).
+/// [can read and check it](crate::guide::hyper_and_tonic#wrap-the-body).
+///
+/// The sections below add to the [guide](crate::guide::uploads), and apply to axum's body too.
+///
+/// # Cut-off uploads
+///
+/// If a client resets its upload or disconnects, the handler reads an error instead of the missing
+/// part. The handler also reads an error if an HTTP/2 body of unknown length ends after the server
+/// has timed the request out, because the client may have ended it in reaction to the timeout.
+///
+/// The layer cannot notice a cut-off upload in the following cases, so the handler must
+/// [check the length](crate::guide::uploads#partial-uploads):
+///
+/// - A client reaches its own deadline before the server's timeout, and ends its body normally.
+/// - Over HTTP/1, a client ends a chunked upload early after it has received a 504.
+/// - A stream is cut off after the handler has returned its response. A bidirectional gRPC method
+///   returns its response early.
+///
+/// # Decompression
+///
+/// A decompression layer outside the lock replaces the request's body. The lock layer can then see
+/// neither the declared length of an HTTP/2 body, nor whether the client has sent all of it. If the
+/// handler reads such a body after a timeout or a disconnect, the read fails even if the upload was
+/// complete. To avoid that, read the body before you start the work.
+///
+/// If the decompression layer is in the same `ServiceBuilder` as the lock layer, the body is no longer
+/// an `axum::body::Body`. **Wrap that body in a `RequestBody`, or a partial upload can be saved.**
+///
+/// # Unread bodies
+///
+/// An unread body blocks its HTTP/2 connection, or makes a proxy answer 502. The layer therefore reads
+/// the body of a request that is waiting or was refused:
+///
+/// | request | body | limit per request | limit per layer |
+/// |---|---|---|---|
+/// | waiting | buffered | 8 MiB | 64 MiB per HTTP version |
+/// | refused | discarded | 2 s and 64 MiB (8 MiB without a length) | 1,024 bodies |
+///
+/// Beyond these limits, the body stays unread. Over HTTP/1, the server cannot notice a disconnect
+/// while a body is unread. A waiting request that exceeded the limits, or that sent `Expect`, is
+/// therefore not cancelled when its client leaves. The server's own buffers need memory too, so
+/// limit its connections.
 ///
 /// # Rare cases
-///
-/// These add to the [guide](crate::guide::uploads), and apply to axum's body too.
 ///
 /// - The layer does not trigger `100 Continue` for a waiting request. After a refusal, it discards
 ///   what such a client sends anyway, and closes the connection.

@@ -77,6 +77,26 @@ impl Keys {
 
     /// Lets the handler run **without a lock**. Such requests are counted in
     /// `tower_lock_bypassed_total{reason="no_key"}`.
+    ///
+    /// In this example, a note is served as `/notes/7` and `/notes/7.txt`, and some notes may be read
+    /// only once. The key function parses the id, and locks only those notes, so other readers never
+    /// wait:
+    ///
+    /// ```rs
+    /// async fn note_key(State(db): State<Db>, Path(name): Path<String>) -> Result<Keys, StatusCode> {
+    ///     let id = name.strip_suffix(".txt").unwrap_or(&name);
+    ///     let id: u64 = id.parse().map_err(|_| StatusCode::NOT_FOUND)?;
+    ///     let note = db.note(id).await.ok_or(StatusCode::NOT_FOUND)?;
+    ///     let keys = if note.is_read_once { Keys::new(lock_key!("note", id)) } else { Keys::unlocked() };
+    ///     Ok(keys.with(NoteId(id)))
+    /// }
+    /// let locks = LockLayer::from_fn_with_state(locker, db.clone(), note_key)
+    ///     .on_disconnect(OnDisconnect::RunToEnd);
+    /// let app = Router::new().route("/notes/{name}", get(read_note).route_layer(locks)).with_state(db);
+    /// ```
+    ///
+    /// The handler cannot take a `HeldLock`, because some requests run unlocked. Reload the note in the
+    /// handler, because the previous request may have deleted it.
     pub fn unlocked() -> Self {
         Self { may_be_empty: true, ..Self::of(Ok(Vec::new())) }
     }

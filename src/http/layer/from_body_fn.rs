@@ -49,6 +49,38 @@ impl LockLayer<FromFn<RequestBody>> {
     /// # check(service);
     /// # Ok::<_, BoxError>(())
     /// ```
+    ///
+    /// # A file server
+    ///
+    /// This layer locks one path, or two for a move. It needs no `axum` feature.
+    ///
+    /// ```
+    /// use http::{Method, Uri, request::Parts};
+    /// use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, OnDisconnect, RequestBody, lock_key};
+    ///
+    /// fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
+    ///     let keys = async |head: Parts, _empty| {
+    ///         let mut keys = vec![lock_key!("file", normalise(head.uri.path())?)];
+    ///         if head.method == "MOVE" {
+    ///             let target = head.headers.get("destination").and_then(|url| Uri::try_from(url.as_bytes()).ok());
+    ///             keys.push(lock_key!("file", normalise(target.ok_or(KeyError::Missing)?.path())?));
+    ///         }
+    ///         Ok::<_, KeyError>(keys)
+    ///     };
+    ///     LockLayer::from_body_fn(locker, keys)
+    ///         .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
+    ///         .methods([Method::PUT, Method::DELETE, "MOVE".parse().unwrap()])
+    ///         .on_disconnect(OnDisconnect::RunToEnd)
+    /// }
+    ///
+    /// // Your code:
+    /// /// Decodes the path exactly as the handler does, and refuses `..`.
+    /// fn normalise(path: &str) -> Result<String, KeyError> { todo!() }
+    /// ```
+    ///
+    /// Reads are not locked, so write to a temporary file,
+    /// [check its length](crate::guide::uploads#partial-uploads), and rename it. Also limit
+    /// [stalled uploads](crate::guide::uploads#stalled-uploads).
     pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self
     where
         F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,

@@ -57,6 +57,25 @@ impl LockLayer<FromFn<Body>> {
     /// The function does not run for [`methods`](Self::methods) that are not locked, so any
     /// authentication that it performs is skipped for those requests. The
     /// [guide](crate::guide::keys) has more examples.
+    ///
+    /// # Sessions and axum-login
+    ///
+    /// `axum-login` 0.19 authenticates and loads the session in one layer. Keep that layer outside the
+    /// lock, and add a second `SessionManagerLayer` inside:
+    ///
+    /// ```rs
+    /// let locks = LockLayer::from_fn(locker, async |auth: AuthSession<Backend>| {
+    ///     auth.user().await.map(|user| lock_key!("cart", user.id)).ok_or(StatusCode::UNAUTHORIZED)
+    /// });
+    /// let add = post(add_to_cart)
+    ///     .route_layer(sessions.clone()) // reloads and saves the session
+    ///     .route_layer(locks.on_disconnect(OnDisconnect::RunToEnd));
+    /// let auth = AuthManagerLayerBuilder::new(backend, sessions.with_always_save(false)).build();
+    /// let app = Router::new().route("/cart", add).layer(auth);
+    /// ```
+    ///
+    /// Extract `Session` in the handler. `AuthSession` holds a copy of the session from before the lock
+    /// was acquired. Outer layers must not save that stale copy.
     pub fn from_fn<F, T>(locker: Locker, keys: F) -> Self
     where
         F: KeyFn<T, ()>,

@@ -33,7 +33,7 @@ impl<B> LockLayer<FromFn<B>> {
     }
 
     /// The maximum size of a request body. A larger body gets 413, and the remainder is
-    /// [discarded](crate::guide::uploads#unread-bodies). Default 2 MiB.
+    /// [discarded](crate::RequestBody#unread-bodies). Default 2 MiB.
     ///
     /// With [`from_fn`](LockLayer::from_fn), the default is taken from any `DefaultBodyLimit`
     /// outside this layer. Setting a limit here also sets it for axum's extractors.
@@ -62,8 +62,7 @@ impl<B> LockLayer<FromFn<B>> {
     /// body that is larger than the entire limit, the client gets 413.
     ///
     /// The limit is approximate and excludes the server's own buffers, so also limit the number of
-    /// connections. With 1,000 waiting requests, `examples/orders` peaks at an extra 30 MiB with 1
-    /// KiB bodies, or 130 MiB with 60 kB bodies (HTTP/1, debug build, Linux).
+    /// connections.
     #[must_use]
     pub fn max_buffered(self, bytes: usize) -> Self {
         self.change_keys(|source| {
@@ -78,7 +77,7 @@ impl<B> LockLayer<FromFn<B>> {
     /// Return `false` for large uploads and gRPC client streams when the key does not depend on the
     /// body. The key function then sees an empty body, and the handler reads the real one under the
     /// lock. The layer applies no size or time limit to such a body. While the request is waiting,
-    /// the layer [buffers what arrives](crate::guide::uploads#unread-bodies), without waiting for
+    /// the layer [buffers what arrives](crate::RequestBody#unread-bodies), without waiting for
     /// the end.
     #[must_use]
     pub fn read_body_if(self, condition: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {

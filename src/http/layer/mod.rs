@@ -80,13 +80,36 @@ use crate::lock::Locker;
 /// If two nested layers use the same key, only the outer layer acquires the lock, and the outer
 /// layer's settings apply, including `on_lost`.
 ///
+/// # Concurrency limits
+///
 /// The layer is always ready, so a `load_shed` directly outside it never sheds. A concurrency limit
 /// outside it also counts waiting requests. See the [layer order](crate::guide::layers#layer-order).
 ///
+/// Put the limit inside the lock, in the same `ServiceBuilder`. With separate `route_layer` calls,
+/// requests that wait for the limit still run after their clients have left. To refuse excess
+/// requests, add axum's `HandleErrorLayer` and `load_shed` directly before the limit.
+///
 /// # Request bodies
 ///
-/// If a handler saves an upload, or if you use hyper or tonic, read the
-/// [guide to uploads](crate::guide::uploads).
+/// If a handler saves an upload, read the [guide to uploads](crate::guide::uploads). Outside axum, read
+/// [hyper and tonic](crate::guide::hyper_and_tonic).
+///
+/// # Resource limits
+///
+/// | clients can … | bounded by |
+/// |---|---|
+/// | queue requests for one key | `max_waiters`, 100 per process; others get 409 immediately, or 429 with `at_most` |
+/// | queue requests for many keys | 20,000 per process, not counting the first request of each key |
+/// | hold a lock with a slow upload or download | `max_hold`, 5 minutes, plus up to one TTL |
+/// | send bodies while waiting, or after a refusal | the [body limits](crate::RequestBody#unread-bodies) |
+/// | create lock keys in Redis | one per running request, or up to `max_keys` (100) with a key function |
+/// | make keys long | 321 bytes plus the prefix, or 4,096 with `LockKey::exact`. Semaphore and queue keys repeat the prefix and add a few bytes |
+/// | create queues and fencing counters in Redis | one of each per key; they [expire](crate::guide::redis#what-is-stored) seconds after their last use |
+/// | disconnect, so that locks are released in the background | 100,000 queued releases; additional locks expire after their TTL |
+/// | leave handlers running, with `OnDisconnect::RunToEnd` | 1,000 per layer, plus requests that were already running or waiting; new requests get 503 |
+/// | fill the log | 5 lines in 10 s for each kind of warning and lock name |
+///
+/// Requests open no additional Redis connections, and create no metric series.
 #[derive(Clone)]
 pub struct LockLayer<K = FromHead> {
     setup: Arc<Setup<K>>,

@@ -70,7 +70,7 @@ impl<K: Clone> LockLayer<K> {
     ///
     /// Code that locks the same key without `at_most` does not get exclusive access: it takes just
     /// one of the places. To exclude all other holders, follow the
-    /// [exclusive import recipe](crate::guide::recipes#exclusive-imports).
+    /// [exclusive import recipe](crate::LockKey::places).
     ///
     /// The [guide](crate::guide::recipes#semaphores) has an example. For per-tenant limits, call
     /// `LockKey::at_most` in the extractor instead.

@@ -80,6 +80,18 @@ pub enum Rejection {
     /// There is no key to lock: 400, 404 or 500, see [`KeyError`].
     NoKey(KeyError),
     /// The lock was lost and the handler stopped: 500.
+    ///
+    /// After a pause of the process, the lock is checked before the handler resumes from an `.await`.
+    /// A handler can still return after its lock was lost, for example if it blocked its thread. A
+    /// successful response with a body of known size is then replaced with this rejection. These
+    /// responses keep their status, and have the [`LostReason`] in their extensions:
+    ///
+    /// - an error response;
+    /// - a 204 or another empty success, and the response to a `HEAD` request;
+    /// - every response with [`HoldUntil::ResponseHead`](crate::HoldUntil::ResponseHead).
+    ///
+    /// A streamed response is cut off. Over HTTP/1.0, a truncated response looks complete, so set
+    /// `proxy_http_version 1.1` in nginx.
     LockLost(LostReason),
     /// A store call such as [`fencing_token`](crate::HeldLock::fencing_token) or
     /// [`holder`](crate::Locker::holder) failed after the handler had started: 503 without
@@ -265,6 +277,34 @@ impl Rejection {
     /// holder or the store.
     ///
     /// For `LockLost` and `Interrupted`, the document includes `"work_may_be_done": true`.
+    ///
+    /// # In actix-web
+    ///
+    /// actix-web 4 has its own HTTP types, so convert the response. Build one `Locker` before
+    /// `HttpServer::new`, and give each worker a clone.
+    ///
+    /// ```rs
+    /// use actix_web::error::InternalError;
+    /// use actix_web::web::{Data, Path};
+    /// use actix_web::{Error, HttpResponse, http::StatusCode};
+    /// use tower_redis_lock::{Locker, Rejection, lock_key};
+    ///
+    /// fn refuse(error: impl Into<Rejection>) -> Error {
+    ///     let rejection = error.into();
+    ///     let (head, body) = rejection.to_response().into_parts();
+    ///     let status = StatusCode::from_u16(head.status.as_u16());
+    ///     let mut response = HttpResponse::build(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR));
+    ///     for (name, value) in &head.headers {
+    ///         response.insert_header((name.as_str(), value.as_bytes()));
+    ///     }
+    ///     InternalError::from_response(rejection, response.body(body)).into()
+    /// }
+    ///
+    /// async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
+    ///     let key = lock_key!("order", id).map_err(refuse)?;
+    ///     locker.with_lock(&key, |_held| ship_order(*id)).await.map_err(refuse)
+    /// }
+    /// ```
     pub fn to_response(&self) -> Response<Bytes> {
         let Answer { status, slug, title, .. } = self.answer();
         if status == StatusCode::NOT_FOUND {

@@ -122,7 +122,7 @@ impl Locker {
     /// | no instance can start at the tick | the run starts late, but only within [`start_within`](Schedule::start_within) |
     /// | several ticks were missed | only the newest one runs |
     /// | the schedule is changed | ticks older than the last successful one are skipped |
-    /// | `work` returns an error or panics | the failure is logged, and the run is retried after [a pause](Schedule::max_tries), on another instance if there is one |
+    /// | `work` returns an error or panics | the failure is logged. If the window is still open after [a pause](Schedule::max_tries), the run is retried, on another instance if there is one |
     /// | the process is killed | once the locks expire, another instance logs the crash and retries. From the second crash on, each retry follows a pause |
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
     /// | [`max_tries`](Schedule::max_tries) is reached | the tick is abandoned, and counts as missed once `start_within` has passed |
@@ -223,6 +223,16 @@ impl Locker {
     /// Two jobs with the same key count as one job, so a run of one can make the other skip its
     /// tick. If both use the same locker, an error is logged.
     ///
+    /// # Changing or removing a tenant
+    ///
+    /// In the [guide's recipe](crate::guide::jobs#a-job-for-each-tenant), changing a tenant's `Plan`
+    /// skips that tenant's pending report, and can cause an [extra run](Schedule::not_before). To
+    /// avoid both, change the plan after that day's report is sent, and set `Plan::since` to the next
+    /// midnight.
+    ///
+    /// If you abort a removed tenant's job during a run, another instance can log `job interrupted`
+    /// and repeat the run. Each run should therefore check that its tenant still exists.
+    ///
     /// # Cancel safety
     ///
     /// Same as [`run_on_schedule`](Self::run_on_schedule). To remove a job, drop or abort it on
@@ -267,8 +277,13 @@ impl Run {
         &self.held
     }
 
-    /// Whether [`Locker::drain`] or [`Locker::shutdown`] was called. To stop early and leave the tick to
-    /// another instance, return an error.
+    /// Whether [`Locker::drain`] or [`Locker::shutdown`] was called. [`Locker::serve_until`] starts its
+    /// drain at most a tenth of its timeout after the signal.
+    ///
+    /// Check this between the steps of a long run, as the [guide](crate::guide::jobs#scheduled-jobs)
+    /// shows. A drain does not refuse the locks that a running job acquires, so a run that does not
+    /// check continues until the drain times out. To stop early and leave the tick to another
+    /// instance, return an error. The run then counts as a try, but not as a failure in the metrics.
     pub fn is_shutting_down(&self) -> bool {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }

@@ -1,4 +1,4 @@
-//! Runs the recipes of `guide/jobs.md`.
+//! The recipe for tokens in the documentation of `Locker::single_flight_to_end`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,7 +13,7 @@ use test_support::process::output_of_this_test;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::{ctrl_c, unix::SignalKind, unix::signal};
 use tokio::time::sleep;
 use tower_redis_lock::{Clock, KeeperMode, LockSettings, Locker, MemoryStore, Run, Schedule, lock_key};
 
@@ -98,14 +98,26 @@ async fn migration_from_run_once_to_a_schedule_bills_each_hour_once() {
 
 async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
+    };
     let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    locker.serve_until(terminate.recv(), Duration::from_secs(20), server).await?;
+    locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
     Ok(())
 }
 
-/// Runs in a process of its own, because it sends that process SIGTERM.
 #[tokio::test]
 async fn sigterm_lets_running_work_end_and_leaves_no_lock() {
+    check_drains_after(Signal::TERM).await;
+}
+
+#[tokio::test]
+async fn ctrl_c_lets_running_work_end_and_leaves_no_lock() {
+    check_drains_after(Signal::INT).await;
+}
+
+/// Runs the test in a process of its own, because it sends that process the signal.
+async fn check_drains_after(signal: Signal) {
     if let Some(output) = output_of_this_test() {
         return assert!(output.contains("ok. 1 passed"), "{output}");
     }
@@ -113,7 +125,7 @@ async fn sigterm_lets_running_work_end_and_leaves_no_lock() {
     let (locker, key) = (Locker::new(store.clone(), "shop:").unwrap(), key("k"));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let work = locker.with_lock(&key, |_| async {
-        kill_process(getpid(), Signal::TERM).unwrap();
+        kill_process(getpid(), signal).unwrap();
         sleep(ms(300)).await;
     });
     let served =

@@ -114,6 +114,26 @@ async fn order_id_in_the_path_becomes_a_lock_key_with_the_locker_prefix() -> Res
 }
 
 #[tokio::test(start_paused = true)]
+async fn formatted_key_and_json_value_run_alongside_the_route_but_a_parsed_id_excludes_it()
+-> Result<(), BoxError> {
+    let (_, locker) = shop();
+    let locks = LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+    let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
+    let status_under = async |key| {
+        let answer = locker.with_lock(&key, |_held| send(&app, json("/orders/42/ship", ""))).await;
+        (key.to_string(), answer.unwrap().status.as_u16())
+    };
+
+    let event = serde_json::json!({ "order": "42" });
+    let id: u64 = event["order"].as_str().ok_or("the event has no order")?.parse()?;
+    let key = lock_key!("order", id)?;
+    assert_eq!(status_under(key).await, ("order:42".into(), 409));
+    assert_eq!(status_under(lock_key!("order", event["order"])?).await, (r#"order:"42""#.into(), 200));
+    assert_eq!(status_under(lock_key!(format!("order:{id}"))?).await, ("order%3A42".into(), 200));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn racing_requests_spend_the_last_credit_once_and_anonymous_ones_get_401() {
     let ((store, locker), db) = (shop(), Db::default());
     db.credits.store(2, SeqCst);

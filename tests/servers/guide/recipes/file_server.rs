@@ -1,4 +1,4 @@
-//! "A file server" in `guide/uploads.md`, served by hyper.
+//! "A file server" in the documentation of `LockLayer::from_body_fn`, served by hyper.
 
 use http::{Method, Request, Response, Uri, request::Parts};
 use http_body_util::BodyExt;

@@ -1,4 +1,4 @@
-//! "Exclusive imports" in `guide/recipes.md`.
+//! The exclusive imports in the documentation of `LockKey::places`.
 
 use std::{num::NonZeroU8, time::Duration};
 

@@ -1,4 +1,4 @@
-//! "Metrics during a shutdown" in `guide/metrics.md`.
+//! The last scrape in the documentation of `ShutdownReport::stopped`.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! "Manual runs" in `guide/jobs.md`.
+//! The manual run in the documentation of `LockKey::of_job`.
 
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, Schedule};

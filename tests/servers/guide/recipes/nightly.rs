@@ -1,5 +1,6 @@
 //! "Scheduled jobs" and "Change a schedule" in `guide/jobs.md`.
 
+use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -7,26 +8,66 @@ use parking_lot::Mutex;
 use test_support::running::Running;
 use tower_redis_lock::{ConfigError, Locker, Run, Schedule};
 
-use super::{End, Service, Work, at};
+use super::{End, MINUTE, Service, Work, at};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn start_bills(locker: &Locker, db: Pool) -> Result<(), ConfigError> {
     let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
-    tokio::spawn(locker.run_on_schedule("bills", nightly, move |run| {
-        let db = db.clone(); // each run needs its own clone
-        async move { send_bills(&db, run.due()).await.map(drop) } // the result must be Ok(())
-    }));
+    tokio::spawn(locker.run_on_schedule("bills", nightly, move |run| send_bills(db.clone(), run)));
     Ok(())
 }
 
-/// Has the tick of each try.
-#[derive(Clone, Default)]
-struct Pool(Arc<Mutex<Vec<SystemTime>>>);
+async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
+    for bill in unsent_bills(&db, run.due()).await? {
+        if run.is_shutting_down() {
+            return Err(io::Error::other("shutting down")); // the retry sends the rest
+        }
+        send_and_mark_sent(&db, bill).await?;
+    }
+    Ok(())
+}
 
-async fn send_bills(db: &Pool, due: SystemTime) -> std::io::Result<u64> {
-    db.0.lock().push(due);
-    Work::run().await.map(|()| 3)
+#[derive(Clone, Default)]
+struct Pool {
+    /// The tick of each try.
+    tries: Arc<Mutex<Vec<SystemTime>>>,
+    /// A try that finds no bill adds one, so each tick has work.
+    unsent: Arc<Mutex<Vec<u64>>>,
+}
+
+async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
+    db.tries.lock().push(due);
+    let mut unsent = db.unsent.lock();
+    if unsent.is_empty() {
+        unsent.push(0);
+    }
+    Ok(unsent.clone())
+}
+
+async fn send_and_mark_sent(db: &Pool, bill: u64) -> io::Result<()> {
+    Work::run().await?;
+    db.unsent.lock().retain(|unsent| *unsent != bill);
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_with_a_backlog_stops_at_the_next_bill_in_a_drain_and_another_instance_sends_the_rest() {
+    let (service, db) = (Service::starting_at(at(2, 0)), Pool::default());
+    db.unsent.lock().extend([1, 2, 3]);
+    let old = service.instance();
+    start_bills(&old, db.clone()).unwrap();
+    Work::until_started(1).await;
+    start_bills(&service.instance(), db.clone()).unwrap();
+
+    let (report, ()) = tokio::join!(biased; old.drain(MINUTE), async { Work::end(End::Success) });
+    assert_eq!(report.stopped(), 0, "the drain timed out");
+    assert_eq!(*db.unsent.lock(), [2, 3]);
+
+    Work::end(End::Success);
+    Work::end(End::Success);
+    service.sleep_until(at(3, 0)).await;
+    assert_eq!((db.unsent.lock().len(), Work::started()), (0, 3));
 }
 
 #[tokio::test(start_paused = true)]
@@ -39,9 +80,9 @@ async fn nightly_job_deployed_30_minutes_late_runs_immediately_and_retries_until
         Work::end(end);
     }
     service.sleep_until(at(2, 31)).await;
-    assert_eq!(*db.0.lock(), [at(2, 0)]);
+    assert_eq!(*db.tries.lock(), [at(2, 0)]);
     service.sleep_until(at(36, 0)).await;
-    assert_eq!(*db.0.lock(), [at(2, 0), at(2, 0), at(2, 0), at(26, 0)]);
+    assert_eq!(*db.tries.lock(), [at(2, 0), at(2, 0), at(2, 0), at(26, 0)]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -54,7 +95,7 @@ async fn nightly_job_that_always_fails_is_tried_ten_times() {
         Work::end(End::Error);
     }
     service.sleep_until(at(12, 0)).await;
-    assert_eq!(*db.0.lock(), [at(2, 0); 10]);
+    assert_eq!(*db.tries.lock(), [at(2, 0); 10]);
 }
 
 fn daily_at(hour: u32) -> Schedule {
@@ -67,7 +108,7 @@ async fn runs_around(old: Schedule, deployed: SystemTime, new: (&'static str, Sc
     let start = |name, schedule| {
         let db = db.clone();
         Running::start(service.instance().run_on_schedule(name, schedule, move |run: Run| {
-            db.0.lock().push(run.due());
+            db.tries.lock().push(run.due());
             std::future::ready(std::io::Result::Ok(()))
         }))
     };
@@ -76,7 +117,7 @@ async fn runs_around(old: Schedule, deployed: SystemTime, new: (&'static str, Sc
     drop(old);
     let _new = start(new.0, new.1);
     service.sleep_until(at(48, 0)).await;
-    db.0.lock().clone()
+    db.tries.lock().clone()
 }
 
 #[tokio::test(start_paused = true)]

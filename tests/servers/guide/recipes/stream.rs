@@ -1,4 +1,4 @@
-//! "Streams, WebSockets and spawned tasks" in `guide/layers.md`, with the layer for payments.
+//! The stream in the documentation of `HeldLock::keep`, with the layer for payments.
 
 use std::cell::Cell;
 use std::convert::Infallible;

@@ -1,4 +1,4 @@
-//! Two servers and two lockers, as "Graceful shutdown" in `guide/layers.md` describes them.
+//! Two servers and two lockers, as the documentation of `Locker::serve_until` describes them.
 
 use axum::{Router, routing::post};
 use futures_util::FutureExt;

@@ -27,7 +27,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::{ctrl_c, unix::SignalKind, unix::signal};
 use tokio::time::sleep;
 use tower_redis_lock::{
     HeldLock, Leadership, LockError, LockLayer, LockSettings, Locker, RedisStore, RouteKey, lock_key,
@@ -38,8 +38,11 @@ const ORDERS: u8 = 10;
 
 async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
+    };
     let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    locker.serve_until(terminate.recv(), Duration::from_secs(20), server).await?;
+    locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
     Ok(())
 }
 
