@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::{Router, extract::Path, routing::post};
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::{ctrl_c, unix::SignalKind, unix::signal};
 use tower_redis_lock::telemetry::prometheus;
 use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RedisStore, RouteKey};
 
@@ -15,7 +15,7 @@ async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    tracing_subscriber::fmt::init(); // logs why requests are refused
+    tracing_subscriber::fmt().init(); // logs why requests are refused
     let metrics = prometheus::install_all()?;
     let url = std::env::var("REDIS_URL").unwrap_or("redis://127.0.0.1/".into());
     let locker = Locker::new(RedisStore::new(&url)?, "shop:prod:")?; // the key prefix
@@ -31,9 +31,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;
     eprintln!("listening on http://{}", listener.local_addr()?);
-    // On SIGTERM (Unix), running handlers get 20 s to finish.
+    // On SIGTERM (Unix) or Ctrl-C, running handlers get 20 s to finish.
     let mut terminate = signal(SignalKind::terminate())?;
+    let shutdown = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
+    };
     let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    locker.serve_until(terminate.recv(), Duration::from_secs(20), server).await?;
+    locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
     Ok(())
 }

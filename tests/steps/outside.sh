@@ -24,7 +24,12 @@ quick_start() { # [SED_COMMAND for the dependencies]
   grep -q '"LISTEN"' "$app/src/main.rs"
   cp Cargo.lock "$app"
   (cd "$app" && cargo build)
-  python3 tests/steps/lock_an_order.py "$outside/target/debug/quick-start"
+  # The program logs its 409, with the README's features of tracing-subscriber.
+  printf '#!/bin/sh\nexec "%s" >>"%s"\n' "$outside/target/debug/quick-start" "$app/log" >"$app/logged"
+  chmod +x "$app/logged"
+  : >"$app/log"
+  python3 tests/steps/lock_an_order.py "$app/logged"
+  grep 'lock not acquired' "$app/log"
 }
 
 # Changes the last quick start: its TLS is a feature of `redis`, and `tls-rustls` is off.

@@ -1,6 +1,9 @@
 //! The README's program.
 
+use std::net::SocketAddr;
 use std::time::Instant;
+
+use rustix::process::Signal;
 use test_support::eventually::{eventually_some, ms, secs};
 use test_support::http::{HttpClient, Version};
 use test_support::process::Process;
@@ -12,14 +15,53 @@ use super::command;
 
 const README: &str = include_str!("../../../README.md");
 
+/// Starts the example, as the README says. Its commands time out after 0.5 s, so the tests that
+/// call this need an idle machine.
+pub(super) async fn start(redis: &RedisServer) -> (Process, SocketAddr) {
+    let mut basic = command("basic");
+    basic.env("REDIS_URL", redis.url()).env_remove("RUST_LOG");
+    let server = Process::start(&mut basic, "build it with: cargo build --examples");
+    let listening = async || server.stderr.find("listening on ")?.split_once("http://")?.1.parse().ok();
+    let address = eventually_some("the example to listen", secs(60), listening).await;
+    (server, address)
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn basic_example_finishes_its_handler_and_releases_the_lock_after_sigterm_or_ctrl_c() {
+    let redis = RedisServer::start().await;
+    for signal in [Signal::TERM, Signal::INT] {
+        let (mut server, address) = start(&redis).await;
+        let client = HttpClient::new(address, Version::H1);
+        let stop = async {
+            redis.until_key("shop:prod:order:42").await;
+            server.signal(signal);
+            server.wait_exit(secs(25)).await
+        };
+        let (answer, status) = tokio::join!(client.send(http::Method::POST, "/orders/42/ship"), stop);
+        assert!(status.success(), "{signal:?}: {status}");
+        assert_eq!(answer.unwrap().text(), "order 42 shipped");
+        assert_eq!(redis.get("shop:prod:order:42").await, None);
+    }
+}
+
+/// Here, `tracing-subscriber` has the feature `env-filter`. The step `package` checks the same without it.
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn basic_example_logs_a_refusal_without_rust_log() {
+    let redis = RedisServer::start().await;
+    let (server, address) = start(&redis).await;
+    redis.rival_takes("shop:prod:order:42").await;
+    assert_eq!(HttpClient::new(address, Version::H1).post("/orders/42/ship").await.status, 409);
+    eventually_some("the refusal in the log", secs(10), async || server.stdout.find("lock not acquired"))
+        .await;
+}
+
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn basic_example_keeps_its_lock_after_a_disconnect_and_serves_the_readme_metrics() {
     let redis = RedisServer::start().await;
-    let mut basic = command("basic");
-    let server = Process::start(basic.env("REDIS_URL", redis.url()), "build it with: cargo build --examples");
-    let listening = async || server.stderr.find("listening on ")?.split_once("http://")?.1.parse().ok();
-    let address = eventually_some("the example to listen", secs(60), listening).await;
+    let (_server, address) = start(&redis).await;
     let client = HttpClient::new(address, Version::H1);
 
     // On a busy machine, the 3 s of work can end before the retry gives up, so this is repeated.
