@@ -13,8 +13,8 @@ use test_support::doubles::{key, prefixed_locker_builder, quick};
 use test_support::service::{TestBody, send};
 use tower::BoxError;
 use tower_redis_lock::{
-    FromFn, HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockLayer, Locker, OnDisconnect, Rejection,
-    RouteKey, lock_key,
+    FromFn, HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockKey, LockLayer, Locker, OnDisconnect,
+    Rejection, RouteKey, lock_key,
 };
 use uuid::Uuid;
 
@@ -119,9 +119,9 @@ async fn formatted_key_and_json_value_run_alongside_the_route_but_a_parsed_id_ex
     let (_, locker) = shop();
     let locks = LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
-    let status_under = async |key| {
+    let status_under = async |key: LockKey| {
         let answer = locker.with_lock(&key, |_held| send(&app, json("/orders/42/ship", ""))).await;
-        (key.to_string(), answer.unwrap().status.as_u16())
+        (String::from_utf8_lossy(key.as_bytes()).into_owned(), answer.unwrap().status.as_u16())
     };
 
     let event = serde_json::json!({ "order": "42" });
