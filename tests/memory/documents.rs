@@ -45,6 +45,8 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/jobs/single_flight.rs", "fn for_token", "tests/servers/guide/jobs.rs"),
     ("src/key/job.rs", "fn bill_by_hand", "tests/servers/guide/recipes/manual_runs.rs"),
     ("src/key/places.rs", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
+    ("src/lock/hold/held_lock.rs", "fn chat", "tests/servers/guide/recipes/stream.rs"),
+    ("src/lock/locker/drain.rs", "fn wait_for_a_scrape", "tests/servers/guide/recipes/last_scrape.rs"),
 ];
 
 fn root() -> &'static Path {

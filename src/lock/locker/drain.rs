@@ -196,6 +196,27 @@ impl ShutdownReport {
     }
 
     /// The number of locks whose work was stopped when [`Locker::drain`] timed out.
+    ///
+    /// # Example: a last scrape
+    ///
+    /// Prometheus cannot scrape a server that [`Locker::serve_until`] has stopped. Spawn a server for
+    /// `/metrics` outside `serve_until`, and call this before the process exits:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use tower_redis_lock::ShutdownReport;
+    ///
+    /// async fn wait_for_a_scrape(report: ShutdownReport, scrape_interval: Duration) {
+    ///     if report.stopped() > 0 {
+    ///         tokio::time::sleep(scrape_interval + Duration::from_secs(1)).await;
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// This final scrape lets the `TowerLockHeldLeak` alert report handlers that the shutdown
+    /// cancelled. Extend the platform's [grace period](crate::guide::layers#graceful-shutdown) to cover
+    /// the sleep. In Kubernetes, use a `PodMonitor`, because a `ServiceMonitor` can miss a terminating
+    /// pod.
     pub fn stopped(&self) -> usize {
         self.stopped
     }

@@ -15,8 +15,8 @@ use crate::telemetry::{Details, Event};
 
 impl Locker {
     /// Runs a server until `signal` resolves, then shuts the server down and [drains](Self::drain)
-    /// this locker. The [guide](crate::guide::layers#graceful-shutdown) has an example with
-    /// SIGTERM.
+    /// this locker. The [guide](crate::guide::layers#graceful-shutdown) has an example that
+    /// handles both SIGTERM and Ctrl-C.
     ///
     /// The `server` closure receives a future that resolves when the server must stop accepting
     /// connections. The closure returns the server's future, which should complete once the last
@@ -56,8 +56,9 @@ impl Locker {
     /// On a route with two lock layers, the client can get HTTP 500 even though the handler
     /// finished just before `limit`.
     ///
-    /// To run two servers, call this once and join their futures in the `server` closure, as shown
-    /// in the [guide](crate::guide::layers#graceful-shutdown).
+    /// Two servers in one process must share one call. Start both in the `server` closure, give each a
+    /// clone of `stop.shared()` (from `futures::FutureExt`), and join their futures. The drain includes
+    /// the clones of this locker, but not lockers that you built separately.
     ///
     /// # Errors
     ///
