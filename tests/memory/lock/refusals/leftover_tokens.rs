@@ -160,8 +160,9 @@ async fn try_with_lock_gets_no_store_error_from_a_full_semaphore_whose_releases_
 async fn call_fails_within_four_timeouts_if_each_of_its_attempts_meets_a_new_leftover() {
     let store = ScriptedStore::new();
     let (locker, key) = (locker(store.clone(), LockSettings::builder()), key("k"));
-    store.next(Op::Acquire, [[Act::Slow(ms(100)), Act::LateReply(ms(50))]; 50].concat());
-    store.always(Op::CleanUp, Act::Slow(ms(150)));
+    store.next(Op::Acquire, [[Act::Distant(ms(50)), Act::LateReply(ms(50))]; 50].concat());
+    // Each leftover is gone when the reply that names it arrives, so the call has nothing to wait for.
+    store.always(Op::CleanUp, Act::Slow(ms(60)));
     // Overtakes each attempt of the call, and leaves before the reply.
     let impatient_clients = async {
         loop {
