@@ -98,7 +98,7 @@ fn scenario(random: &mut Rng) -> Scenario {
     scenario
 }
 
-/// The formula of "A job for each tenant" in the guide. Change both together.
+/// The formula in the documentation of `Schedule::max_concurrent`. Change both together.
 fn window_needed(scenario: &Scenario) -> Duration {
     let Scenario { healthy, busy, failing, hanging, frequent, work, .. } = *scenario;
     let wait_for_key = 2 * scenario.hold;
@@ -115,7 +115,7 @@ fn window_needed(scenario: &Scenario) -> Duration {
     2 * tries.clone().sum::<Duration>() / slots + 4 * tries.max().unwrap() + secs(1)
 }
 
-/// The guide applies the formula to the shortest window, and counts from a tenant's recovery.
+/// The documentation applies the formula to the shortest window, and counts from a tenant's recovery.
 fn has_room(scenario: &Scenario) -> bool {
     let retry_pause = if scenario.recovering > 0 { scenario.window / 10 } else { secs(0) };
     scenario.short_period.min(scenario.window - scenario.recovers_after - retry_pause)
