@@ -94,13 +94,17 @@ impl<H> KeyQueue<H> {
     fn obstacle(&mut self, index: usize, holder: &Holder, update: &mut Update<'_>) -> Obstacle {
         let is_named = |other: &ClaimState<H>| holder.token() == Some(&other.token_state.token);
         let is_local = self.claims.iter().any(is_named);
-        let is_leftover = self.claims.iter().any(|other| is_named(other) && other.is_leftover(update.now))
-            || self.removed_leftovers.iter().any(|(_, token)| holder.token() == Some(token));
+        let is_leftover = self.claims.iter().any(|other| is_named(other) && other.is_leftover(update.now));
         let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {
             return Obstacle::Other;
         };
         let Releases { tokens, is_removal_overdue } =
             wait.releases.take().map(|boxed| *boxed).unwrap_or_default();
+        // A token that the store still has after its cleanup, as after a failover, is no leftover.
+        let asked_at = wait.asked_at.get().unwrap_or(update.now);
+        let mut removed = self.removed_leftovers.iter();
+        let is_leftover =
+            is_leftover || removed.any(|(at, token)| *at >= asked_at && holder.token() == Some(token));
         // The store names only one holder of a semaphore, so the leftover may have another place.
         if is_removal_overdue && wants.has_limit() {
             return Obstacle::StuckLeftover;

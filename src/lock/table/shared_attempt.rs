@@ -22,8 +22,8 @@ impl<H> ClaimState<H> {
     /// Returns the channel for the attempt that this request is about to send, if others may join it.
     ///
     /// A request that found its key idle shares nothing. An uncontended lock then needs no channel,
-    /// and a lone caller that is no longer polled delays no other caller. A semaphore shares
-    /// nothing either, because a granted place says nothing about the other places.
+    /// and such a request delays no other if it is no longer polled. A semaphore shares nothing
+    /// either, because a granted place says nothing about the other places.
     pub(super) fn share_attempt(&mut self) -> Option<Arc<SharedAttempt>> {
         let wait = self.wait.as_mut().filter(|wait| wait.found_key_in_use && !self.wants.has_limit())?;
         let attempt = Arc::default();

@@ -1,12 +1,13 @@
 //! Shares the result of one attempt with the requests that joined it. The table decides which
 //! requests join, see `table/shared_attempt.rs`.
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::table::Joinable;
+use crate::store::{Evidence, StoreErrorKind};
 
 impl Acquisition<'_> {
     /// Ends this request's shared attempt, and fails the requests that joined it with `error`.
@@ -28,10 +29,19 @@ impl Acquisition<'_> {
     ) -> Result<(), AcquireError> {
         let engine = &self.context().engine;
         let _listed = engine.table.list_joined(key.clone(), self.options);
+        let own_timeout = engine.clock.now() + self.options.command_timeout;
         let error = async {
             let mut result = attempt.upgrade()?.subscribe();
-            let error = timeout(until.since(engine.clock.now()), result.wait_for(Option::is_some)).await;
-            error.ok()?.ok()?.clone()
+            let published = timeout(until.since(engine.clock.now()), result.wait_for(Option::is_some));
+            let error = published.await.ok()?.ok()?.clone()?;
+            // This request times out no earlier than with its own attempt. Otherwise a short stall
+            // would count as an outage for a request that has only just joined, and
+            // `OnStoreError::Proceed` would start all such handlers together, without a lock.
+            let left = own_timeout.since(engine.clock.now());
+            if is_silence(&error) && !left.is_zero() {
+                sleep(left).await;
+            }
+            Some(error)
         };
         let error = tokio::select! {
             biased;
@@ -47,4 +57,8 @@ impl Acquisition<'_> {
             }
         }
     }
+}
+
+fn is_silence(error: &AcquireError) -> bool {
+    matches!(error, AcquireError::Store(error) if error.kind() == StoreErrorKind::Timeout && error.evidence() == Evidence::StoreFailed)
 }

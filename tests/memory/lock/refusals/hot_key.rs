@@ -104,6 +104,23 @@ async fn requests_that_share_an_attempt_get_503_or_proceed_if_the_store_hangs() 
     }
 }
 
+/// Requests arrive every 20 ms, so 6 of them time out before the probe has found the store again.
+#[tokio::test(start_paused = true)]
+async fn requests_that_joined_late_do_not_proceed_if_the_store_stalls_for_560_ms() {
+    let (store, ops) = (ScriptedStore::new(), [Op::Acquire, Op::Release, Op::CleanUp]);
+    ops.iter().for_each(|op| store.always(*op, Act::Hang));
+    let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(0)));
+    let locks = LockLayer::new(locker, by_path).on_store_error(OnStoreError::Proceed);
+    let service = locks.layer(service_fn(async |_| done()));
+    let request = async |number: u64| {
+        sleep(ms(number * 20)).await;
+        send(&service, post("/k")).await.status == 200
+    };
+    let recovery = sleep(ms(560)).map(|()| ops.iter().for_each(|op| store.always(*op, Act::Do)));
+    let (have_run, ()) = tokio::join!(join_all((0..25).map(request)), recovery);
+    assert!(have_run.iter().filter(|has_run| **has_run).count() <= 6, "{have_run:?}");
+}
+
 fn peak_memory_in_mib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB")).unwrap();

@@ -77,6 +77,7 @@ impl Stage {
             (Self::PlainGreeting, Connect) if is_select => {
                 "if this port requires TLS, write rediss://; a proxy may have only database 0"
             }
+            (_, Connect) if is_select => "a proxy may have only database 0",
             (Self::Credentials, Timeout) => {
                 "the `credentials` function has not returned in time: check what that callback of \
                  the application waits for"
