@@ -56,8 +56,8 @@ fn period(text: &str) -> Result<Duration, String> {
     Schedule::every(period).map(|_| period).map_err(|error| format!("the {error}"))
 }
 
-/// Redis can lose a lock, and a process can be killed after its work and before the lock is kept. If a second run costs
-/// money, let the database decide: `UPDATE periods SET billed = true, fence = :fence WHERE period = :period AND
+/// Redis can lose a lock, and a process can be killed after its work but before its success is recorded. If a second
+/// run costs money, let the database decide: `UPDATE periods SET billed = true, fence = :fence WHERE period = :period AND
 /// NOT billed AND fence < :fence`, in the transaction of the work.
 async fn send_bills(run: Run, every: Duration, batches: u32, work: Duration) -> Result<(), BoxError> {
     let period = run.due().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() / every.as_nanos();

@@ -10,7 +10,7 @@ use super::{End, Server, Work};
 async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), Rejection> {
     let key = lock_key!("order", id)?;
     let work = async move { locker.with_lock(&key, |_held| archive_order(id)).await };
-    Ok(tokio::spawn(work).await.expect("the work has panicked")?)
+    Ok(tokio::spawn(work).await.expect("the work panicked")?)
 }
 
 async fn archive_order(_id: u64) {
