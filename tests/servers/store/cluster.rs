@@ -309,6 +309,11 @@ async fn notification_connections_to_cluster_nodes_without_watched_keys_are_clos
         let key = key(name);
         assert_eq!(watch.look(Owned::new(&key, &token, secs(2))).await.unwrap(), Ownership::Free);
     };
+    // A look goes to a random node until a redirect reveals the owners of the slots. Three looks all
+    // hit their owner in 1 of 27 runs, and the connections below would then be those to the URL's nodes.
+    for name in KEYS.repeat(10) {
+        look(name).await;
+    }
     // The connections to nodes in the URL are replaced when the owners of the slots are known.
     eventually("one connection to each node", secs(10), async || {
         for name in KEYS {
