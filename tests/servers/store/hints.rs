@@ -10,6 +10,10 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant;
 use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
+use test_support::running::Running;
+use test_support::twemproxy::Twemproxy;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpStream, UnixListener};
 use tower_redis_lock::RedisStore;
 
 use super::lock_once;
@@ -50,6 +54,25 @@ async fn missing_password_or_tls_is_not_blamed_on_the_database_number() {
     check(&diagnosis(&format!("redis://{}/3", redis.addr())).await, &["NOAUTH"], &["database 0"]);
     let redis = RedisServer::start_over(true, &[]).await;
     check(&diagnosis(&format!("redis://{}/3", redis.announced())).await, &["rediss://"], &["remove the"]);
+}
+
+#[tokio::test]
+async fn twemproxy_names_database_0_and_suggests_tls_only_for_plain_tcp() {
+    let twemproxy = Twemproxy::start(true).await;
+    check(&diagnosis(&format!("{}3", twemproxy.url)).await, &["only database 0", "rediss://"], &[]);
+
+    let path = std::env::temp_dir().join(format!("tower-redis-lock-{}.sock", uuid::Uuid::new_v4()));
+    let listener = UnixListener::bind(&path).unwrap();
+    let address = twemproxy.url.trim_start_matches("redis://").trim_end_matches('/').to_owned();
+    let _tunnel = Running::start(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let mut server = TcpStream::connect(&address).await.unwrap();
+            let _ends = tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    let report = diagnosis(&format!("redis+unix://{}?db=3", path.display())).await;
+    std::fs::remove_file(path).unwrap();
+    check(&report, &["only database 0"], &["rediss://"]);
 }
 
 /// The open connection keeps working, so only the watch's new connection meets the new password.

@@ -183,6 +183,26 @@ async fn call_fails_within_four_timeouts_if_each_of_its_attempts_meets_a_new_lef
 }
 
 #[tokio::test(start_paused = true)]
+async fn call_is_busy_if_a_failover_brings_back_an_own_token_that_was_removed() {
+    let store = ScriptedStore::new();
+    let (locker, key) = (locker(store.clone(), LockSettings::builder()), key("k"));
+    store.next(Op::Acquire, [Act::Distant(ms(50)), Act::LateReply(ms(50))]);
+    store.always(Op::CleanUp, Act::Slow(ms(60)));
+    // All of this happens before the reply to the call's first attempt arrives, at 100 ms.
+    let failover = async {
+        sleep(ms(1)).await;
+        timeout(ms(10), locker.try_acquire(&key)).await.unwrap_err();
+        sleep(ms(80)).await;
+        store.rival_takes_as(&key, store.calls(Op::Acquire)[1].token.clone());
+        store.always(Op::Acquire, Act::Distant(ms(1)));
+    };
+    let started = Instant::now();
+    let (result, ()) = tokio::join!(locker.try_with_lock(&key, async |_| ()), failover);
+    assert_eq!(result.unwrap(), None);
+    assert!(started.elapsed() < ms(200), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn try_with_lock_is_busy_if_a_full_semaphore_names_a_place_that_is_being_released() {
     let store = ScriptedStore::new();
     let key = key("k").at_most(2.try_into().unwrap());
