@@ -12,6 +12,7 @@ releases=(
   49044cb340130ac8f4d99d3dff7106978e2f100f # 0.1.5
   8e3b99d4bb9ef7bdab787b00f553b076ae8994e7 # 0.1.6
   b11d29c493ba9cb3ee5178072e31861376d5d74d # 0.1.7
+  a6d723625f3efff4565eebffd38333bf587c0433 # 0.1.8
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
