@@ -43,8 +43,13 @@ enum Reason {
     /// A call of this instance holds the key with this token, or is receiving it.
     Holds(OwnerToken),
     Cooldown,
-    /// The store has named another holder, an offer or a pause. The calls that wait share this.
-    Reported,
+    /// The store has named another holder, an offer or a pause, in reply to an attempt. The reply
+    /// counts for the first `calls_before` calls, which began before that attempt was sent.
+    Reported {
+        calls_before: usize,
+    },
+    /// Since such a reply, a call that may wait has always been queued. Later calls share its evidence.
+    Queued,
     /// The key was released while a call waited, and that call has not sent its attempt yet. This
     /// includes the pause for rivals.
     Reserved,
@@ -78,6 +83,12 @@ impl State {
         self.calls.iter().all(|call| call.instance != instance || call.ended.is_some())
     }
 
+    fn has_waiter(&self, instance: usize) -> bool {
+        let may_wait =
+            |call: &Call| matches!(call.method, Method::WithLock { max_wait } if !max_wait.is_zero());
+        self.calls.iter().any(|call| call.instance == instance && call.ended.is_none() && may_wait(call))
+    }
+
     fn is_leftover(&self, instance: usize, token: &OwnerToken) -> bool {
         let own = call_of(token).map(|number| &self.calls[number]).filter(|call| call.instance == instance);
         own.is_some_and(|call| call.ended.is_some() || self.given_up.contains(token))
@@ -91,7 +102,8 @@ impl State {
                 let holder_ended = self.calls[call_of(token).unwrap()].ended;
                 matches!(call.method, Method::WithLock { .. }) && holder_ended >= Some(call.began)
             }
-            Reason::Cooldown | Reason::Reported | Reason::Reserved => true,
+            Reason::Reported { calls_before } => number < *calls_before,
+            Reason::Cooldown | Reason::Queued | Reason::Reserved => true,
         };
         let is_current = |until| match period.reason {
             // The call's own attempt ends a reservation, which then explains nothing.
@@ -142,11 +154,15 @@ impl Journal {
             |reason| matches!(reason, Reason::Holds(token) if call_of(token) == Some(number)),
         );
         if state.is_idle(instance) {
-            state.close(instance, |reason| matches!(reason, Reason::Reported | Reason::Reserved));
+            state.close(instance, |reason| *reason == Reason::Reserved);
+        }
+        if !state.has_waiter(instance) {
+            state.close(instance, |reason| *reason == Reason::Queued);
         }
     }
 
-    pub(super) fn attempt_sent(&self, instance: usize, token: &OwnerToken) {
+    /// Returns how many calls have begun so far.
+    pub(super) fn attempt_sent(&self, instance: usize, token: &OwnerToken) -> usize {
         let mut state = self.0.lock();
         // The background task also sends attempts, to restore the cooldown of a call that has ended.
         if let Some(number) = call_of(token).filter(|number| state.calls[*number].ended.is_none()) {
@@ -154,6 +170,7 @@ impl Journal {
             state.calls[number].asked = Instant::now();
             state.close(instance, |reason| *reason == Reason::Reserved);
         }
+        state.calls.len()
     }
 
     /// The store has granted the key to `token`, or a handover to `token` was sent.
@@ -168,13 +185,17 @@ impl Journal {
         self.0.lock().close(instance, |reason| *reason == Reason::Holds(receiver.clone()));
     }
 
-    pub(super) fn reported(&self, instance: usize, holder: &Holder) {
+    pub(super) fn reported(&self, instance: usize, holder: &Holder, calls_before: usize) {
         let mut state = self.0.lock();
         let is_cooling_down =
             |period: &Period| period.reason == Reason::Cooldown && period.until >= Some(Instant::now());
         let is_cooldown = holder.is_finished() || state.periods.iter().any(is_cooling_down);
         if is_cooldown || !holder.token().is_some_and(|token| state.is_leftover(instance, token)) {
-            state.open(instance, Reason::Reported);
+            let (reason, from) = (Reason::Reported { calls_before }, Instant::now());
+            state.periods.push(Period { instance, reason, from, until: Some(from) });
+            if state.has_waiter(instance) {
+                state.open(instance, Reason::Queued);
+            }
         }
     }
 

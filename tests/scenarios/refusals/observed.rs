@@ -42,11 +42,11 @@ impl<S> Observed<S> {
 
 impl<S: LockStore> LockStore for Observed<S> {
     async fn acquire(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
-        self.journal.attempt_sent(self.instance, attempt.token);
+        let calls_before = self.journal.attempt_sent(self.instance, attempt.token);
         let result = self.store.acquire(attempt).await;
         self.note(attempt.token, format_args!("attempt: {result:?}"));
         match &result {
-            Ok(Acquire::Held(holder)) => self.journal.reported(self.instance, holder),
+            Ok(Acquire::Held(holder)) => self.journal.reported(self.instance, holder, calls_before),
             Ok(_) => self.journal.receives(self.instance, attempt.token),
             Err(_) => {}
         }

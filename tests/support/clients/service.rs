@@ -1,6 +1,7 @@
 //! Requests to a tower service, without a network.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
@@ -10,8 +11,11 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use tower::{BoxError, Service, ServiceExt};
-use tower_redis_lock::{KeyError, LockKey, Rejection};
+use tower::util::BoxCloneService;
+use tower::{BoxError, Layer, Service, ServiceExt, service_fn};
+use tower_redis_lock::{
+    KeyError, LockKey, LockLayer, LockService, Locker, OnStoreError, Rejection, Unguarded,
+};
 
 use super::running::Running;
 
@@ -32,6 +36,20 @@ pub fn request(method: Method, path: &str) -> Request<TestBody> {
 
 pub fn done() -> Result<Response<TestBody>, Infallible> {
     Ok(Response::new(Full::from("done")))
+}
+
+/// A locked service with `OnStoreError::Proceed`. Its handler works for `work`, and then answers
+/// "locked" or "unlocked".
+pub fn proceeding(
+    locker: Locker,
+    work: Duration,
+) -> LockService<BoxCloneService<Request<TestBody>, Response<TestBody>, Infallible>> {
+    let handler = service_fn(move |request: Request<TestBody>| async move {
+        let is_unguarded = request.extensions().get::<Unguarded>().is_some();
+        tokio::time::sleep(work).await;
+        Ok(Response::new(Full::from(if is_unguarded { "unlocked" } else { "locked" })))
+    });
+    LockLayer::new(locker, by_path).on_store_error(OnStoreError::Proceed).layer(handler.boxed_clone())
 }
 
 /// Serves HTTP/1 on an in-memory connection. Returns the client, and the tasks of both ends.

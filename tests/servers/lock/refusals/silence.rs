@@ -1,5 +1,7 @@
 //! Commands get no reply, because Redis hangs or because their connection's runtime is blocked.
 
+use std::time::Duration;
+
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use test_support::cluster::Cluster;
@@ -8,8 +10,9 @@ use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{redis_locker, tolerant};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
+use test_support::service::{post, proceeding, send};
 use tokio::net::TcpListener;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tower_redis_lock::{AcquireError, LockSettings, Locker};
 
 /// Opens only the connection for requests, because no lock is held.
@@ -65,6 +68,30 @@ async fn blocked_runtime_after_a_cancelled_attempt_is_no_outage_if_new_connectio
 async fn blocked_runtime_after_a_cancelled_attempt_is_no_outage_if_new_connections_hang() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     check_blocked_runtime_is_no_outage(|proxy| proxy.repoint(mute.local_addr().unwrap())).await;
+}
+
+#[tokio::test]
+async fn call_that_is_cancelled_on_a_second_runtime_is_no_outage_while_the_connected_runtime_is_blocked() {
+    let redis = RedisServer::start().await;
+    let proxy = Proxy::on_another_thread_to(redis.addr()).await;
+    let locker = connected(&proxy.url()).await;
+    let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    proxy.repoint(mute.local_addr().unwrap());
+    let elsewhere = locker.clone();
+    let cancel = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            timeout(ms(100), elsewhere.acquire(&key("cancelled"))).await.unwrap_err();
+            sleep(secs(5)).await;
+        });
+    };
+    // Blocks the runtime that has the only connection.
+    std::thread::spawn(cancel).join().unwrap();
+    let locker = locker.with_settings(tolerant().build().unwrap());
+    let service = proceeding(locker, Duration::ZERO);
+    for number in 0..10 {
+        assert_eq!(send(&service, post(&format!("/k{number}"))).await.text, "locked");
+    }
 }
 
 #[tokio::test]
