@@ -16,6 +16,8 @@ pub struct Holder {
     token: Option<OwnerToken>,
     remaining: Option<Duration>,
     in_this_process: bool,
+    /// Whether the caller was refused without evidence of a holder, see [`Holder::assumed`].
+    pub(crate) is_assumed: bool,
     key: Option<LockKey>,
     /// The waiting caller's 1-based position in the store's wait queue, as reported by the attempt
     /// that found the lock held. Zero if the caller is not queued.
@@ -30,14 +32,27 @@ impl Holder {
     /// Creates a holder whose lock expires after `remaining`. Pass `None` for a lock without an
     /// expiry.
     pub const fn new(token: OwnerToken, remaining: Option<Duration>) -> Self {
-        Self { token: Some(token), remaining, in_this_process: false, key: None, position: 0 }
+        Self {
+            token: Some(token),
+            remaining,
+            in_this_process: false,
+            is_assumed: false,
+            key: None,
+            position: 0,
+        }
     }
 
     /// Creates a holder from a lock's raw stored value. The holder has no token if the value is
     /// empty, longer than 128 bytes or not UTF-8.
     pub fn from_value(value: &[u8], remaining: Option<Duration>) -> Self {
         let token = std::str::from_utf8(value).ok().and_then(OwnerToken::stored);
-        Self { token, remaining, in_this_process: false, key: None, position: 0 }
+        Self { token, remaining, in_this_process: false, is_assumed: false, key: None, position: 0 }
+    }
+
+    /// Stands in for the holder if a caller is refused because too many others are trying to
+    /// acquire the key. The store was not asked, so the key may even be free.
+    pub(crate) fn assumed() -> Self {
+        Self { is_assumed: true, ..Self::from_value(&[], None) }
     }
 
     pub(crate) fn in_this_process(self, in_this_process: bool) -> Self {

@@ -99,6 +99,7 @@ use crate::lock::Locker;
 /// | clients can … | bounded by |
 /// |---|---|
 /// | queue requests for one key | `max_waiters`, 100 per process; others get 409 immediately, or 429 with `at_most` |
+/// | try one key concurrently without waiting | 100 per process, or `max_waiters` if that is more; others get 409 or 429 immediately |
 /// | queue requests for many keys | 20,000 per process, not counting the first request of each key |
 /// | hold a lock with a slow upload or download | `max_hold`, 5 minutes, plus up to one TTL |
 /// | send bodies while waiting, or after a refusal | the [body limits](crate::RequestBody#unread-bodies) |

@@ -95,6 +95,13 @@ impl<'a> AcquisitionMetrics<'a> {
             if is_own && !key.has_limit() {
                 return self.metrics.log().of_key(Event::AcquiredTwice, key);
             }
+            if holder.is_assumed {
+                let reason = &"too many calls in this process are trying to acquire the key";
+                return self
+                    .metrics
+                    .log()
+                    .write(Event::QueueFull, Details { reason: Some(reason), ..Details::of(key) });
+            }
             let event = if holder.is_in_this_process() {
                 Event::HeldHere
             } else if holder.is_finished() {

@@ -1,5 +1,6 @@
-//! Callers that cannot wait share an attempt, so that a hot key costs few commands.
+//! Each caller that cannot wait sends one attempt of its own, up to a limit for each key.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -9,7 +10,7 @@ use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
 use test_support::process::output_of_this_test;
 use test_support::running::{Running, ends};
-use test_support::service::{by_path, done, post, send};
+use test_support::service::{by_path, done, post, proceeding, send};
 use tokio::time::{Instant, sleep, timeout};
 use tower::{Layer, service_fn};
 use tower_redis_lock::store::StoreErrorKind;
@@ -25,20 +26,22 @@ fn start_call(locker: &Locker, work: Duration) -> Running<Result<bool, LockError
     Running::start(async move { Ok(locker.try_with_lock(&key("k"), |_| sleep(work)).await?.is_some()) })
 }
 
-/// Starts a call every 2 ms, and checks that there is about one attempt for each call that ran.
-async fn check_one_attempt_for_each_run(store: &ScriptedStore, call: impl Fn() -> Running<bool>) {
+/// Starts a call every 2 ms, and checks that a call sends at most one attempt.
+async fn check_one_attempt_for_each_call(store: &ScriptedStore, call: impl Fn() -> Running<bool>) {
     let mut calls = Vec::new();
     for _ in 0..500 {
         calls.push(call());
         sleep(ms(2)).await;
     }
     let runs = ends(calls).await.into_iter().filter(|&has_run| has_run).count();
-    let attempts = store.count(Op::Acquire);
-    assert!(runs >= 20 && attempts <= runs + 2, "{attempts} attempts for {runs} runs");
+    let attempts = store.calls(Op::Acquire);
+    let callers: HashSet<_> = attempts.iter().map(|attempt| &attempt.token).collect();
+    assert!(runs >= 20 && attempts.len() == callers.len(), "{} attempts for {runs} runs", attempts.len());
+    assert!(callers.len() < 500, "a call needs no attempt while this process holds the lock");
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_with_lock_on_a_hot_key_sends_one_attempt_for_each_run() {
+async fn try_with_lock_on_a_hot_key_sends_at_most_one_attempt_for_each_call() {
     for one_way in [ms(2), ms(10)] {
         let store = ScriptedStore::distant(one_way);
         let locker = locker(store.clone(), LockSettings::builder());
@@ -46,12 +49,12 @@ async fn try_with_lock_on_a_hot_key_sends_one_attempt_for_each_run() {
             let call = start_call(&locker, ms(5));
             Running::start(async move { call.end().await.unwrap() })
         };
-        check_one_attempt_for_each_run(&store, call).await;
+        check_one_attempt_for_each_call(&store, call).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_without_max_wait_send_one_attempt_for_each_run_with_background_release() {
+async fn requests_without_max_wait_send_at_most_one_attempt_each_with_background_release() {
     let store = ScriptedStore::distant(ms(2));
     let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(0)));
     let handler = service_fn(async |_| sleep(ms(5)).map(|()| done()).await);
@@ -60,11 +63,11 @@ async fn requests_without_max_wait_send_one_attempt_for_each_run_with_background
         let service = service.clone();
         Running::start(async move { send(&service, post("/k")).await.status == 200 })
     };
-    check_one_attempt_for_each_run(&store, call).await;
+    check_one_attempt_for_each_call(&store, call).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn fifty_waiters_that_give_up_before_the_first_reply_send_two_attempts() {
+async fn fifty_waiters_that_give_up_before_the_first_reply_send_one_attempt_each() {
     let store = ScriptedStore::distant(ms(150));
     let (locker, key) = (locker(store.clone(), LockSettings::builder().max_wait(ms(20))), key("k"));
     let rival = store.rival_takes(&key);
@@ -73,23 +76,11 @@ async fn fifty_waiters_that_give_up_before_the_first_reply_send_two_attempts() {
             matches!(&result, Err(AcquireError::Contended(holder)) if holder.token() == Some(&rival));
         assert!(names_rival, "{result:?}");
     }
-    assert_eq!(store.count(Op::Acquire), 2);
+    assert_eq!(store.count(Op::Acquire), 50);
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_thousand_calls_send_two_attempts_and_fail_after_one_timeout_if_the_store_hangs() {
-    let store = ScriptedStore::new();
-    store.always(Op::Acquire, Act::Hang);
-    let locker = locker(store.clone(), LockSettings::builder().command_timeout(secs(3)));
-    let (started, key) = (Instant::now(), key("k"));
-    for result in join_all((0..2000).map(|_| locker.try_acquire(&key))).await {
-        assert!(matches!(&result, Err(AcquireError::Store(error)) if error.is_outage()), "{result:?}");
-    }
-    assert_eq!((store.count(Op::Acquire), started.elapsed().as_secs()), (2, 3));
-}
-
-#[tokio::test(start_paused = true)]
-async fn requests_that_share_an_attempt_get_503_or_proceed_if_the_store_hangs() {
+async fn requests_without_max_wait_get_503_or_proceed_if_the_store_hangs() {
     for (policy, status) in [(OnStoreError::default(), 503), (OnStoreError::Proceed, 200)] {
         let store = ScriptedStore::new();
         store.always(Op::Acquire, Act::Hang);
@@ -106,19 +97,19 @@ async fn requests_that_share_an_attempt_get_503_or_proceed_if_the_store_hangs() 
 
 /// Requests arrive every 20 ms, so 6 of them time out before the probe has found the store again.
 #[tokio::test(start_paused = true)]
-async fn requests_that_joined_late_do_not_proceed_if_the_store_stalls_for_560_ms() {
+async fn later_requests_do_not_proceed_if_the_store_stalls_for_560_ms() {
     let (store, ops) = (ScriptedStore::new(), [Op::Acquire, Op::Release, Op::CleanUp]);
     ops.iter().for_each(|op| store.always(*op, Act::Hang));
     let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(0)));
-    let locks = LockLayer::new(locker, by_path).on_store_error(OnStoreError::Proceed);
-    let service = locks.layer(service_fn(async |_| done()));
+    let service = proceeding(locker, Duration::ZERO);
     let request = async |number: u64| {
         sleep(ms(number * 20)).await;
-        send(&service, post("/k")).await.status == 200
+        send(&service, post("/k")).await.text == "unlocked"
     };
     let recovery = sleep(ms(560)).map(|()| ops.iter().for_each(|op| store.always(*op, Act::Do)));
-    let (have_run, ()) = tokio::join!(join_all((0..25).map(request)), recovery);
-    assert!(have_run.iter().filter(|has_run| **has_run).count() <= 6, "{have_run:?}");
+    let (are_unguarded, ()) = tokio::join!(join_all((0..25).map(request)), recovery);
+    let unguarded = are_unguarded.iter().filter(|is_unguarded| **is_unguarded).count();
+    assert!((1..=6).contains(&unguarded), "{are_unguarded:?}");
 }
 
 fn peak_memory_in_mib() -> u64 {
@@ -127,7 +118,7 @@ fn peak_memory_in_mib() -> u64 {
     kib.trim().parse::<u64>().unwrap() / 1024
 }
 
-/// Each call for a semaphore sends its own attempt, and leaves a token to remove.
+/// Each attempt leaves a token to remove. Two limits on one key get 1,000 attempts each.
 #[tokio::test(start_paused = true)]
 async fn two_thousand_attempts_that_time_out_together_need_under_25_mib() {
     if let Some(output) = output_of_this_test() {
@@ -137,9 +128,12 @@ async fn two_thousand_attempts_that_time_out_together_need_under_25_mib() {
     for op in [Op::Acquire, Op::Release, Op::CleanUp] {
         store.always(op, Act::Hang);
     }
-    let (locker, key) = (locker(store, LockSettings::builder()), key("k").at_most(2.try_into().unwrap()));
+    let locker = locker(store.clone(), LockSettings::builder().max_waiters(1000));
+    let keys = [key("k"), key("k").at_most(2.try_into().unwrap())];
     let before = peak_memory_in_mib();
-    assert!(join_all((0..2000).map(|_| locker.try_acquire(&key))).await.iter().all(Result::is_err));
+    let results = join_all((0..2000).map(|number| locker.try_acquire(&keys[number % 2]))).await;
+    assert!(results.iter().all(Result::is_err));
+    assert_eq!(store.count(Op::Acquire), 2000);
     let used = peak_memory_in_mib() - before;
     assert!(used < 25, "{used} MiB");
 }
@@ -162,7 +156,7 @@ async fn lone_caller_that_is_no_longer_polled_does_not_delay_the_next_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_runs_within_2_s_if_the_caller_of_the_shared_attempt_is_no_longer_polled() {
+async fn call_runs_at_once_if_two_earlier_callers_are_no_longer_polled() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Slow(ms(10)); 2]);
     let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
@@ -170,10 +164,10 @@ async fn call_runs_within_2_s_if_the_caller_of_the_shared_attempt_is_no_longer_p
     for call in &mut parked {
         assert!(call.now_or_never().is_none());
     }
-    assert!(timeout(secs(2), start_call(&locker, ms(0)).end()).await.unwrap().unwrap());
+    assert!(timeout(ms(5), start_call(&locker, ms(0)).end()).await.unwrap().unwrap());
 }
 
-/// Starts two calls whose attempts meet `acts`. The second attempt is shared.
+/// Starts two calls whose attempts meet `acts`.
 async fn two_attempts(acts: [Act; 2]) -> (ScriptedStore, Locker, [Running<Result<bool, LockError>>; 2]) {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, acts);
@@ -185,8 +179,9 @@ async fn two_attempts(acts: [Act; 2]) -> (ScriptedStore, Locker, [Running<Result
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_runs_if_the_caller_of_the_shared_attempt_is_cancelled() {
-    let (_, locker, calls) = two_attempts([Act::LateReply(ms(10)); 2]).await;
+async fn call_runs_if_the_earlier_call_that_its_reply_names_was_cancelled_meanwhile() {
+    let (store, locker, calls) = two_attempts([Act::LateReply(ms(10)); 2]).await;
+    store.next(Op::Acquire, [Act::LateReply(ms(10))]);
     let call = start_call(&locker, ms(0));
     sleep(ms(1)).await;
     drop(calls);
@@ -194,7 +189,7 @@ async fn call_runs_if_the_caller_of_the_shared_attempt_is_cancelled() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_fails_within_two_timeouts_if_the_store_hangs_and_the_shared_attempt_is_cancelled() {
+async fn call_fails_within_two_timeouts_if_the_store_hangs_and_two_earlier_calls_are_cancelled() {
     let (store, locker, calls) = two_attempts([Act::Hang; 2]).await;
     for op in [Op::Acquire, Op::Release, Op::CleanUp] {
         store.always(op, Act::Hang);
@@ -207,7 +202,7 @@ async fn call_fails_within_two_timeouts_if_the_store_hangs_and_the_shared_attemp
 }
 
 #[tokio::test(start_paused = true)]
-async fn call_after_a_local_release_does_not_share_a_refusal_from_before_it() {
+async fn call_after_a_local_release_does_not_get_a_refusal_from_before_it() {
     let (_, locker, [first, _refused]) =
         two_attempts([Act::LateReply(ms(10)), Act::LateReply(ms(100))]).await;
     assert!(first.end().await.unwrap());
@@ -221,7 +216,7 @@ async fn call_with_another_command_timeout_sends_its_own_attempt() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_once_retries_for_its_max_wait_after_the_shared_attempt_fails() {
+async fn run_once_retries_for_its_max_wait_while_earlier_attempts_fail() {
     let (_, locker, [_first, second]) = two_attempts([Act::Hang; 2]).await;
     let result = locker.run_once(&key("k"), secs(60), async |_| Ok::<(), ()>(())).await;
     assert!(matches!(result, Ok(Some(_))), "{result:?}");

@@ -111,8 +111,11 @@ async fn calls_whose_timeout_outlasts_a_stall_of_600_ms_get_no_store_error() {
 async fn requests_whose_timeout_outlasts_700_ms_of_clusterdown_do_not_run_unlocked() {
     let cluster = Cluster::without_replicas().await;
     let service = proceeding(warm_locker(&cluster.url(), LockSettings::builder()).await, ms(50));
-    let slot = "3300"; // of the prefix `{b}`
-    let () = cluster.nodes[0].command(&["CLUSTER", "DELSLOTS", slot]).await;
+    // A node refuses all keys while any slot has no master. The first node has the prefix `{b}`.
+    let slot = "0";
+    for node in &cluster.nodes {
+        let () = node.command(&["CLUSTER", "DELSLOTS", slot]).await;
+    }
     let request = async || send(&service, post("/k")).await;
     let recovery = async {
         sleep(ms(700)).await;
