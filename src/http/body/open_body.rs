@@ -24,7 +24,7 @@ use tokio::time::sleep;
 use tower::BoxError;
 
 use super::cut_off::declared::DeclaredLength;
-use super::cut_off::stream::{CheckedStream, Witness};
+use super::cut_off::stream::{CheckedStream, RequestObserver};
 use super::discard::Discarder;
 use super::expect::awaits_continue;
 use super::read_ahead::{MAX_BODY, ReadAhead};
@@ -115,8 +115,8 @@ impl<'a> OpenBody<'a> {
     }
 
     /// Wraps the body so that it fails if it is [cut off](super::cut_off). The caller must let
-    /// a returned witness observe the request's future.
-    pub(crate) fn fail_if_cut_off(mut self, head: &Parts) -> Option<Witness> {
+    /// a returned observer observe the request's future.
+    pub(crate) fn fail_if_cut_off(mut self, head: &Parts) -> Option<RequestObserver> {
         let length = self.size_hint().exact();
         if let Some(length) = length {
             let body = DeclaredLength::new(self.take(), length);
@@ -127,9 +127,9 @@ impl<'a> OpenBody<'a> {
         if !is_stream {
             return None;
         }
-        let (body, witness) = CheckedStream::new(self.take().into_boxed(), head);
+        let (body, observer) = CheckedStream::new(self.take().into_boxed(), head);
         self.put(body);
-        Some(witness)
+        Some(observer)
     }
 
     /// Whether to buffer the body while the request waits. A body that is too large to buffer

@@ -104,7 +104,7 @@ pub(crate) struct ProvisionalLocks(Arc<Shared>);
 struct Shared {
     engine: Arc<Engine>,
     /// How long the call's future may go unpolled before the background task releases its locks.
-    patience: Duration,
+    poll_timeout: Duration,
     slot: TimerSlot,
     state: Mutex<State>,
 }
@@ -128,7 +128,7 @@ impl ProvisionalLocks {
         let polled_at = context.engine.clock.now();
         Self(Arc::new(Shared {
             engine: Arc::clone(&context.engine),
-            patience: STEP_EVERY + POLL_GRACE + options.extra_grace,
+            poll_timeout: STEP_EVERY + POLL_GRACE + options.extra_grace,
             slot: TimerSlot::default(),
             state: Mutex::new(State { locks, polled_at, is_scheduled: false, is_revoked: false, undo: None }),
         }))
@@ -258,7 +258,7 @@ impl Scheduled for Shared {
 
     fn due_at(&self) -> Option<Moment> {
         let state = self.state.lock();
-        state.is_scheduled.then(|| state.polled_at + self.patience)
+        state.is_scheduled.then(|| state.polled_at + self.poll_timeout)
     }
 
     fn run_due(
@@ -267,7 +267,7 @@ impl Scheduled for Shared {
         store: &Arc<dyn MeteredStore>,
     ) -> Option<BoxFuture<'static, ()>> {
         let mut state = self.state.lock();
-        if now < state.polled_at + self.patience {
+        if now < state.polled_at + self.poll_timeout {
             drop(state);
             self.engine.background.schedule(&self);
             return None;

@@ -84,7 +84,7 @@ impl<H> KeyQueue<H> {
     pub(super) fn receive(&mut self, index: usize, result: Handover, update: &mut Update<'_>) {
         let claim = &mut self.claims[index];
         debug_assert_eq!(claim.phase, Phase::Receiving, "a hand-over has one result");
-        claim.start_asking(update);
+        claim.start_attempting(update);
         let Some(wait) = &mut claim.wait else { return };
         wait.steps_by(update.now);
         match result {

@@ -27,7 +27,7 @@ impl<H> Table<H> {
         let is_behind = |queue: &mut KeyQueue<H>, index: usize, _: &mut Update<'_>| {
             let mut others =
                 queue.claims.iter().filter(|other| other.competes_for(queue.claims[index].wants));
-            others.any(|other| matches!(other.phase, Phase::Releasing { .. } | Phase::Leaving))
+            others.any(|other| matches!(other.phase, Phase::Releasing { .. } | Phase::CleaningUp))
         };
         self.update(id, now, is_behind).unwrap_or(false)
     }
@@ -45,7 +45,7 @@ impl<H> ClaimState<H> {
     /// and a lock that `hold_at_least` keeps is meant to refuse other requests.
     fn is_leftover(&self, now: Moment) -> bool {
         let is_kept = self.kept_until.get().is_some_and(|until| now < until);
-        matches!(self.phase, Phase::Leaving | Phase::Lingering) && self.holder.is_none() && !is_kept
+        matches!(self.phase, Phase::CleaningUp | Phase::AwaitingExpiry) && self.holder.is_none() && !is_kept
     }
 }
 
@@ -84,10 +84,10 @@ impl<H> KeyQueue<H> {
         }
         self.removed_leftovers.push((now, self.claims[index].token_state.token.clone()));
         // A request that is never polled again must not keep tokens here forever.
-        let asked_at = |other: &ClaimState<H>| {
-            other.wait.as_ref()?.asked_at.get().filter(|_| !other.token_state.is_abandoned())
+        let sent_at = |other: &ClaimState<H>| {
+            other.wait.as_ref()?.sent_at.get().filter(|_| !other.token_state.is_abandoned())
         };
-        let oldest = self.claims.iter().filter_map(asked_at).min();
+        let oldest = self.claims.iter().filter_map(sent_at).min();
         self.removed_leftovers.retain(|(removed_at, _)| oldest.is_some_and(|oldest| oldest <= *removed_at));
     }
 
@@ -101,10 +101,10 @@ impl<H> KeyQueue<H> {
         let Releases { tokens, is_removal_overdue } =
             wait.releases.take().map(|boxed| *boxed).unwrap_or_default();
         // A token that the store still has after its cleanup, as after a failover, is no leftover.
-        let asked_at = wait.asked_at.get().unwrap_or(update.now);
+        let sent_at = wait.sent_at.get().unwrap_or(update.now);
         let mut removed = self.removed_leftovers.iter();
         let is_leftover =
-            is_leftover || removed.any(|(at, token)| *at >= asked_at && holder.token() == Some(token));
+            is_leftover || removed.any(|(at, token)| *at >= sent_at && holder.token() == Some(token));
         // The store names only one holder of a semaphore, so the leftover may have another place.
         if is_removal_overdue && wants.has_limit() {
             return Obstacle::StuckLeftover;
@@ -113,21 +113,21 @@ impl<H> KeyQueue<H> {
             // One local holder says nothing about the other places of a semaphore.
             return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
-        // The request may wait for a removal beyond its `max_wait`, but only for one `overtime`.
+        // The request may wait for a removal beyond its `max_wait`, but only for one `grace_period`.
         let from = update.now.min(wait.options.give_up.max(wait.options.since));
-        if is_removal_overdue || update.now >= from + wait.options.overtime() {
+        if is_removal_overdue || update.now >= from + wait.options.grace_period() {
             return Obstacle::StuckLeftover;
         }
         // Make the leftover a predecessor, as if this request had arrived just now (rule 3).
         wait.token_since = update.counts.next_sequence();
         wait.awaits_removals_from = from;
-        wait.asked_at = OptionalMoment::NONE;
+        wait.sent_at = OptionalMoment::NONE;
         wait.set_refusal(None, update);
         // A late attempt may have stored the token again, even in another place of its semaphore.
         // The request has to wait for the cleanup's next release, or it would retry without a pause.
         for other in &mut self.claims {
             if is_named(other) && other.is_leftover(update.now) {
-                (other.phase, other.place) = (Phase::Leaving, None);
+                (other.phase, other.place) = (Phase::CleaningUp, None);
             }
         }
         Obstacle::Leftover

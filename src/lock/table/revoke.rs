@@ -124,7 +124,7 @@ impl<H> Table<H> {
                 // lock held by its own old token.
                 wait.token_since = update.counts.next_sequence();
                 wait.awaits_removals_from = options.since;
-                wait.asked_at = OptionalMoment::NONE;
+                wait.sent_at = OptionalMoment::NONE;
                 wait.handed_over_at = None;
                 wait.set_refusal(None, update);
             }
@@ -196,7 +196,7 @@ impl<H> KeyQueue<H> {
             Disposal::StartCleanup => {
                 claim.kept_until = kept_until.map_or(OptionalMoment::NONE, OptionalMoment::of);
                 let abandoned = claim.abandoned(id.clone());
-                let presence = if is_kept { Presence::Lingering } else { Presence::Leaving };
+                let presence = if is_kept { Presence::AwaitingExpiry } else { Presence::CleaningUp };
                 (presence, Left { abandoned: Some(abandoned), task: None })
             }
             Disposal::CleanupRuns => {
@@ -236,7 +236,7 @@ impl<H> KeyQueue<H> {
         if update.now < wait.overdue_at + wait.options.extra_grace {
             return Left::default();
         }
-        debug_assert_eq!(claim.phase, Phase::Asking, "the store has no trace of a waiting claim");
+        debug_assert_eq!(claim.phase, Phase::Attempting, "the store has no trace of a waiting claim");
         self.retire_token(index, key, update)
     }
 
@@ -246,7 +246,7 @@ impl<H> KeyQueue<H> {
         match self.claims[index].token_state.abandon(false) {
             Disposal::Nothing(task) => Left { abandoned: None, task },
             Disposal::StartCleanup => {
-                let entry = self.claims[index].leaving(update.counts.next_sequence());
+                let entry = self.claims[index].cleanup_entry(update.counts.next_sequence());
                 let abandoned = entry.abandoned(entry.id(key));
                 self.claims.push(entry);
                 Left { abandoned: Some(abandoned), task: None }
@@ -264,8 +264,8 @@ impl<H> KeyQueue<H> {
     fn await_cleanup_again(&mut self, index: usize) {
         let token_state = Arc::clone(&self.claims[index].token_state);
         for entry in &mut self.claims {
-            if entry.phase == Phase::Lingering && Arc::ptr_eq(&entry.token_state, &token_state) {
-                entry.phase = Phase::Leaving;
+            if entry.phase == Phase::AwaitingExpiry && Arc::ptr_eq(&entry.token_state, &token_state) {
+                entry.phase = Phase::CleaningUp;
             }
         }
     }

@@ -40,7 +40,7 @@ struct State {
 #[derive(Clone, Default)]
 pub(crate) struct Traces {
     /// An attempt is in progress: its future exists, and may send its command at any later poll.
-    pub(crate) is_asking: bool,
+    pub(crate) is_in_flight: bool,
     /// An acquire attempt got no reply. The store may have executed it, or may still do so.
     pub(crate) may_arrive: bool,
     /// The token may be in the store's wait queue, in which case a release could offer it the lock.
@@ -103,7 +103,7 @@ impl Traces {
     /// Whether the token may hold the lock now, or may yet acquire it through a command that is
     /// already in progress.
     pub(crate) fn may_hold_lock(&self) -> bool {
-        self.is_asking || self.may_arrive || self.is_stored()
+        self.is_in_flight || self.may_arrive || self.is_stored()
     }
 
     fn exist(&self) -> bool {
@@ -140,9 +140,9 @@ impl TokenState {
         if traces.user != User::Request {
             return None;
         }
-        debug_assert!(!traces.is_asking, "a token has one attempt at a time");
+        debug_assert!(!traces.is_in_flight, "a token has one attempt at a time");
         let may_hold_lock = traces.may_hold_lock();
-        traces.is_asking = true;
+        traces.is_in_flight = true;
         Some(may_hold_lock)
     }
 
@@ -153,7 +153,7 @@ impl TokenState {
         let has_unanswered = !self.unanswered.is_empty();
         let mut state = self.state.lock();
         let traces = &mut state.traces;
-        if !std::mem::take(&mut traces.is_asking) {
+        if !std::mem::take(&mut traces.is_in_flight) {
             return;
         }
         let mut giver = None;
@@ -241,7 +241,7 @@ impl TokenState {
     pub(crate) fn traces_to_remove(&self) -> (Traces, Option<Arc<Notify>>) {
         let mut state = self.state.lock();
         let attempt_ended =
-            state.traces.is_asking.then(|| Arc::clone(state.attempt_ended.insert(Arc::default())));
+            state.traces.is_in_flight.then(|| Arc::clone(state.attempt_ended.insert(Arc::default())));
         (state.traces.clone(), attempt_ended)
     }
 
@@ -253,11 +253,11 @@ impl TokenState {
     /// does not keep this cleanup running: its request starts a new cleanup later if needed.
     pub(crate) fn end_cleanup(&self, removed: &Traces) -> bool {
         let mut state = self.state.lock();
-        let is_asking = state.traces.is_asking;
-        if removed.is_asking && !is_asking {
+        let is_in_flight = state.traces.is_in_flight;
+        if removed.is_in_flight && !is_in_flight {
             return false;
         }
-        state.traces = Traces { is_asking, user: User::Nobody, ..Traces::default() };
+        state.traces = Traces { is_in_flight, user: User::Nobody, ..Traces::default() };
         true
     }
 

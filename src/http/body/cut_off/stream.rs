@@ -43,7 +43,7 @@ const MAX_ARRIVED_FOR_GRPC: u64 = 64 * 1024 * 1024;
 pub(crate) struct CheckedStream(Arc<Mutex<State>>);
 
 /// Tells a [`CheckedStream`] whether the server polls or drops the request's future.
-pub(crate) struct Witness(Weak<Mutex<State>>);
+pub(crate) struct RequestObserver(Weak<Mutex<State>>);
 
 struct State {
     source: BoxBody,
@@ -81,7 +81,7 @@ enum Request {
 }
 
 impl CheckedStream {
-    pub(crate) fn new(source: BoxBody, head: &Parts) -> (Self, Witness) {
+    pub(crate) fn new(source: BoxBody, head: &Parts) -> (Self, RequestObserver) {
         let state = Arc::new(Mutex::new(State {
             source,
             is_grpc: is_grpc(head),
@@ -95,8 +95,8 @@ impl CheckedStream {
             reader_waker: Waker::noop().clone(),
             timer: None,
         }));
-        let witness = Witness(Arc::downgrade(&state));
-        (Self(state), witness)
+        let observer = RequestObserver(Arc::downgrade(&state));
+        (Self(state), observer)
     }
 }
 
@@ -201,9 +201,9 @@ impl Body for CheckedStream {
     }
 }
 
-impl Witness {
+impl RequestObserver {
     pub(crate) fn observe<F: Future + Unpin>(self, request: F) -> impl Future<Output = F::Output> {
-        Observed { request, witness: self }
+        Observed { request, observer: self }
     }
 
     fn polled(&self, has_response: bool, waker: &Waker) {
@@ -221,7 +221,7 @@ impl Witness {
     }
 }
 
-impl Drop for Witness {
+impl Drop for RequestObserver {
     fn drop(&mut self) {
         let Some(state) = self.0.upgrade() else { return };
         let state = &mut *state.lock();
@@ -240,9 +240,9 @@ impl Drop for Witness {
 }
 
 struct Observed<F> {
-    /// Dropped first, so that the witness has nothing to do if the handler and its body are gone.
+    /// Dropped first, so that the observer has nothing to do if the handler and its body are gone.
     request: F,
-    witness: Witness,
+    observer: RequestObserver,
 }
 
 impl<F: Future + Unpin> Future for Observed<F> {
@@ -250,7 +250,7 @@ impl<F: Future + Unpin> Future for Observed<F> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         let polled = self.request.poll_unpin(cx);
-        self.witness.polled(polled.is_ready(), cx.waker());
+        self.observer.polled(polled.is_ready(), cx.waker());
         polled
     }
 }

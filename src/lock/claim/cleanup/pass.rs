@@ -56,7 +56,7 @@ impl<'a> Pass<'a> {
         started: Moment,
     ) -> Self {
         let mut give_up = traces.stored_until.get().map_or(started, |until| until.max(started));
-        if traces.may_arrive || traces.is_asking {
+        if traces.may_arrive || traces.is_in_flight {
             give_up = give_up.max(started + cleanup.ttl);
         }
         if let Some(until) = cleanup.kept_until {
@@ -68,7 +68,7 @@ impl<'a> Pass<'a> {
     }
 
     fn may_arrive(&self) -> bool {
-        self.traces.may_arrive || self.traces.is_asking
+        self.traces.may_arrive || self.traces.is_in_flight
     }
 
     /// Removes the token from every key that may contain it, and returns the first error.
@@ -134,7 +134,7 @@ impl<'a> Pass<'a> {
         // An acquire attempt is still in flight. We cannot send a release behind it on the same
         // connection, because we learn which connection it used only when it ends. Until then, send
         // ordinary releases periodically.
-        if self.traces.is_asking {
+        if self.traces.is_in_flight {
             return repeated.await.map(|()| true);
         }
         let unanswered = &self.cleanup.token_state.unanswered;
@@ -177,7 +177,7 @@ impl<'a> Pass<'a> {
             self.release(owned, None).await?;
             // The token is gone for now, so let the next request for the key proceed. Keep sending
             // releases in case a delayed acquire command writes the token again.
-            self.cleanup.report(Presence::Lingering);
+            self.cleanup.report(Presence::AwaitingExpiry);
             let now = self.cleanup.now();
             if now >= *first_answer.get_or_insert(now) + DRAIN_WAITS {
                 drop(self.cleanup.token_state.take_task());

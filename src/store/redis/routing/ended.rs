@@ -83,7 +83,7 @@ impl Ended {
                     Some((token, rest)) if !rest.is_zero() => commands::hand_over(owned, token, rest),
                     _ => commands::release(owned),
                 };
-                match server.run(server.patience(RELEASE_TIMEOUT), &request).await {
+                match server.run(server.adjusted_timeout(RELEASE_TIMEOUT), &request).await {
                     Err(error) if error.kind().is_retryable_release() && now.since(started) < GIVE_UP => {
                         sleep(RETRY_PAUSE).await;
                     }

@@ -280,7 +280,10 @@ impl Sentinels {
             spawn_to_end(master.confirm_role());
         }
         let answers = self.sentinels.iter().map(|sentinel| async move {
-            (sentinel, self.ask_one(&sentinel.server, sentinel.server.patience(nearby).min(at_most)).await)
+            (
+                sentinel,
+                self.ask_one(&sentinel.server, sentinel.server.adjusted_timeout(nearby).min(at_most)).await,
+            )
         });
         let mut answers: FuturesUnordered<_> = answers.collect();
         let mut votes: Vec<(Address, Vec<&Sentinel>)> = Vec::new();

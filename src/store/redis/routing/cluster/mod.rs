@@ -265,7 +265,10 @@ impl Cluster {
             let keys = [key.as_bytes()];
             let token = OwnerToken::random();
             let result = master
-                .run(master.patience(SLOT_MAP_TIMEOUT), &commands::probe(&keys, &token, commands::AT_ONCE))
+                .run(
+                    master.adjusted_timeout(SLOT_MAP_TIMEOUT),
+                    &commands::probe(&keys, &token, commands::AT_ONCE),
+                )
                 .await;
             if !result.is_err_and(|error| error.evidence() != Evidence::KeyOnly) {
                 return true;

@@ -127,7 +127,8 @@ impl Cluster {
         // has been replaced, the known addresses may be dead, and only DNS can locate the new
         // nodes.
         let mut entries = self.by_name.clone();
-        let limit = nodes.iter().chain(&entries).map(|node| node.patience(limit)).max().unwrap_or(limit);
+        let limit =
+            nodes.iter().chain(&entries).map(|node| node.adjusted_timeout(limit)).max().unwrap_or(limit);
         fastrand::shuffle(&mut entries);
         let mut nodes = nodes.into_iter();
         let mut others = entries.into_iter();
@@ -139,7 +140,7 @@ impl Cluster {
                 let next = nodes.next();
                 std::mem::swap(&mut nodes, &mut others);
                 let next = next.or_else(|| nodes.next());
-                let pause = next.as_ref().map_or(NEXT_NODE, |node| node.patience(NEXT_NODE));
+                let pause = next.as_ref().map_or(NEXT_NODE, |node| node.adjusted_timeout(NEXT_NODE));
                 match next {
                     Some(node) => answers.push(async move { (owners(&node, limit).await, node) }),
                     None if answers.is_empty() => return None,
