@@ -114,8 +114,8 @@ impl<'a> OpenBody<'a> {
         }
     }
 
-    /// Wraps the body so that it fails if it is [cut off](super::cut_off). The caller must let
-    /// a returned observer observe the request's future.
+    /// Wraps the body so that it fails if it is [cut off](super::cut_off). If an observer is
+    /// returned, the caller must pass the request's future to it.
     pub(crate) fn fail_if_cut_off(mut self, head: &Parts) -> Option<RequestObserver> {
         let length = self.size_hint().exact();
         if let Some(length) = length {

@@ -11,7 +11,9 @@ use crate::store::Holder;
 
 /// What has kept the store from granting a lock.
 pub(crate) enum Obstacle {
-    /// A holder that the table does not know, an offer, a cooldown or a pause.
+    /// The lock is really busy, and not because of a local request that the table tracks. Usually
+    /// another process holds it. The key may also be reserved for a waiting process, kept by
+    /// `hold_at_least`, or left free briefly for clients that do not queue.
     Other,
     /// Another request of this process, which holds the lock or is about to.
     LocalRequest,
@@ -67,8 +69,9 @@ impl<H> KeyQueue<H> {
             if is_overdue || is_being_released {
                 let releases = releases.get_or_insert_default();
                 releases.is_removal_overdue |= is_overdue && other.token_state.traces().may_hold_lock();
-                // The queue knows the leftovers. A copy of each for each attempt would need memory
-                // that grows with the square of the attempts while the store hangs.
+                // Do not copy the tokens of leftovers, which `obstacle` finds in `claims` and in
+                // `removed_leftovers`. While the store hangs, each attempt leaves one, so the copies
+                // would need memory that grows with the square of the number of attempts.
                 if !other.is_leftover(now) {
                     releases.tokens.push(other.token_state.token.clone());
                 }
@@ -113,7 +116,7 @@ impl<H> KeyQueue<H> {
             // One local holder says nothing about the other places of a semaphore.
             return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
-        // The request may wait for a removal beyond its `max_wait`, but only for one `grace_period`.
+        // The request may wait for a removal beyond its `max_wait`, for one `grace_period`.
         let from = update.now.min(wait.options.give_up.max(wait.options.since));
         if is_removal_overdue || update.now >= from + wait.options.grace_period() {
             return Obstacle::StuckLeftover;
