@@ -8,7 +8,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use accounts::accounts_client::AccountsClient;
-use accounts::{DebitReply, DebitRequest, ExportRequest, ImportRow, TransferRequest};
+use accounts::{DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
+use tokio_stream::Stream;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
@@ -159,4 +160,47 @@ async fn import_is_committed_only_if_its_last_row_arrives() {
         assert_eq!(status.code(), Code::InvalidArgument);
     }
     assert_eq!(client.import(for_account("7", rows(10))).await.unwrap().into_inner().balance, 10);
+}
+
+/// Calls a method that the service lacks, and returns the status code.
+async fn call_refund(service: &Service, call: Request<impl Stream<Item = Entry> + Send + 'static>) -> Code {
+    let mut client = Grpc::new(Channel::from_shared(service.1.clone()).unwrap().connect().await.unwrap());
+    client.ready().await.unwrap();
+    let path = PathAndQuery::from_static("/accounts.Accounts/Refund");
+    let codec = ProstCodec::<Entry, DebitReply>::default();
+    client.client_streaming(call, path, codec).await.unwrap_err().code()
+}
+
+#[tokio::test]
+async fn unknown_method_without_metadata_gets_unimplemented() {
+    let call = Request::new(tokio_stream::once(Entry { amount: 1 }));
+    assert_eq!(call_refund(&Service::start(), call).await, Code::Unimplemented);
+}
+
+#[tokio::test]
+async fn unknown_method_with_an_open_stream_gets_unimplemented() {
+    let call = for_account("7", tokio_stream::pending());
+    assert_eq!(call_refund(&Service::start(), call).await, Code::Unimplemented);
+}
+
+#[tokio::test]
+async fn unknown_method_gets_unimplemented_while_its_account_is_busy() {
+    let service = Service::start();
+    let client = service.client().await;
+    // An import holds the lock while it waits for its rows.
+    let mut importer = client.clone();
+    let import = importer.import(for_account("7", tokio_stream::pending()));
+    let refund = async {
+        let busy = loop {
+            if let Err(status) = debit(&client, "7").await {
+                break status;
+            }
+        };
+        assert_eq!(busy.code(), Code::Aborted);
+        call_refund(&service, for_account("7", tokio_stream::once(Entry { amount: 1 }))).await
+    };
+    tokio::select! {
+        reply = import => panic!("the import ended: {reply:?}"),
+        code = refund => assert_eq!(code, Code::Unimplemented),
+    }
 }
