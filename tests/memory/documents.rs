@@ -8,6 +8,8 @@ use std::path::Path;
 const COPIES: &[(&str, &str, &str)] = &[
     ("CHANGELOG.md", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
     ("README.md", "async fn main", "examples/basic.rs"),
+    ("guide/hyper_and_tonic.md", "fn router", "examples/grpc/tests/guide/key_from_message.rs"),
+    ("guide/hyper_and_tonic.md", "fn to_status", "examples/grpc/tests/guide/in_handler.rs"),
     ("guide/hyper_and_tonic.md", "fn all_amounts", "examples/grpc/src/import.rs"),
     ("guide/jobs.md", "State(locker)", "tests/servers/guide/recipes/handler.rs"),
     ("guide/jobs.md", "fn start_bills", "tests/servers/guide/recipes/nightly.rs"),
