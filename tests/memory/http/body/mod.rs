@@ -3,6 +3,7 @@
 mod complete;
 mod hyper;
 mod loss;
+mod ready_frames;
 mod seen_by_client;
 mod sized;
 mod stream;
