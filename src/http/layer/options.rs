@@ -181,12 +181,18 @@ impl<K: Clone> LockLayer<K> {
         self.change(|layer_state| layer_state.request_label = Some(Arc::new(label)))
     }
 
-    /// Sets a function that reads the client's timeout from the request. The request waits no
-    /// longer than that for its lock. Default: the `grpc-timeout` header.
+    /// Sets a function that reads the client's timeout from the request. Default: the
+    /// `grpc-timeout` header.
+    ///
+    /// The request stops waiting for its lock early enough for the client to get an answer. It
+    /// leaves a tenth of the timeout, plus the recent average hold time of locks with the same
+    /// [`name`](Self::name). It may always wait for half of the timeout, and never beyond
+    /// `max_wait`. With a timeout of 1 s and handlers of 100 ms, it waits for up to 800 ms. Give
+    /// long streams and jobs their own name, or they shorten the wait.
     ///
     /// A short client timeout does not let a request bypass the lock during a brief store failure.
-    /// If the timeout is below `max_wait`, [`OnStoreError::Proceed`] applies only once the store
-    /// has been unresponsive for a second.
+    /// If the timeout shortens the wait, [`OnStoreError::Proceed`] applies only once the store has
+    /// been unresponsive for a second.
     #[must_use]
     pub fn client_timeout(
         self,

@@ -18,9 +18,19 @@ impl ClientTimeout {
         Self(Arc::new(timeout))
     }
 
-    pub(crate) fn limit(&self, head: &Parts, max_wait: Duration) -> Duration {
-        (self.0)(head).map_or(max_wait, |timeout| timeout.min(max_wait))
+    pub(crate) fn of(&self, head: &Parts) -> Option<Duration> {
+        (self.0)(head)
     }
+}
+
+/// Returns how long a request may wait for its lock, so that its client still gets the answer.
+///
+/// The wait leaves `typical_hold` for the handler, and a tenth of `timeout` for the network. On an
+/// overloaded key, every handler would otherwise start just before its client gives up, and do work
+/// that the client takes for failed. The wait is at least half of `timeout`, because one long
+/// stream or job can inflate `typical_hold`.
+pub(crate) fn longest_wait(timeout: Duration, typical_hold: Duration) -> Duration {
+    (timeout - timeout / 10).saturating_sub(typical_hold).max(timeout / 2)
 }
 
 impl Default for ClientTimeout {
@@ -69,11 +79,12 @@ mod tests {
     }
 
     #[test]
-    fn grpc_timeout_can_shorten_max_wait_but_not_extend_it() {
-        let request = http::Request::builder().header("grpc-timeout", "1S").body(()).expect("valid");
-        let head = request.into_parts().0;
-        let timeout = ClientTimeout::default();
-        assert_eq!(timeout.limit(&head, Duration::from_secs(5)), Duration::from_secs(1));
-        assert_eq!(timeout.limit(&head, Duration::ZERO), Duration::ZERO);
+    fn wait_is_between_half_and_nine_tenths_of_the_timeout() {
+        let ms = Duration::from_millis;
+        for (typical_hold, wait) in [(0, 900), (100, 800), (400, 500), (60_000, 500)] {
+            assert_eq!(longest_wait(ms(1000), ms(typical_hold)), ms(wait));
+        }
+        assert_eq!(longest_wait(Duration::ZERO, ms(100)), Duration::ZERO);
+        assert!(longest_wait(Duration::MAX, ms(100)) > Duration::MAX / 2);
     }
 }

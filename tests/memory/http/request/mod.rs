@@ -3,6 +3,7 @@
 mod background_release;
 mod cancellation;
 mod cancelled_handlers;
+mod deadline;
 mod detached;
 mod disconnect;
 mod end_of_runtime;
