@@ -30,7 +30,7 @@ use crate::key::{KeyError, LockKey};
 /// | `Err` | the handler does not run: 400 or 500, see [`KeyError`] |
 ///
 /// If the client left the header or parameter out, return [`KeyError::Missing`]. Returning `None`
-/// would let the client bypass the lock.
+/// would let the client bypass the lock. Each layer logs its first `None` at `info`.
 ///
 /// An extractor is synchronous and sees only the request head. For a key from the signed-in user,
 /// the body or a database, use [`LockLayer::from_fn`](crate::LockLayer::from_fn).
@@ -49,7 +49,8 @@ use crate::key::{KeyError, LockKey};
     note = "unwrap a `Result` with `?`",
     note = "for a constant key, write `lock_key!(\"exports\")?`",
     note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
-    note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey`, an `Option` or a `Result`"
+    note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey` or a `Result`",
+    note = "a closure may also return an `Option`, but `None` runs the handler without a lock: to refuse the request, return `Err(KeyError::Missing)`"
 )]
 pub trait KeyExtractor: Send + Sync + 'static {
     /// The key, or `None` to run the handler without a lock.
@@ -81,7 +82,8 @@ impl KeyExtractor for LockKey {
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
-    note = "return a `LockKey`, as from `lock_key!(\"order\", id)`, or an `Option` or `Result` of one"
+    note = "return a `LockKey`, as from `lock_key!(\"order\", id)`, or a `Result` of one",
+    note = "an `Option` works too, but `None` runs the handler without a lock: to refuse the request, return `Err(KeyError::Missing)`"
 )]
 pub trait IntoExtracted {
     /// Converts the value into the result of [`KeyExtractor::extract`].

@@ -99,6 +99,10 @@ events! {
          already sent may still complete. Set on_disconnect to OnDisconnect::RunToEnd to let handlers \
          finish, or to OnDisconnect::Stop to silence this warning";
     DetachedFailed: WARN, FiveIn10s, "handler failed after its client had disconnected, so no client saw the error";
+    NoKey: INFO, Unlimited,
+        "request runs without a lock, because the key extractor returned None. To refuse such requests, \
+         return KeyError::Missing instead. If the key comes from an authentication layer, put that layer \
+         outside the lock. Each layer logs this once";
     KeyNotDerived: ERROR, FiveIn10s,
         "lock key cannot be derived, so the request was rejected: check how the lock is set up for this \
          route";

@@ -40,6 +40,31 @@ async fn missing_key_header_gets_400_and_the_log_names_the_header() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn closure_that_returns_none_runs_unlocked_and_each_layer_logs_that_once() {
+    let traced = Traced::start(LevelFilter::INFO);
+    let locker = locker(ScriptedStore::new(), quick());
+    let per_user = || LockLayer::new(locker.clone(), |head: &Parts| head.uri.query().map(key));
+    let route = || get(async |lock: Option<HeldLock>| assert!(lock.is_none())).route_layer(per_user());
+    let app = Router::new().route("/a", route()).route("/b", route());
+    let preflight = Request::options("/a").body(Body::empty()).unwrap();
+    app.clone().oneshot(preflight).await.unwrap();
+    for (path, earlier_lines) in [("/a", 0), ("/b", 1)] {
+        assert_eq!(traced.all("runs without a lock").len(), earlier_lines);
+        for _ in 0..3 {
+            assert_eq!(status(&app, path).await, StatusCode::OK);
+            sleep(secs(3600)).await;
+        }
+    }
+    let lines = traced.all("runs without a lock");
+    assert_eq!(lines.len(), 2);
+    assert!(
+        lines
+            .iter()
+            .all(|line| line.level == tracing::Level::INFO && line.name.contains("KeyError::Missing"))
+    );
+}
+
 #[test]
 fn invalid_header_name_is_refused_with_an_error_that_quotes_it() {
     let error = HeaderKey::new("x tenant").unwrap_err();
