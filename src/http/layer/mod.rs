@@ -78,7 +78,8 @@ use crate::lock::Locker;
 /// locks every HTTP method except `OPTIONS`, unless restricted with [`methods`](Self::methods).
 ///
 /// If two nested layers use the same key, only the outer layer acquires the lock, and the outer
-/// layer's settings apply, including `on_lost`.
+/// layer's settings apply, including `on_lost`. Parallel sub-requests that inherit a request's
+/// extensions therefore share its lock, and do not exclude each other.
 ///
 /// # Concurrency limits
 ///
