@@ -31,7 +31,7 @@ use tower_redis_lock::{
 };
 
 async fn transfer(request: Request<RequestBody>) -> Result<Response<Full<Bytes>>, Infallible> {
-    // hyper accepts every method, and the layer does not lock `OPTIONS`.
+    // hyper accepts every method, and the layer does not lock `OPTIONS` without a body.
     if request.method() != Method::POST {
         let mut refused = Response::new(Full::default());
         *refused.status_mut() = StatusCode::METHOD_NOT_ALLOWED;

@@ -86,7 +86,7 @@ impl<'a> OpenBody<'a> {
         body.downcast_mut::<RequestBody>().filter(|body| !body.is_end_stream()).map(Self::Own)
     }
 
-    fn size_hint(&self) -> SizeHint {
+    pub(super) fn size_hint(&self) -> SizeHint {
         match self {
             #[cfg(feature = "axum")]
             Self::Axum(body) => body.size_hint(),
@@ -98,7 +98,7 @@ impl<'a> OpenBody<'a> {
         self.size_hint().exact().is_some_and(|length| length <= SMALL_BODY)
     }
 
-    fn take(&mut self) -> TakenBody {
+    pub(super) fn take(&mut self) -> TakenBody {
         match self {
             #[cfg(feature = "axum")]
             Self::Axum(body) => TakenBody::Axum(take(*body)),
@@ -106,7 +106,7 @@ impl<'a> OpenBody<'a> {
         }
     }
 
-    fn put(&mut self, new: impl Body<Data = Bytes, Error = BoxError> + Send + 'static) {
+    pub(super) fn put(&mut self, new: impl Body<Data = Bytes, Error = BoxError> + Send + 'static) {
         match self {
             #[cfg(feature = "axum")]
             Self::Axum(body) => **body = ::axum::body::Body::new(new),

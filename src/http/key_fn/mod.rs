@@ -18,7 +18,7 @@ use crate::http::body::limited_body::{Failure, SizeLimit};
 use crate::http::body::memory::Memory;
 use crate::http::body::request_body::RequestBody;
 use crate::http::body::upload::{Upload, UploadLimits};
-use crate::http::options::LayerState;
+use crate::http::options::{Coverage, LayerState};
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::Refusal;
 use crate::key::{MAX_HASHED, with_allowance};
@@ -90,9 +90,10 @@ impl<B> FromFn<B> {
         layer_state: &LayerState,
         head: &mut Parts,
         body: RequestBody,
+        coverage: Coverage,
     ) -> Result<(Derived, RequestBody, Option<Failure>), Refusal> {
         layer_state.locker.register_metrics();
-        if !layer_state.applies_to(&head.method) {
+        if coverage == Coverage::Excluded {
             return Ok((Derived::Unlocked(BypassReason::Disabled), body, None));
         }
         let (clock, metrics) = (&layer_state.locker.context.engine.clock, layer_state.locker.metrics());

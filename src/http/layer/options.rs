@@ -134,11 +134,23 @@ impl<K: Clone> LockLayer<K> {
         })
     }
 
-    /// Locks only requests with one of these methods; others run without a lock. Default: all but `OPTIONS`.
+    /// Locks only requests with one of these HTTP methods; others run without a lock. Default: all,
+    /// except `OPTIONS` without a body.
     ///
-    /// `OPTIONS` is excluded so that CORS preflights never wait for a lock. A handler that accepts
-    /// every method, as with axum's `any`, should itself reject the unlocked methods. Listing `GET`
-    /// also locks `HEAD`, because axum routes both to the same handler.
+    /// A handler that accepts every method, as with axum's `any` and in tonic, should itself reject
+    /// the unlocked ones. Listing `GET` also locks `HEAD`, because axum routes both to the same
+    /// handler.
+    ///
+    /// # Preflights
+    ///
+    /// By default, CORS preflights never wait for a lock. An `OPTIONS` request with a body is no
+    /// preflight, and is locked whatever its headers say. If the length of the body is unknown, the
+    /// layer waits for its first byte or its end, and locks the request after 250 ms without either.
+    ///
+    /// [`new`](Self::new) can look only into an `axum::body::Body` or a
+    /// [`RequestBody`](crate::RequestBody). With another body type, it relies on `Content-Length`,
+    /// `Transfer-Encoding` and, over HTTP/2, `Content-Type`. An HTTP/2 client can omit all three, so
+    /// [wrap the body](crate::guide::hyper_and_tonic#wrap-the-body).
     #[must_use]
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.change(|layer_state| layer_state.methods = Some(methods.into_iter().collect()))

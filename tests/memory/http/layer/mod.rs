@@ -8,4 +8,5 @@ mod limit;
 mod mistakes;
 mod nested;
 mod plain_hyper;
+mod preflight;
 mod tower_http;
