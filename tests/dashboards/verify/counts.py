@@ -39,6 +39,11 @@ class Case:
     name: str
     processes: list[Process]
     missed: int = 0  # a limit that dashboards/README.md states, which job runs do not have
+    only_counter: str | None = None
+    widest_bar: int = END
+
+    def applies_to(self, counter: str, view: View) -> bool:
+        return self.only_counter in (None, counter) and view.interval <= self.widest_bar
 
     def expected(self, counter: str) -> int:
         return sum(len(process.events) for process in self.processes) - (0 if counter == JOB_RUNS else self.missed)
@@ -61,6 +66,10 @@ def cases(at: int, interval: int) -> list[Case]:
         Case("restart after earlier events", [Process([200, 300], end=at), Process(start=at)]),
         Case("gap of 20 minutes after earlier events", [Process([200, 300], unreachable=range(at, at + 1200))]),
         Case("series begins with its event", [Process([at], exports_zero=False)], missed=1),
+        # Only run_once begins a series with an event. A wider bar would contain both processes, and is then only an estimate.
+        Case("run_once fails 3 times, and once 20 minutes after a restart",
+             [Process([200, 300, 400], end=at, exports_zero=False), Process([at + 1200], start=at, exports_zero=False)],
+             only_counter=JOB_RUNS, widest_bar=1200),
     ]
 
 
@@ -108,7 +117,7 @@ def wrong_totals(prometheus: Prometheus, counter: str, target: dict, view: View)
     for series in query_range(prometheus, request, 0, END)["result"]:
         shown[int(series["metric"]["job"])] += sum(float(value) for _, value in series["values"])
     for job, (case, _, interval) in enumerate(SERVICES):
-        if shown[job] != case.expected(counter):
+        if case.applies_to(counter, view) and shown[job] != case.expected(counter):
             fault = "nothing" if shown[job] == 0 else "too few" if shown[job] < case.expected(counter) else "too many"
             yield f"{case.name}, scraped every {interval} s, interval {view.interval} s: shows {fault}"
 
@@ -125,7 +134,8 @@ def main() -> None:
                                        for problem in wrong_totals(prometheus, counter, target, view))
     for problem, count in problems.items():
         print(f"{problem} in {count} of {TIMINGS} timings")
-    print(f"{len(targets)} queries, {len(targets) * len(VIEWS) * len(SERVICES)} totals, {problems.total()} wrong")
+    totals = sum(case.applies_to(counter, view) for _, counter, _ in targets for view in VIEWS for case, _, _ in SERVICES)
+    print(f"{len(targets)} queries, {totals} totals, {problems.total()} wrong")
     sys.exit(bool(problems))
 
 
