@@ -71,6 +71,7 @@ fi
 boards=("$dashboards/tower-lock-overview.json" "$dashboards/tower-lock-detail.json")
 
 check "dashboards are generated" python3 "$dashboards/generate.py" --check
+check "navigation" python3 "$tools/navigation.py" "$dashboards"
 check "promtool check rules" promtool check rules --lint=all --lint-fatal "$dashboards"/tower-lock.{rules,alerts,latency-slo}.yml
 check "promtool test rules" promtool test rules "$here"/rules/*.yml
 check "Grafana's types" node "$tools/typecheck.mjs" "${boards[@]}"

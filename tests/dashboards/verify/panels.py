@@ -55,8 +55,8 @@ for file in files:
                                 **{"match[]": fill_in(selector, values), "start": start, "end": end})
         if answer["status"] != "success" or not answer.get("data") and variable.get("allValue") != ".*":
             problems.append(f"{board['uid']}: variable {variable['name']} has no values")
-        elif not variable["multi"]:
-            values[variable["name"]] = "orders"  # the lock that has the load
+    if board["uid"] == "tower-lock-detail":
+        values["lock"] = "orders"  # the lock that has the load
     for panel in panels(board):
         for target in panel["targets"]:
             count += 1
