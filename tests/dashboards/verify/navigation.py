@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
-"""Checks that the links between the dashboards keep the reader's selection.
+"""Checks that the links between the dashboards keep the reader's selection, and that the runbook says where a hidden panel is.
 
 usage: navigation.py DASHBOARDS_DIR
 """
 import json
 import pathlib
+import re
 import sys
 from collections.abc import Iterator
 
@@ -46,11 +47,27 @@ def problems_of_links(boards: list[dict]) -> Iterator[str]:
             yield from (f"the link from {source['uid']} to {target['uid']} {problem}" for problem in lost_selections(source, target))
 
 
+def problems_of_runbook(runbook: str, boards: list[dict]) -> Iterator[str]:
+    """A collapsed row hides its panels, so each mention has the form `*Panel* (row *Row*)`."""
+    row_of = {panel["title"]: row["title"] for board in boards for row in board["panels"] if row.get("collapsed")
+              for panel in row["panels"]}
+    prose = re.sub(r"```.*?```|`[^`]*`|\*\*", "", runbook, flags=re.DOTALL)
+    mentions = 0
+    for match in re.finditer(r"\*(\w[^*]*)\*(?:\s+\(row\s+\*([^*]+)\*\))?", prose):
+        title, row = (" ".join(text.split()) for text in match.groups(""))
+        mentions += title in row_of
+        if title in row_of and row != row_of[title]:
+            yield f"RUNBOOK.md: write *{title}* (row *{row_of[title]}*)"
+        if title not in row_of and row:
+            yield f"RUNBOOK.md names a row for *{title}*, but no collapsed row has that panel"
+    assert mentions, "the runbook names its panels in another form"
+
+
 def main() -> None:
     folder = pathlib.Path(sys.argv[1])
     boards = [json.loads(path.read_text()) for path in sorted(folder.glob("tower-lock-*.json"))]
     assert boards, f"{folder} has no dashboards"
-    problems = list(problems_of_links(boards))
+    problems = [*problems_of_links(boards), *problems_of_runbook((folder / "RUNBOOK.md").read_text(), boards)]
     print("\n".join(problems))
     print(f"{len(boards)} dashboards, {len(problems)} problems")
     sys.exit(bool(problems))
