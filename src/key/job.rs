@@ -33,7 +33,8 @@ impl LockKey {
     /// ```
     ///
     /// A manual run does not count as a scheduled run: the job still runs at its next scheduled
-    /// time.
+    /// time. The scheduled run waits for the manual one, but gives up after `start_within` or at the
+    /// next tick.
     ///
     /// # A manual run from a handler
     ///

@@ -97,6 +97,9 @@ impl Keys {
     ///
     /// The handler cannot take a `HeldLock`, because some requests run unlocked. Reload the note in the
     /// handler, because the previous request may have deleted it.
+    ///
+    /// If only unlocked requests arrive for ten minutes, the alert `TowerLockNotLocking` can fire.
+    /// `dashboards/RUNBOOK.md` shows how to prevent that.
     pub fn unlocked() -> Self {
         Self { may_be_empty: true, ..Self::of(Ok(Vec::new())) }
     }

@@ -223,12 +223,78 @@ impl Locker {
     /// Two jobs with the same key count as one job, so a run of one can make the other skip its
     /// tick. If both use the same locker, an error is logged.
     ///
+    /// # Recipe: a job for each tenant
+    ///
+    /// This loop keeps one job for each tenant in the database. It removes a job by aborting its task,
+    /// which must happen on every instance.
+    ///
+    /// ```
+    /// use std::collections::{HashMap, hash_map::Entry};
+    /// use std::time::{Duration, SystemTime};
+    /// use tokio::task::JoinHandle;
+    /// use tower_redis_lock::{Locker, Schedule, lock_key};
+    ///
+    /// type Error = Box<dyn std::error::Error + Send + Sync>;
+    /// type Jobs = HashMap<u64, (Plan, JoinHandle<()>)>;
+    ///
+    /// #[derive(PartialEq)]
+    /// struct Plan {
+    ///     time_of_day: Duration,
+    ///     since: SystemTime, // the last activation or change: earlier ticks are not owed
+    /// }
+    ///
+    /// // Spawn this on every instance.
+    /// async fn run_reports(locker: Locker, db: Pool) {
+    ///     let reports = locker.with_name("reports"); // once, so that all jobs share one limit for log lines
+    ///     let mut jobs = Jobs::new();
+    ///     loop {
+    ///         if let Err(error) = update_reports(&reports, &db, &mut jobs).await {
+    ///             eprintln!("reports not updated: {error}");
+    ///         }
+    ///         tokio::time::sleep(Duration::from_secs(60)).await;
+    ///     }
+    /// }
+    ///
+    /// async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
+    ///     let tenants = load_tenants(db).await?;
+    ///     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
+    ///         job.abort(); // removed or changed
+    ///     }
+    ///     // Without `max_hold`, ten reports that hang would stop all others.
+    ///     let settings = reports.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
+    ///     let reports = reports.with_settings(settings);
+    ///     let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
+    ///     for (id, plan) in tenants {
+    ///         let Entry::Vacant(entry) = jobs.entry(id) else { continue };
+    ///         let schedule = daily.clone().offset(plan.time_of_day).not_before(plan.since);
+    ///         let (key, db) = (lock_key!("report", id)?, db.clone());
+    ///         let work = move |_run| send_report(db.clone(), id);
+    ///         entry.insert((plan, tokio::spawn(reports.run_on_schedule_for(&key, schedule, work))));
+    ///     }
+    ///     Ok(())
+    /// }
+    ///
+    /// // Your code:
+    /// #[derive(Clone)]
+    /// struct Pool;
+    /// async fn load_tenants(_db: &Pool) -> Result<HashMap<u64, Plan>, Error> { todo!() }
+    /// async fn send_report(_db: Pool, _tenant: u64) -> Result<(), Error> { Ok(()) }
+    /// ```
+    ///
+    /// Follow two rules:
+    ///
+    /// 1. Set `max_concurrent` to how many jobs one process can handle, such as the size of its
+    ///    database pool. Additional jobs wait, and miss their tick if the window closes first.
+    ///    [`Schedule::max_concurrent`] shows how long the window must be.
+    /// 2. Set `max_hold` well above your slowest report. A run that takes longer is cancelled, and
+    ///    counts as a failure. Without `max_hold`, a run that hangs counts towards `max_concurrent`
+    ///    until the process ends.
+    ///
     /// # Changing or removing a tenant
     ///
-    /// In the [guide's recipe](crate::guide::jobs#a-job-for-each-tenant), changing a tenant's `Plan`
-    /// skips that tenant's pending report, and can cause an [extra run](Schedule::not_before). To
-    /// avoid both, change the plan after that day's report is sent, and set `Plan::since` to the next
-    /// midnight.
+    /// In the recipe above, changing a tenant's `Plan` skips that tenant's pending report, and can
+    /// cause an [extra run](Schedule::not_before). To avoid both, change the plan after that day's
+    /// report is sent, and set `Plan::since` to the next midnight.
     ///
     /// If you abort a removed tenant's job during a run, another instance can log `job interrupted`
     /// and repeat the run. Each run should therefore check that its tenant still exists.

@@ -1,4 +1,4 @@
-//! "A job for each tenant" in `guide/jobs.md`.
+//! The recipe of `Locker::run_on_schedule_for`.
 
 use std::collections::{HashMap, hash_map::Entry};
 use std::sync::Arc;
