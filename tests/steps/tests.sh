@@ -85,7 +85,8 @@ step_tests() {
   return "$status"
 }
 
-# Runs the ignored tests, which need an idle machine, except for those of `chaos`.
+# Runs the ignored tests, except for those of `chaos`. They need an idle machine, or check a size that
+# depends on the compiler.
 step_timing() {
   local selection name program status=0
   start_progress
