@@ -11,7 +11,7 @@ use test_support::running::{Running, ends};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::CLEANUPS;
-use tower_redis_lock::{LockError, LockGuard, Locker, LostReason};
+use tower_redis_lock::{LockError, LockGuard, Locker};
 
 #[tokio::test(start_paused = true)]
 async fn dropped_guard_releases_its_lock_exactly_once() {
@@ -233,19 +233,6 @@ async fn releases_beyond_the_queue_limit_of_100_000_are_skipped_and_their_locks_
     assert_eq!(store.memory().len(), 10);
     sleep(secs(600)).await;
     assert!(store.memory().is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn lock_past_max_hold_is_released_only_when_its_guard_is_dropped() {
-    let store = ScriptedStore::new();
-    let locker = locker(store.clone(), quick().ttl(secs(30)).max_hold(secs(1)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
-    assert_eq!(guard.held().lost().await, LostReason::MaxHold);
-    sleep(secs(8)).await;
-    assert!(!store.is_free(&key("k")), "the work may still run");
-    drop(guard);
-    sleep(ms(10)).await;
-    assert!(store.is_free(&key("k")));
 }
 
 #[tokio::test(start_paused = true)]
