@@ -394,33 +394,67 @@ fn whole_seconds(span: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    fn all() -> [Rejection; 10] {
-        [
-            Rejection::QueueFull { retry_after: Duration::from_secs(1) },
-            Rejection::Contended { retry_after: Duration::from_secs(7) },
-            Rejection::LimitReached { retry_after: Duration::from_secs(7) },
-            Rejection::StoreUnavailable { kind: StoreErrorKind::OutOfMemory },
-            Rejection::Overloaded,
-            Rejection::Disconnected,
-            Rejection::ShuttingDown,
-            Rejection::NoKey(KeyError::Missing),
-            Rejection::NoKey(KeyError::Application("no route".into())),
-            Rejection::LockLost(LostReason::Deleted),
-        ]
+    /// Builds a list of examples. The patterns also form a `match`, so a variant without an example
+    /// does not compile.
+    macro_rules! one_of_each {
+        ($($pattern:pat => ($example:expr, $status:literal, $grpc_status:literal),)+) => {{
+            let examples = vec![$(($example, $status, $grpc_status)),+];
+            let patterns = examples.iter().map(|(example, ..)| match example {
+                $($pattern => stringify!($pattern),)+
+            });
+            assert_eq!(patterns.collect::<Vec<_>>(), [$(stringify!($pattern)),+]);
+            examples
+        }};
+    }
+
+    /// Every kind of rejection, with its HTTP status and its gRPC status.
+    fn all() -> Vec<(Rejection, u16, &'static str)> {
+        use Rejection::*;
+        let (retry_after, kind) = (Duration::from_secs(7), StoreErrorKind::OutOfMemory);
+        one_of_each! {
+            Contended { .. } => (Contended { retry_after }, 409, "10"),
+            QueueFull { .. } => (QueueFull { retry_after }, 409, "10"),
+            LimitReached { .. } => (LimitReached { retry_after }, 429, "8"),
+            StoreUnavailable { .. } => (StoreUnavailable { kind }, 503, "14"),
+            Overloaded => (Overloaded, 503, "8"),
+            Disconnected => (Disconnected, 499, "1"),
+            ShuttingDown => (ShuttingDown, 503, "14"),
+            NoKey(KeyError::Missing) => (NoKey(KeyError::Missing), 400, "3"),
+            NoKey(KeyError::Invalid(_)) => (NoKey(KeyError::Invalid("letters".into())), 400, "3"),
+            NoKey(KeyError::NoRoute) => (NoKey(KeyError::NoRoute), 404, "12"),
+            NoKey(KeyError::Application(_)) => (NoKey(KeyError::Application("a bug".into())), 500, "13"),
+            LockLost(_) => (LockLost(LostReason::Deleted), 500, "13"),
+            Interrupted { .. } => (Interrupted { kind }, 503, "13"),
+            TooManyKeys => (TooManyKeys, 400, "3"),
+            BodyTooLarge => (BodyTooLarge, 413, "8"),
+            BodyTimeout => (BodyTimeout, 408, "4"),
+            BodyUnreadable => (BodyUnreadable, 400, "3"),
+        }
     }
 
     #[test]
-    fn every_rejection_is_a_problem_document_that_is_not_cached() {
-        for rejection in all() {
+    fn every_rejection_except_the_empty_404_is_a_problem_document_that_is_not_cached() {
+        for (rejection, status, _) in all() {
             let response = rejection.to_response();
+            assert_eq!(response.status(), status, "{rejection:?}");
+            if status == 404 {
+                assert!(response.body().is_empty() && response.headers().is_empty(), "{response:?}");
+                continue;
+            }
             let body: serde_json::Value = serde_json::from_slice(response.body()).expect("JSON");
-            assert_eq!(body["status"], response.status().as_u16());
+            assert_eq!(body["status"], status);
             assert_eq!(body["type"], format!("urn:tower-redis-lock:{}", rejection.slug()));
             assert_eq!(response.headers()[CONTENT_TYPE], "application/problem+json");
             assert_eq!(response.headers()[CACHE_CONTROL], "no-store");
-            let label = rejection.status_label().map(RejectionStatus::as_str);
-            let is_counted = !matches!(rejection, Rejection::Disconnected);
-            assert_eq!(label, is_counted.then_some(response.status().as_str()));
+        }
+    }
+
+    #[test]
+    fn every_rejection_except_404_and_499_is_counted_under_its_status() {
+        for (rejection, status, _) in all() {
+            let label = rejection.status_label().map(|label| label.as_str().to_owned());
+            let is_counted = ![404, 499].contains(&status);
+            assert_eq!(label, is_counted.then(|| status.to_string()), "{rejection:?}");
         }
     }
 
@@ -446,7 +480,8 @@ mod tests {
 
     #[test]
     fn each_rejection_maps_to_its_grpc_status_code() {
-        let statuses = all().map(|rejection| rejection.to_grpc_response().headers()["grpc-status"].clone());
-        assert_eq!(statuses, ["10", "10", "8", "14", "8", "1", "14", "3", "13", "13"]);
+        for (rejection, _, grpc_status) in all() {
+            assert_eq!(rejection.to_grpc_response().headers()["grpc-status"], grpc_status, "{rejection:?}");
+        }
     }
 }
