@@ -26,6 +26,12 @@ pub(super) struct Metric {
     pub(super) help: &'static str,
 }
 
+impl Metric {
+    pub(super) fn label_names(&self) -> impl Iterator<Item = &'static str> {
+        [self.subject].into_iter().chain(self.labels.iter().map(|&(label, _)| label))
+    }
+}
+
 /// Defines a documented constant for each metric, and the list that registers and describes them.
 macro_rules! catalogue {
     ($($id:ident = $name:literal, $kind:ident($subject:ident $(, $label:ident: $values:ty)*), $help:literal;)+) => {
@@ -129,7 +135,7 @@ catalogue! {
 /// `prometheus` crate. Empty if this crate has no such metric.
 pub fn label_names(metric: &str) -> Vec<&'static str> {
     let Some(metric) = CATALOGUE.iter().find(|known| known.name == metric) else { return Vec::new() };
-    [metric.subject].into_iter().chain(metric.labels.iter().map(|&(label, _)| label)).collect()
+    metric.label_names().collect()
 }
 
 /// Bucket edges of [`ACQUIRE_DURATION`]. 0.25 is the edge of the latency objective. Other edges are
