@@ -6,7 +6,6 @@ use std::path::Path;
 /// A page, a marker that identifies one piece of code on it, and the file that runs that code.
 #[rustfmt::skip]
 const COPIES: &[(&str, &str, &str)] = &[
-    ("CHANGELOG.md", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
     ("README.md", "async fn main", "examples/basic.rs"),
     ("guide/hyper_and_tonic.md", "fn router", "examples/grpc/tests/guide/key_from_message.rs"),
     ("guide/hyper_and_tonic.md", "fn to_status", "examples/grpc/tests/guide/in_handler.rs"),
@@ -33,6 +32,8 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/metrics.md", "use axum_prometheus", "examples/metrics/src/beside_axum_prometheus.rs"),
     ("guide/metrics.md", "metrics_prometheus::", "examples/metrics/src/prometheus_crate.rs"),
     ("guide/metrics.md", "fn provider", "examples/metrics/src/open_telemetry.rs"),
+    ("guide/migrating.md", "post(ship)", "tests/servers/guide/changing_keys.rs"),
+    ("guide/migrating.md", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
     ("guide/recipes.md", "fn payments", "tests/servers/guide/recipes/payment.rs"),
     ("guide/recipes.md", "fn send_code", "tests/servers/guide/recipes/cooldown.rs"),
     ("guide/redis.md", "bb8::Pool", "tests/servers/guide/recipes/pool.rs"),

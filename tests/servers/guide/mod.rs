@@ -1,6 +1,7 @@
 //! The code and the claims of the guide.
 
 mod advice;
+mod changing_keys;
 mod jobs;
 mod moving;
 mod permissions;
