@@ -1,8 +1,11 @@
 //! One key for all tasks, with about a millisecond of work per turn.
+//!
+//! The tasks share one instance, or are spread evenly over several. Each instance is a locker or a
+//! client with its own connections, so instances can pass the lock to each other only through Redis.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use tokio::time::sleep;
 
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
@@ -13,6 +16,7 @@ use crate::servers::monitor::counting;
 use crate::servers::server::Server;
 
 const TASKS: usize = 64;
+const INSTANCES: [usize; 2] = [1, 8];
 const WORK: Duration = Duration::from_millis(1);
 
 #[derive(Debug)]
@@ -26,12 +30,11 @@ struct Sample {
 }
 
 /// Each task acquires the lock `turns` times.
-async fn run<P: Peer>(peer: &P, key: &str, turns: usize) -> Sample {
-    let peer = Arc::new(peer.clone());
+async fn run<P: Peer>(instances: &[P], key: &str, turns: usize) -> Sample {
     let start = Instant::now();
     let workers: Vec<_> = (0..TASKS)
-        .map(|_| {
-            let peer = Arc::clone(&peer);
+        .map(|task| {
+            let peer = instances[task % instances.len()].clone();
             let key = peer.key(key);
             tokio::spawn(async move {
                 let mut waits = Vec::with_capacity(turns);
@@ -60,16 +63,18 @@ async fn run<P: Peer>(peer: &P, key: &str, turns: usize) -> Sample {
 }
 
 /// Counts in a separate run, because `MONITOR` slows Redis down.
-async fn commands_per_turn<P: Peer>(server: &Server, peer: &P, prefix: &str, turns: usize) -> f64 {
+async fn commands_per_turn<P: Peer>(server: &Server, instances: &[P], prefix: &str, turns: usize) -> f64 {
     let (sample, commands) =
-        counting(server, &format!("{prefix}:counted"), run(peer, "counted", turns)).await;
+        counting(server, &format!("{prefix}:counted"), run(instances, "counted", turns)).await;
     commands / sample.turns
 }
 
-pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
-    let ours = &Ours::new(server).await;
-    let handwritten = &Handwritten::without_delay(&server.url()).await;
-    let rslock = &Rslock::at(&server.url());
+/// Returns one row for each lock.
+async fn compare(server: &Server, plan: &Plan, instances: usize) -> Vec<Vec<String>> {
+    let url = server.url();
+    let ours = &join_all((0..instances).map(|_| Ours::new(server))).await;
+    let handwritten = &join_all((0..instances).map(|_| Handwritten::without_delay(&url))).await;
+    let rslock = &(0..instances).map(|_| Rslock::at(&url)).collect::<Vec<_>>();
     // Without a queue, unlucky tasks wait for seconds, so the run has to be longer than that.
     let turns = plan.samples(20);
     let mut contenders = [
@@ -88,9 +93,24 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         let median = |value: fn(&Sample) -> f64| contender.median(value);
         let figures =
             [median(|s| s.p50), median(|s| s.p99), median(|s| s.worst), median(|s| s.per_second), commands];
-        [contender.name.to_owned()].into_iter().chain(figures.map(short)).collect()
+        [instances.to_string(), contender.name.to_owned()].into_iter().chain(figures.map(short)).collect()
     });
-    let head =
-        ["lock", "p50 wait, ms", "p99 wait, ms", "longest wait, ms", "turns per second", "commands per turn"];
-    report.table("hot_key", head.map(str::to_owned).into(), rows.collect());
+    rows.collect()
+}
+
+pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
+    let mut rows = Vec::new();
+    for instances in INSTANCES {
+        rows.extend(compare(server, plan, instances).await);
+    }
+    let head = [
+        "instances",
+        "lock",
+        "p50 wait, ms",
+        "p99 wait, ms",
+        "longest wait, ms",
+        "turns per second",
+        "commands per turn",
+    ];
+    report.table("hot_key", head.map(str::to_owned).into(), rows);
 }

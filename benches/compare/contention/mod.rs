@@ -2,7 +2,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `hot_key` | one key in one process |
+//! | `hot_key` | one key, on one instance and on eight |
 //! | `instances` | one key on many instances |
 //! | `arrivals` | the requests of that section |
 //! | `crowd` | the cost of a turn while many instances wait |
