@@ -7,6 +7,7 @@ use std::path::Path;
 #[rustfmt::skip]
 const COPIES: &[(&str, &str, &str)] = &[
     ("README.md", "async fn main", "examples/basic.rs"),
+    ("README.md", "with_lock(", "tests/servers/guide/readme.rs"),
     ("guide/hyper_and_tonic.md", "fn router", "examples/grpc/tests/guide/key_from_message.rs"),
     ("guide/hyper_and_tonic.md", "fn to_status", "examples/grpc/tests/guide/in_handler.rs"),
     ("guide/hyper_and_tonic.md", "fn all_amounts", "examples/grpc/src/import.rs"),

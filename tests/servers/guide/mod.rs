@@ -5,5 +5,6 @@ mod changing_keys;
 mod jobs;
 mod moving;
 mod permissions;
+mod readme;
 mod recipes;
 mod schedule;

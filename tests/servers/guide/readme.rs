@@ -1,0 +1,23 @@
+//! The README's lock outside a request.
+
+use axum::{Router, routing::post};
+use test_support::redis_server::RedisServer;
+use test_support::service::{self, send};
+use tower_redis_lock::{LockLayer, RouteKey, lock_key};
+
+use super::advice::locker;
+
+#[tokio::test]
+async fn request_for_an_order_gets_409_while_a_job_holds_its_lock() -> Result<(), Box<dyn std::error::Error>>
+{
+    let redis = RedisServer::start().await;
+    let locks = LockLayer::new(locker(&redis.url()), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+    let app = &Router::new().route("/orders/{id}/ship", post(async || ()).route_layer(locks));
+    let ship = async |id: u64| send(app, service::post(&format!("/orders/{id}/ship"))).await.status;
+    let archive = async |id: u64| assert_eq!(ship(id).await, 409);
+
+    let (locker, id) = (locker(&redis.url()), 42);
+    locker.with_lock(&lock_key!("order", id)?, |_held| archive(id)).await?;
+    assert_eq!(ship(id).await, 200);
+    Ok(())
+}
