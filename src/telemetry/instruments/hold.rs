@@ -119,31 +119,3 @@ impl HoldMetrics {
         }
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use tracing_subscriber::layer::SubscriberExt;
-
-    use super::*;
-    use crate::clock::Clock;
-    use crate::telemetry::KeyDisplay;
-
-    #[test]
-    fn lock_is_released_even_if_the_tracing_subscriber_panics() {
-        struct FullDisk;
-        impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for FullDisk {
-            fn on_event(&self, _: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
-                panic!("no space left on device");
-            }
-        }
-        let subscriber = tracing_subscriber::registry().with(FullDisk);
-        tracing::subscriber::with_default(subscriber, || {
-            let metrics = LockMetrics::new("orders", KeyDisplay::Hashed, Clock::system());
-            let key = LockKey::new("42").expect("valid");
-            let mut hold = metrics.hold_started(&key, Moment::ORIGIN);
-            hold.ended(ReleaseOutcome::Released, None, || {
-                Some(Box::new(|| tracing::warn!(target: LOG_TARGET, "lock release failed")))
-            });
-        });
-    }
-}

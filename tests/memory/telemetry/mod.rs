@@ -5,4 +5,5 @@ mod calls;
 mod install;
 mod metrics;
 mod panicking_recorder;
+mod panicking_subscriber;
 mod traces;
