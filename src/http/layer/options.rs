@@ -200,7 +200,8 @@ impl<K: Clone> LockLayer<K> {
     /// leaves a tenth of the timeout, plus the recent average hold time of locks with the same
     /// [`name`](Self::name). It may always wait for half of the timeout, and never beyond
     /// `max_wait`. With a timeout of 1 s and handlers of 100 ms, it waits for up to 800 ms. Give
-    /// long streams and jobs their own name, or they shorten the wait.
+    /// long streams and jobs their own name, or they shorten the wait. So does a request that holds
+    /// one key while it waits for another.
     ///
     /// A short client timeout does not let a request bypass the lock during a brief store failure.
     /// If the timeout shortens the wait, [`OnStoreError::Proceed`] applies only once the store has
