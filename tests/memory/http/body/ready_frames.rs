@@ -48,6 +48,7 @@ async fn hyper_sends_a_stream_of_up_to_15_ready_parts_in_one_write() {
 #[tokio::test(start_paused = true)]
 async fn ready_frames_and_trailers_keep_their_order_and_the_size_hint() {
     for count in 0..40 {
+        tokio::task::yield_now().await; // refills tokio's budget, without which a channel is not ready
         let (store, (sender, mut body)) = (ScriptedStore::new(), sent_body());
         let parts: Vec<_> = ["a", "b", "c"].into_iter().cycle().take(count).collect();
         body.size = Some(count as u64);
