@@ -25,8 +25,10 @@ impl<K: Clone> LockLayer<K> {
     pub fn name(self, name: impl Into<Cow<'static, str>>) -> Self {
         self.change(|layer_state| {
             layer_state.locker = layer_state.locker.with_name(name);
-            // The warning names its lock, so a renamed clone needs its own.
+            layer_state.handler_time = Arc::default();
+            // These log lines name their lock, so a renamed clone needs its own.
             layer_state.has_warned_of_body = Arc::default();
+            layer_state.has_logged_no_key = Arc::default();
         })
     }
 
@@ -197,11 +199,12 @@ impl<K: Clone> LockLayer<K> {
     /// `grpc-timeout` header.
     ///
     /// The request stops waiting for its lock early enough for the client to get an answer. It
-    /// leaves a tenth of the timeout, plus the recent average hold time of locks with the same
-    /// [`name`](Self::name). It may always wait for half of the timeout, and never beyond
-    /// `max_wait`. With a timeout of 1 s and handlers of 100 ms, it waits for up to 800 ms. Give
-    /// long streams and jobs their own name, or they shorten the wait. So does a request that holds
-    /// one key while it waits for another.
+    /// leaves a tenth of the timeout, plus the average time of this layer's recent handlers. It may
+    /// always wait for half of the timeout, and never beyond `max_wait`. With a timeout of 1 s and
+    /// handlers of 100 ms, it waits for up to 800 ms.
+    ///
+    /// A handler that is much slower than the average can still miss the timeout. Give it a layer
+    /// with its own [`name`](Self::name), or lower `max_wait`.
     ///
     /// A short client timeout does not let a request bypass the lock during a brief store failure.
     /// If the timeout shortens the wait, [`OnStoreError::Proceed`] applies only once the store has

@@ -25,12 +25,12 @@ impl ClientTimeout {
 
 /// Returns how long a request may wait for its lock, so that its client still gets the answer.
 ///
-/// The wait leaves `typical_hold` for the handler, and a tenth of `timeout` for the network. On an
+/// The wait leaves `handler_time` for the handler, and a tenth of `timeout` for the network. On an
 /// overloaded key, every handler would otherwise start just before its client gives up, and do work
-/// that the client takes for failed. The wait is at least half of `timeout`, because one long
-/// stream or job can inflate `typical_hold`.
-pub(crate) fn longest_wait(timeout: Duration, typical_hold: Duration) -> Duration {
-    (timeout - timeout / 10).saturating_sub(typical_hold).max(timeout / 2)
+/// that the client takes for failed. The wait is at least half of `timeout`, because one slow
+/// handler can inflate `handler_time`.
+pub(crate) fn longest_wait(timeout: Duration, handler_time: Duration) -> Duration {
+    (timeout - timeout / 10).saturating_sub(handler_time).max(timeout / 2)
 }
 
 impl Default for ClientTimeout {
@@ -81,8 +81,8 @@ mod tests {
     #[test]
     fn wait_is_between_half_and_nine_tenths_of_the_timeout() {
         let ms = Duration::from_millis;
-        for (typical_hold, wait) in [(0, 900), (100, 800), (400, 500), (60_000, 500)] {
-            assert_eq!(longest_wait(ms(1000), ms(typical_hold)), ms(wait));
+        for (handler_time, wait) in [(0, 900), (100, 800), (400, 500), (60_000, 500)] {
+            assert_eq!(longest_wait(ms(1000), ms(handler_time)), ms(wait));
         }
         assert_eq!(longest_wait(Duration::ZERO, ms(100)), Duration::ZERO);
         assert!(longest_wait(Duration::MAX, ms(100)) > Duration::MAX / 2);

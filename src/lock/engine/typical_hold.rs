@@ -1,4 +1,5 @@
-//! Tracks the average hold time per lock name, which is used to estimate `Retry-After`.
+//! Tracks an average hold time. Each lock name has one, to estimate `Retry-After`. Each layer has
+//! another for its handlers, see `http/options/handler_time.rs`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -84,9 +84,7 @@ async fn multi_key_request_gets_409_after_one_shared_max_wait_and_releases_its_k
     let (store, recorded, locks) = setup();
     let locks = locks.max_wait(secs(2)).settings(quick().build().unwrap());
     store.rival_takes(&key("b"));
-    // A new name has no hold times yet, so the wait leaves only a tenth of the client's timeout.
-    let with_timeout = locks.clone().name("impatient").client_timeout(|_| Some(ms(1500)));
-    for (locks, wait) in [(locks, secs(2)), (with_timeout, ms(1350))] {
+    for (locks, wait) in [(locks.clone(), secs(2)), (locks.client_timeout(|_| Some(ms(1500))), ms(1350))] {
         let rival = store.rival_takes(&key("a"));
         let start = Instant::now();
         assert_eq!(send_both(&app(locks), || _ = store.free_as(&key("a"), &rival)).await.status, 409);

@@ -1,18 +1,19 @@
 //! The wait for a lock leaves time for the handler and the answer before the client's deadline.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use http::Request;
+use http::{Request, Response};
 use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
 use test_support::service::{TestBody, by_path, done, post, send};
 use tokio::time::{Instant, sleep, timeout};
-use tower::{Layer, service_fn};
-use tower_redis_lock::{LockLayer, LockSettings, OnDisconnect};
+use tower::{Layer, Service, service_fn};
+use tower_redis_lock::{LockLayer, LockSettings, LockedBody, OnDisconnect};
 
 /// The time that a call and its answer spend in the network together.
 const NETWORK: Duration = ms(10);
@@ -83,14 +84,40 @@ async fn call_whose_turn_comes_after_80_percent_of_its_deadline_is_served_if_han
     }
 }
 
+/// Returns how long a call with a deadline of 1 s waits for the key `/k`, which stays busy.
+async fn wait_of_a_call<S>(store: &ScriptedStore, service: &S) -> Duration
+where
+    S: Service<Request<TestBody>, Response = Response<LockedBody<TestBody>>, Error = Infallible> + Clone,
+{
+    let (rival, started) = (store.rival_takes(&key("/k")), Instant::now());
+    assert_eq!(send(service, call(secs(1))).await.headers["grpc-status"], "10");
+    store.free_as(&key("/k"), &rival);
+    started.elapsed()
+}
+
 #[tokio::test(start_paused = true)]
-async fn call_waits_for_half_of_its_deadline_after_a_lock_of_the_same_name_was_held_for_long() {
+async fn long_job_and_waits_for_a_second_key_do_not_shorten_the_wait() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
-    locker.with_lock(&key("stream"), |_| sleep(secs(60))).await.unwrap();
-    let service = LockLayer::new(locker, by_path).layer(service_fn(async |_| done()));
-    store.rival_takes(&key("/k"));
-    let started = Instant::now();
-    assert_eq!(send(&service, call(secs(1))).await.headers["grpc-status"], "10");
-    assert!((ms(500)..ms(510)).contains(&started.elapsed()), "{:?}", started.elapsed());
+    locker.with_lock(&key("job"), |_| sleep(secs(60))).await.unwrap();
+    let locks = LockLayer::from_body_fn(locker, async |_, _| [key("/a"), key("/k")]);
+    let service = locks.layer(service_fn(async |_| done()));
+    for _ in 0..5 {
+        let wait = wait_of_a_call(&store, &service).await;
+        assert!((ms(900)..ms(910)).contains(&wait), "{wait:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_that_is_cancelled_at_its_deadline_shortens_the_wait_to_half_of_the_deadline() {
+    let store = ScriptedStore::new();
+    let locks = LockLayer::new(locker(store.clone(), LockSettings::builder()), by_path);
+    let service = locks.layer(service_fn(async |_| {
+        sleep(secs(60)).await;
+        done()
+    }));
+    timeout(secs(1), send(&service, call(secs(1)))).await.unwrap_err();
+    sleep(ms(10)).await;
+    let wait = wait_of_a_call(&store, &service).await;
+    assert!((ms(500)..ms(510)).contains(&wait), "{wait:?}");
 }
