@@ -14,10 +14,13 @@ async fn request_for_an_order_gets_409_while_a_job_holds_its_lock() -> Result<()
     let locks = LockLayer::new(locker(&redis.url()), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
     let app = &Router::new().route("/orders/{id}/ship", post(async || ()).route_layer(locks));
     let ship = async |id: u64| send(app, service::post(&format!("/orders/{id}/ship"))).await.status;
-    let archive = async |id: u64| assert_eq!(ship(id).await, 409);
+    let archive = async |id: u64| {
+        assert_eq!(ship(id).await, 409);
+        std::io::Result::Ok(())
+    };
 
     let (locker, id) = (locker(&redis.url()), 42);
-    locker.with_lock(&lock_key!("order", id)?, |_held| archive(id)).await?;
+    locker.with_lock(&lock_key!("order", id)?, |_held| archive(id)).await??;
     assert_eq!(ship(id).await, 200);
     Ok(())
 }
