@@ -15,6 +15,7 @@ use super::locks::RequestLocks;
 use super::run_to_end::RunToEnd;
 use crate::http::body::open_body::{BodyAccess, DiscardWhen, OpenBody};
 use crate::http::options::LayerState;
+use crate::http::options::handler_time::HandlerTimer;
 use crate::http::options::policy::OnDisconnect;
 use crate::http::rejection::Rejection;
 
@@ -70,6 +71,8 @@ where
     if let Some(body) = OpenBody::of(&mut body, access) {
         body.discard_later(DiscardWhen::LockLost, &head, &layer_state.discarder);
     }
+    let clock = &layer_state.locker.context.engine.clock;
+    let timer = locks.has_timeout.then(|| HandlerTimer::start(&layer_state.handler_time, clock));
     let running = match layer_state.on_disconnect.unwrap_or_default() {
         OnDisconnect::Stop => {
             let report = report_for(layer_state, &head.method);
@@ -80,11 +83,14 @@ where
             Box::pin(locks.run(RunToEnd::call(inner, head, body, Some(locks), layer_state))).right_future()
         }
     };
-    running.map(|ended| match ended {
-        Ok(result) => result.map_err(Failure::Service),
-        Err(reason) => {
-            locks.handler_aborted();
-            Err(Rejection::LockLost(reason).into())
+    running.map(move |ended| {
+        drop(timer);
+        match ended {
+            Ok(result) => result.map_err(Failure::Service),
+            Err(reason) => {
+                locks.handler_aborted();
+                Err(Rejection::LockLost(reason).into())
+            }
         }
     })
 }

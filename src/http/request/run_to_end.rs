@@ -100,7 +100,7 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F>
         // has to be registered with the shutdown task tracker.
         let outlives_locks = !references.iter().any(|reference| stops_on_loss(reference.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
-        let locks = RequestLocks { locks: references, is_own: false, is_nested: false, timer: None };
+        let locks = RequestLocks { locks: references, is_own: false, is_nested: false, has_timeout: false };
         let detached = Detached::new(locks, self.layer_state.locker.metrics().clone(), task);
         // If the runtime is ending or gone, this future is dropped, and the locks expire.
         let finish = MustFinish::new(finish(handler, detached)).instrument(self.span.clone());
