@@ -18,6 +18,7 @@ struct State {
     periods: Vec<Period>,
     /// The tokens for which a release or a cleanup was sent.
     given_up: HashSet<OwnerToken>,
+    handed_over: HashSet<OwnerToken>,
     lines: Vec<(Instant, String)>,
 }
 
@@ -119,8 +120,15 @@ impl State {
 
 impl Journal {
     pub(super) fn new() -> Self {
-        let (calls, periods, given_up, lines) = Default::default();
-        Self(Arc::new(Mutex::new(State { start: Instant::now(), calls, periods, given_up, lines })))
+        let (calls, periods, given_up, handed_over, lines) = Default::default();
+        Self(Arc::new(Mutex::new(State {
+            start: Instant::now(),
+            calls,
+            periods,
+            given_up,
+            handed_over,
+            lines,
+        })))
     }
 
     pub(super) fn note(&self, line: String) {
@@ -179,6 +187,14 @@ impl Journal {
         if call_of(token).is_some() && !state.is_leftover(instance, token) {
             state.open(instance, Reason::Holds(token.clone()));
         }
+    }
+
+    pub(super) fn handover_sent(&self, giver: &OwnerToken) {
+        self.0.lock().handed_over.insert(giver.clone());
+    }
+
+    pub(super) fn was_handed_over(&self, token: &OwnerToken) -> bool {
+        self.0.lock().handed_over.contains(token)
     }
 
     pub(super) fn handover_failed(&self, instance: usize, receiver: &OwnerToken) {

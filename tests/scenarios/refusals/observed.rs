@@ -27,7 +27,8 @@ impl<S> Observed<S> {
         let result = command.await;
         self.note(token, format_args!("{what}: {result:?}"));
         // If only a repetition has failed, the holder's own release can still be unanswered.
-        if is_first || result.is_ok() {
+        // A handover stays unanswered too if its receiver's cleanup has removed the token.
+        if is_first || result.is_ok() && !self.journal.was_handed_over(token) {
             self.journal.removal_ended(self.instance, token, result.is_ok());
         }
         result
@@ -67,6 +68,7 @@ impl<S: LockStore> LockStore for Observed<S> {
         next: &OwnerToken,
         ttl: Duration,
     ) -> Result<Release, StoreError> {
+        self.journal.handover_sent(owned.token);
         self.journal.receives(self.instance, next);
         let command = self.store.hand_over(owned, next, ttl);
         let result = self.remove(format!("handover to {next:?}"), owned.token, command).await;
