@@ -18,7 +18,8 @@ struct State {
     periods: Vec<Period>,
     /// The tokens for which a release or a cleanup was sent.
     given_up: HashSet<OwnerToken>,
-    handed_over: HashSet<OwnerToken>,
+    /// The tokens whose handover has no reply yet.
+    handing_over: HashSet<OwnerToken>,
     lines: Vec<(Instant, String)>,
 }
 
@@ -120,13 +121,13 @@ impl State {
 
 impl Journal {
     pub(super) fn new() -> Self {
-        let (calls, periods, given_up, handed_over, lines) = Default::default();
+        let (calls, periods, given_up, handing_over, lines) = Default::default();
         Self(Arc::new(Mutex::new(State {
             start: Instant::now(),
             calls,
             periods,
             given_up,
-            handed_over,
+            handing_over,
             lines,
         })))
     }
@@ -190,11 +191,11 @@ impl Journal {
     }
 
     pub(super) fn handover_sent(&self, giver: &OwnerToken) {
-        self.0.lock().handed_over.insert(giver.clone());
+        self.0.lock().handing_over.insert(giver.clone());
     }
 
-    pub(super) fn was_handed_over(&self, token: &OwnerToken) -> bool {
-        self.0.lock().handed_over.contains(token)
+    pub(super) fn handover_ended(&self, giver: &OwnerToken) {
+        self.0.lock().handing_over.remove(giver);
     }
 
     pub(super) fn handover_failed(&self, instance: usize, receiver: &OwnerToken) {
@@ -229,7 +230,10 @@ impl Journal {
 
     pub(super) fn removal_ended(&self, instance: usize, token: &OwnerToken, was_answered: bool) {
         let mut state = self.0.lock();
-        state.close(instance, |reason| *reason == Reason::Releases(token.clone()));
+        // A handover stays unanswered even if its receiver's cleanup has removed the token.
+        if !state.handing_over.contains(token) {
+            state.close(instance, |reason| *reason == Reason::Releases(token.clone()));
+        }
         if was_answered && call_of(token).is_some() && !state.is_idle(instance) {
             state.open(instance, Reason::Reserved);
         }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tower_redis_lock::LockKey;
 use tower_redis_lock::store::custom::*;
 use tower_redis_lock::store::{Holder, OwnerToken, StoreError};
@@ -27,8 +28,7 @@ impl<S> Observed<S> {
         let result = command.await;
         self.note(token, format_args!("{what}: {result:?}"));
         // If only a repetition has failed, the holder's own release can still be unanswered.
-        // A handover stays unanswered too if its receiver's cleanup has removed the token.
-        if is_first || result.is_ok() && !self.journal.was_handed_over(token) {
+        if is_first || result.is_ok() {
             self.journal.removal_ended(self.instance, token, result.is_ok());
         }
         result
@@ -70,7 +70,8 @@ impl<S: LockStore> LockStore for Observed<S> {
     ) -> Result<Release, StoreError> {
         self.journal.handover_sent(owned.token);
         self.journal.receives(self.instance, next);
-        let command = self.store.hand_over(owned, next, ttl);
+        let command =
+            self.store.hand_over(owned, next, ttl).inspect(|_| self.journal.handover_ended(owned.token));
         let result = self.remove(format!("handover to {next:?}"), owned.token, command).await;
         if !matches!(result, Ok(Release::Released)) {
             self.journal.handover_failed(self.instance, next);
