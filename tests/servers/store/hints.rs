@@ -76,13 +76,16 @@ async fn twemproxy_names_database_0_and_suggests_tls_only_for_plain_tcp() {
 }
 
 /// The open connection keeps working, so only the watch's new connection meets the new password.
-async fn check_changed_password(url: &str, server: &RedisServer) {
+/// The password changes on the first of `servers`, which has the keys.
+async fn check_changed_password(url: &str, servers: &[RedisServer]) {
     let (logged, recorded) = (Logged::start(), Recorded::start());
-    let () = server.command(&["ACL", "SETUSER", "app", "on", ">old", "~*", "+@all"]).await;
+    for server in servers {
+        let () = server.command(&["ACL", "SETUSER", "app", "on", ">old", "~*", "+@all"]).await;
+    }
     let store = RedisStore::new(&url.replace("://", "://app:old@")).unwrap();
     lock_once(&store, &key("{b}first")).await.unwrap();
     let locker = prefixed_locker_builder(store, "{b}", tolerant()).build().unwrap();
-    let () = server.command(&["ACL", "SETUSER", "app", "resetpass", ">new"]).await;
+    let () = servers[0].command(&["ACL", "SETUSER", "app", "resetpass", ">new"]).await;
     let _guard = locker.acquire(&key("k")).await.unwrap();
     let errors =
         |kind| recorded.sum("tower_lock_store_errors_total", &[("operation", "watch"), ("kind", kind)]);
@@ -94,14 +97,16 @@ async fn check_changed_password(url: &str, server: &RedisServer) {
 #[tokio::test]
 async fn changed_password_is_logged_as_wrongpass_and_counted_as_auth() {
     let redis = RedisServer::start().await;
-    check_changed_password(&redis.url(), &redis).await;
+    check_changed_password(&redis.url(), &[redis]).await;
 }
 
 #[tokio::test]
 async fn changed_password_of_a_cluster_node_is_logged_as_wrongpass_and_counted_as_auth() {
     let cluster = Cluster::without_replicas().await;
-    let url = format!("redis-cluster://{}", cluster.nodes[0].addr());
-    check_changed_password(&url, &cluster.nodes[0]).await;
+    // The URL names another node, so a redirect opens the connection that the store keeps. The store
+    // leaves its connection to a node of the URL once it has the slot map, which any slow reply fetches.
+    let url = format!("redis-cluster://{}", cluster.nodes[1].addr());
+    check_changed_password(&url, &cluster.nodes).await;
 }
 
 #[tokio::test]
