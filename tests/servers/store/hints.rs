@@ -103,8 +103,9 @@ async fn changed_password_is_logged_as_wrongpass_and_counted_as_auth() {
 #[tokio::test]
 async fn changed_password_of_a_cluster_node_is_logged_as_wrongpass_and_counted_as_auth() {
     let cluster = Cluster::without_replicas().await;
-    // The URL names another node, so a redirect opens the connection that the store keeps. The store
-    // leaves its connection to a node of the URL once it has the slot map, which any slow reply fetches.
+    // Start from a node that does not own the keys, so that the store is redirected to the owner's
+    // announced address. A connection to the address in the URL would not last: after a slow reply,
+    // the store fetches the slot map and reconnects, which fails once the password has changed.
     let url = format!("redis-cluster://{}", cluster.nodes[1].addr());
     check_changed_password(&url, &cluster.nodes).await;
 }
