@@ -1,11 +1,14 @@
 //! "Changing a key or the prefix" in `guide/migrating.md`.
 
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::{Router, http::StatusCode, routing::post};
+use axum::http::{StatusCode, Uri};
+use axum::{Router, routing::post};
+use futures_util::FutureExt;
 use test_support::doubles::gate::Gate;
-use test_support::eventually::{eventually, secs};
+use test_support::eventually::{eventually, secs, within};
 use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -35,7 +38,10 @@ struct Instance {
     new_locker: Locker,
 }
 
-async fn ship(_lock: HeldLock, State(gate): State<Gate>) {
+async fn ship(_lock: HeldLock, State(gate): State<Gate>, uri: Uri) {
+    if uri.query() == Some("panic") {
+        panic!("the handler has a bug");
+    }
     gate.pass().await;
 }
 
@@ -129,5 +135,48 @@ async fn interim_release_keeps_both_locks_after_a_disconnect_and_leaves_none_aft
         }
         let locks: Vec<String> = redis.command(&["KEYS", "*:42"]).await;
         assert!(locks.is_empty(), "{change:?}: {locks:?}");
+    }
+}
+
+/// Checks that the old and the new release both get their lock, long before one could expire.
+async fn check_both_locks_become_free(redis: &RedisServer, change: Change) {
+    for release in [Old, New] {
+        let other = Instance::start(redis, change, release);
+        other.gate.open_for(1);
+        let is_served = async || other.request().end().await == 200;
+        eventually(&format!("the lock of {change:?}, {release:?}"), secs(60), is_served).await;
+    }
+}
+
+#[tokio::test]
+async fn interim_release_frees_both_locks_after_a_panic() {
+    for change in [Change::Key, Change::Prefix] {
+        let redis = RedisServer::start().await;
+        let interim = Instance::start(&redis, change, Interim);
+        let request = send(&interim.app, service::post("/acme/orders/42?panic"));
+        let panic = AssertUnwindSafe(request).catch_unwind().await.err().expect("a panic");
+        assert_eq!(panic.downcast_ref(), Some(&"the handler has a bug"), "{change:?}");
+        check_both_locks_become_free(&redis, change).await;
+    }
+}
+
+#[tokio::test]
+async fn interim_release_stops_its_handler_when_redis_restarts_and_takes_both_locks_again() {
+    for change in [Change::Key, Change::Prefix] {
+        let mut redis = RedisServer::start().await;
+        let interim = Instance::start(&redis, change, Interim);
+        let running = interim.running_request().await;
+        redis.restart().await;
+        assert_eq!(within("the handler to stop", secs(60), running.end()).await, 500, "{change:?}");
+        check_both_locks_become_free(&redis, change).await;
+
+        let running = interim.running_request().await;
+        for release in [Old, New] {
+            let other = Instance::start(&redis, change, release);
+            other.gate.open_for(1);
+            assert_eq!(other.request().end().await, 409, "{change:?}, {release:?}");
+        }
+        interim.gate.open_for(1);
+        assert_eq!(running.end().await, 200, "{change:?}");
     }
 }

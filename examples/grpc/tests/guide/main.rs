@@ -4,6 +4,7 @@
 
 #[path = "../../src/accounts.rs"]
 mod accounts;
+mod faults;
 mod in_handler;
 mod key_from_message;
 
@@ -17,6 +18,7 @@ use accounts::accounts_client::AccountsClient;
 use accounts::accounts_server::Accounts;
 use accounts::{DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
 use in_handler::to_status;
+use test_support::doubles::gate::Gate;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -39,6 +41,9 @@ struct Transfers {
     most_running: AtomicUsize,
     /// If set, each handler waits here for the other handlers.
     barrier: Option<Barrier>,
+    /// If set, each handler waits here for the test.
+    gate: Option<Gate>,
+    panics: bool,
 }
 
 struct Bank(Arc<Transfers>);
@@ -53,6 +58,10 @@ impl Accounts for Bank {
         if let Some(barrier) = &transfers.barrier {
             barrier.wait().await;
         }
+        if let Some(gate) = &transfers.gate {
+            gate.pass().await;
+        }
+        assert!(!transfers.panics, "the handler has a bug");
         sleep(Duration::from_millis(20)).await; // the work
         transfers.running.fetch_sub(1, SeqCst);
         Ok(Response::new(DebitReply::default()))
