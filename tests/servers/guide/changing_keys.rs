@@ -154,7 +154,7 @@ async fn interim_release_frees_both_locks_after_a_panic() {
         let redis = RedisServer::start().await;
         let interim = Instance::start(&redis, change, Interim);
         let request = send(&interim.app, service::post("/acme/orders/42?panic"));
-        let panic = AssertUnwindSafe(request).catch_unwind().await.err().expect("a panic");
+        let panic = AssertUnwindSafe(request).catch_unwind().await.expect_err("a panic");
         assert_eq!(panic.downcast_ref(), Some(&"the handler has a bug"), "{change:?}");
         check_both_locks_become_free(&redis, change).await;
     }
