@@ -1,6 +1,7 @@
-//! A hyper service with the lock, without a framework.
+//! A hyper service with a locked route, a health check, `/metrics` and a graceful shutdown. To copy
+//! this file, take the dependencies from `guide/hyper_and_tonic.md`.
 //!
-//! `cargo run --example hyper`, and then twice at the same time:
+//! `REDIS_URL=redis://127.0.0.1/ cargo run --example hyper`, and then twice at the same time:
 //! `curl -i -X POST http://127.0.0.1:3000/accounts/7/transfer`
 //!
 //! Set `HALF_CLOSE=1` only for clients that close their sending side after the request, such as
@@ -10,79 +11,140 @@
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
 
-#[path = "common/signals.rs"]
-mod signals;
-
 use std::convert::Infallible;
+use std::env;
 use std::error::Error;
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
-use http_body_util::Full;
-use hyper::body::{Bytes, Incoming};
-use hyper::{Method, Request, Response, StatusCode};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
-use hyper_util::server::graceful::GracefulShutdown;
-use hyper_util::service::TowerToHyperService;
+use http_body_util::Either;
+use hyper::body::Incoming;
+use hyper::header::{ALLOW, CONTENT_TYPE};
+use hyper::{Request, Response, http, service::service_fn};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::{conn::auto, graceful::GracefulShutdown};
+use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::net::TcpListener;
-use tower::{ServiceBuilder, service_fn};
-use tower_redis_lock::{
-    LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, PathKey, RequestBody, StopSignal,
-};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+use tower::{ServiceBuilder, ServiceExt, util::BoxCloneService};
+use tower_redis_lock::{ConfigError, LockLayer, LockedBody, OnDisconnect, PathKey, RequestBody};
+use tower_redis_lock::{Locker, MemoryStore, RedisStore, StopSignal, with_buckets};
 
-async fn transfer(request: Request<RequestBody>) -> Result<Response<Full<Bytes>>, Infallible> {
-    // hyper accepts every method, and the layer does not lock `OPTIONS` without a body.
-    if request.method() != Method::POST {
-        let mut refused = Response::new(Full::default());
-        *refused.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-        return Ok(refused);
+/// A handler that reads its body also needs the idle timeout for uploads, which the guide shows.
+async fn transfer(_request: Request<RequestBody>) -> Result<Response<String>, Infallible> {
+    sleep(Duration::from_secs(2)).await; // the work
+    Ok(Response::new("transferred\n".to_owned()))
+}
+
+type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;
+
+fn locked_transfers(locker: Locker) -> Result<Locked, ConfigError> {
+    let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
+    let locks = LockLayer::new(locker, per_account).max_wait(Duration::from_millis(500));
+    Ok(ServiceBuilder::new()
+        .map_request(|request: Request<Incoming>| request.map(RequestBody::new)) // detects a cut-off upload
+        .layer(locks.on_disconnect(OnDisconnect::RunToEnd)) // a disconnect must not interrupt a write
+        .service_fn(transfer)
+        .boxed_clone())
+}
+
+async fn route(
+    request: Request<Incoming>,
+    transfers: Locked,
+    metrics: PrometheusHandle,
+) -> http::Result<Response<Either<LockedBody<String>, String>>> {
+    let segments: Vec<_> = request.uri().path().split('/').skip(1).collect();
+    let reply = |status: u16| Response::builder().status(status);
+    let text = |text: &str| Either::Right(text.to_owned());
+    match (request.method().as_str(), &segments[..]) {
+        (_, ["accounts", "", "transfer"]) => reply(404).body(text("")),
+        ("POST", ["accounts", _, "transfer"]) => Ok(transfers.oneshot(request).await?.map(Either::Left)),
+        (_, ["accounts", _, "transfer"]) => reply(405).header(ALLOW, "POST").body(text("")),
+        ("GET" | "HEAD", ["healthz"]) => reply(200).body(text("ok\n")),
+        // In production, serve the metrics on a private port.
+        ("GET" | "HEAD", ["metrics"]) => {
+            reply(200).header(CONTENT_TYPE, "text/plain; version=0.0.4").body(text(&metrics.render()))
+        }
+        (_, ["healthz" | "metrics"]) => reply(405).header(ALLOW, "GET, HEAD").body(text("")),
+        _ => reply(404).body(text("")),
     }
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    Ok(Response::new(Full::from("transferred\n")))
+}
+
+/// Accepts connections until `stop`, and then waits for their last responses.
+async fn serve(listener: TcpListener, transfers: Locked, metrics: PrometheusHandle, mut stop: StopSignal) {
+    let service = service_fn(move |request| route(request, transfers.clone(), metrics.clone()));
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server.http1().half_close(env::var("HALF_CLOSE").is_ok_and(|value| value == "1"));
+    // Closes an HTTP/1 connection whose next request head is not complete after 30 s, including an
+    // idle kept-alive one. hyper needs the timer for that. The timeout does not cover request
+    // bodies, HTTP/2, or a new client that has sent too little to tell its HTTP version.
+    server.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
+
+    let connections = GracefulShutdown::new();
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = &mut stop => break,
+        };
+        let stream = match accepted {
+            Ok((stream, _)) => stream,
+            // Usually the process has no free file descriptor, so an immediate retry would spin.
+            Err(error) => {
+                tracing::error!(%error, "accept failed");
+                sleep(Duration::from_millis(500)).await;
+                continue;
+            }
+        };
+        // Without this option, the end of a streamed response can wait 40 ms for the client's ACK.
+        let _ = stream.set_nodelay(true);
+        let connection = server.serve_connection(TokioIo::new(stream), service.clone());
+        let connection = connections.watch(connection.into_owned());
+        tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::info!(%error, "connection closed");
+            }
+        });
+    }
+    drop(listener);
+    connections.shutdown().await;
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let settings = LockSettings::builder().max_wait(Duration::from_millis(500)).build()?;
-    let locker = Locker::builder(MemoryStore::new(), "accounts:").settings(settings).build()?;
-    // Other paths get 500, because this service has only one.
-    let per_account = PathKey::new("/accounts/{id}/transfer", "account:{id}")?.typed::<u64>("id")?;
-    // A disconnect must not release the lock in the middle of a transfer.
-    let locks = LockLayer::new(locker.clone(), per_account).on_disconnect(OnDisconnect::RunToEnd);
-    let service = ServiceBuilder::new()
-        // The layer cannot read or check hyper's body type. An unread body can block an HTTP/2
-        // connection, and a cancelled upload can look complete.
-        .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
-        .layer(locks)
-        .service(service_fn(transfer));
-    let service = TowerToHyperService::new(service);
-
-    let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().half_close(std::env::var("HALF_CLOSE").is_ok_and(|value| value == "1"));
-
-    let address = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:3000".to_owned());
-    let listener = TcpListener::bind(address).await?;
-    let terminated = signals::termination()?;
-    println!("listening on http://{}", listener.local_addr()?);
-    let serve = async move |mut stop: StopSignal| -> std::io::Result<()> {
-        let connections = GracefulShutdown::new();
+    // The log says why requests are refused.
+    tracing_subscriber::fmt().with_writer(io::stderr).with_ansi(io::stderr().is_terminal()).init();
+    let metrics = with_buckets!(PrometheusBuilder::new())?.install_recorder()?;
+    // Without upkeep, the recorder keeps every histogram sample until the next scrape.
+    let recorder = metrics.clone();
+    tokio::spawn(async move {
         loop {
-            let (stream, _) = tokio::select! {
-                accepted = listener.accept() => accepted?,
-                () = &mut stop => break,
-            };
-            let connection = server.serve_connection(TokioIo::new(stream), service.clone());
-            let connection = connections.watch(connection.into_owned());
-            tokio::spawn(async move {
-                if let Err(error) = connection.await {
-                    println!("connection: {error}");
-                }
-            });
+            sleep(Duration::from_secs(5)).await;
+            recorder.run_upkeep();
         }
-        drop(listener);
-        connections.shutdown().await;
-        Ok(())
+    });
+
+    let locker = match env::var("REDIS_URL") {
+        Ok(url) => Locker::new(RedisStore::new(&url)?, "accounts:")?,
+        Err(_) => {
+            eprintln!("using in-memory locks; set REDIS_URL to share them between instances");
+            Locker::new(MemoryStore::new(), "accounts:")?
+        }
     };
-    locker.serve_until(terminated, Duration::from_secs(20), serve).await?;
+    locker.check().await?; // fails if Redis is unusable
+    let transfers = locked_transfers(locker.clone())?;
+
+    // On SIGTERM or Ctrl-C, running transfers get 20 s to finish.
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let shutdown = async {
+        tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+    };
+    let listener = TcpListener::bind(env::var("LISTEN").unwrap_or("127.0.0.1:3000".into())).await?;
+    println!("listening on http://{}", listener.local_addr()?);
+    let server = async |stop| {
+        serve(listener, transfers, metrics, stop).await;
+        io::Result::Ok(())
+    };
+    locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
     Ok(())
 }

@@ -8,6 +8,9 @@ use std::path::Path;
 const COPIES: &[(&str, &str, &str)] = &[
     ("README.md", "async fn main", "examples/basic.rs"),
     ("README.md", "with_lock(", "tests/servers/guide/readme.rs"),
+    ("guide/hyper_and_tonic.md", "fn locked_transfers", "examples/hyper.rs"),
+    ("guide/hyper_and_tonic.md", "let uploads", "tests/servers/guide/recipes/hyper_upload.rs"),
+    ("guide/hyper_and_tonic.md", "from_boxed", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "fn router", "examples/grpc/tests/guide/key_from_message.rs"),
     ("guide/hyper_and_tonic.md", "fn to_status", "examples/grpc/tests/guide/in_handler.rs"),
     ("guide/hyper_and_tonic.md", "fn all_amounts", "examples/grpc/src/import.rs"),

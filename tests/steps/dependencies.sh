@@ -30,8 +30,28 @@ build_own_exporter() {
   build_application own_exporter "" metrics@0.25 metrics-exporter-prometheus@0.19
 }
 
+# Follows guide/hyper_and_tonic.md: its dependencies, and the example as the only source file.
+copy_of_the_hyper_example() {
+  app=${outside:?}/hyper_service
+  mkdir -p "$app/src"
+  printf '[package]\nname = "hyper_service"\nedition = "2024"\n' >"$app/Cargo.toml"
+  first_block guide/hyper_and_tonic.md toml | sed "s|\.\./tower-redis-lock|$PWD|" >>"$app/Cargo.toml"
+  cp Cargo.lock "$app"
+  cp examples/hyper.rs "$app/src/main.rs"
+  cargo rustc --quiet --manifest-path "$app/Cargo.toml" -- -D warnings
+  cargo tree --manifest-path "$app/Cargo.toml" --prefix none >"$app/crates"
+  grep -q '^hyper ' "$app/crates"
+  if grep '^axum' "$app/crates"; then
+    echo "the hyper example compiles axum" >&2
+    return 1
+  fi
+  python3 tests/steps/transfer_with_hyper.py "$outside/target/debug/hyper_service"
+}
+
 step_applications() {
   build_outside
+  echo "building the hyper example"
+  copy_of_the_hyper_example
   echo "building the quick start, with an old lock file"
   new_application old_lock_file
   cargo update --quiet --manifest-path "$app/Cargo.toml" http-body --precise 1.0.1

@@ -9,8 +9,12 @@ build_outside() {
   export CARGO_INCREMENTAL=0 # they are compiled only once
 }
 
-readme_block() { # LANGUAGE: prints the first block of code in it
-  awk -v start="^\`\`\`$1" 'inside && /^```/ { exit } inside; $0 ~ start { inside = 1 }' README.md
+first_block() { # PAGE LANGUAGE: prints the page's first block of code in that language
+  awk -v start="^\`\`\`$2" 'inside && /^```/ { exit } inside; $0 ~ start { inside = 1 }' "$1"
+}
+
+readme_block() { # LANGUAGE
+  first_block README.md "$1"
 }
 
 # Builds and tries the README's program.
@@ -60,6 +64,7 @@ step_package() {
     ! grep '^warning' "$outside/log"
   )
   python3 tests/steps/lock_an_order.py "$outside/target/debug/examples/orders"
+  python3 tests/steps/transfer_with_hyper.py "$outside/target/debug/examples/hyper"
 
   echo "the README's command to install"
   cargo new --quiet --vcs none "$outside/empty"

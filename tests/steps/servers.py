@@ -73,8 +73,16 @@ def ask_redis(port: int, *words: str) -> str:
     return subprocess.run(program, check=True, capture_output=True, text=True, timeout=120).stdout
 
 
+def get(port: int, path: str) -> tuple[int, str]:
+    return send(port, "GET", path)
+
+
 def post(port: int, path: str) -> tuple[int, str]:
+    return send(port, "POST", path)
+
+
+def send(port: int, method: str, path: str) -> tuple[int, str]:
     with closing(HTTPConnection(HOST, port, timeout=120)) as connection:
-        connection.request("POST", path)
+        connection.request(method, path)
         response = connection.getresponse()
         return response.status, response.read().decode()

@@ -22,6 +22,9 @@ use crate::http::BoxBody;
 /// [`LockLayer::new`](crate::LockLayer::new), so that the layer
 /// [can read and check it](crate::guide::hyper_and_tonic#wrap-the-body).
 ///
+/// The body's error is a [`BoxError`]. To pass it into `anyhow` with `?`, first call
+/// `.map_err(anyhow::Error::from_boxed)`.
+///
 /// The sections below add to the [guide](crate::guide::uploads), and apply to axum's body too.
 ///
 /// # Cut-off uploads

@@ -79,8 +79,9 @@ impl LockLayer<FromFn<RequestBody>> {
     /// ```
     ///
     /// Reads are not locked, so write to a temporary file,
-    /// [check its length](crate::guide::uploads#partial-uploads), and rename it. Also limit
-    /// [stalled uploads](crate::guide::uploads#stalled-uploads).
+    /// [check its length](crate::guide::uploads#partial-uploads), and rename it. Also add an
+    /// [idle timeout](crate::guide::hyper_and_tonic#uploads-in-hyper), or a silent client holds its
+    /// lock until `max_hold`.
     pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self
     where
         F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,

@@ -9,7 +9,7 @@ use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, OnDisconnect, Reques
 
 use super::{Service, at};
 
-fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
+pub(super) fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
     let keys = async |head: Parts, _empty| {
         let mut keys = vec![lock_key!("file", normalise(head.uri.path())?)];
         if head.method == "MOVE" {

@@ -10,6 +10,7 @@ mod debug_locks;
 mod errors;
 mod file_server;
 mod handler;
+mod hyper_upload;
 mod import;
 mod last_scrape;
 mod leader;

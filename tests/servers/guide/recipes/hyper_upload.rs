@@ -1,0 +1,95 @@
+//! "Uploads in hyper" in `guide/hyper_and_tonic.md`.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use http::{Method, Request, Response};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper_util::server::conn::auto;
+use hyper_util::{rt::TokioExecutor, rt::TokioIo, service::TowerToHyperService};
+use test_support::eventually::secs;
+use test_support::http::{HttpClient, Version};
+use test_support::lockers::tolerant_locker;
+use test_support::raw_http::RawRequest;
+use test_support::redis_server::RedisServer;
+use test_support::running::Running;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tower::ServiceBuilder;
+use tower_http::timeout::{RequestBodyTimeoutLayer, TimeoutBody};
+use tower_redis_lock::{LockLayer, OnDisconnect, PathKey, RequestBody};
+
+use super::file_server::file_locks;
+
+const KEY: &str = "files:file:a";
+
+async fn upload(request: Request<RequestBody>) -> anyhow::Result<Response<String>> {
+    let body = request.into_body();
+    let bytes = body.collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
+    Ok(Response::new(format!("{} bytes", bytes.len())))
+}
+
+/// A macro, because the two kinds of layer have different types.
+macro_rules! serve {
+    ($locks:expr) => {{
+        let locks = $locks;
+        let uploads = ServiceBuilder::new()
+            .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
+            .layer(locks)
+            .layer(RequestBodyTimeoutLayer::new(Duration::from_secs(10)))
+            .map_request(|request: Request<TimeoutBody<RequestBody>>| request.map(RequestBody::new))
+            .service_fn(upload);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let server = Running::start(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let (server, service) = (auto::Builder::new(TokioExecutor::new()), uploads.clone());
+                let service = TowerToHyperService::new(service);
+                tokio::spawn(server.serve_connection(TokioIo::new(stream), service).into_owned());
+            }
+        });
+        (address, server)
+    }};
+}
+
+async fn check_silent_client_loses_its_lock(redis: &RedisServer, address: SocketAddr) {
+    let (began, client) = (Instant::now(), HttpClient::new(address, Version::H1));
+    let _silent = RawRequest::send_with(address, "PUT", "/a", &[("content-length", "8")]).await;
+    redis.until_key(KEY).await;
+    redis.until_no_key(KEY, secs(40)).await;
+    assert!(began.elapsed() >= secs(10), "{:?}", began.elapsed());
+    assert_eq!(client.send(Method::PUT, "/a").await.unwrap().text(), "0 bytes");
+}
+
+#[tokio::test]
+async fn silent_client_of_the_file_server_loses_its_lock_after_the_idle_timeout() {
+    let redis = RedisServer::start().await;
+    let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
+    check_silent_client_loses_its_lock(&redis, address).await;
+}
+
+#[tokio::test]
+async fn silent_client_of_a_layer_with_a_path_key_loses_its_lock_after_the_idle_timeout() {
+    let redis = RedisServer::start().await;
+    let per_file = PathKey::new("/{name}", "file:{name}").unwrap();
+    let locks = LockLayer::new(tolerant_locker(&redis.url(), "files:"), per_file);
+    let (address, _server) = serve!(locks.on_disconnect(OnDisconnect::RunToEnd));
+    check_silent_client_loses_its_lock(&redis, address).await;
+}
+
+#[tokio::test]
+async fn slow_upload_that_outlasts_the_idle_timeout_without_a_long_pause_is_served() {
+    let redis = RedisServer::start().await;
+    let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
+    let mut client = TcpStream::connect(address).await.unwrap();
+    let head = "PUT /a HTTP/1.1\r\nhost: files\r\nconnection: close\r\ncontent-length: 12\r\n\r\n";
+    client.write_all(head.as_bytes()).await.unwrap();
+    for _ in 0..12 {
+        tokio::time::sleep(secs(1)).await;
+        client.write_all(b"x").await.unwrap();
+    }
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("12 bytes"), "{response}");
+}
