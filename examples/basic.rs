@@ -26,7 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let locks = LockLayer::new(locker.clone(), per_order).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new()
         .route("/orders/{id}/ship", post(ship).route_layer(locks))
-        .route_service("/metrics", metrics);
+        .route_service("/metrics", metrics); // in production, use a private port
 
     let address = std::env::var("LISTEN").unwrap_or("127.0.0.1:3000".into());
     let listener = tokio::net::TcpListener::bind(address).await?;

@@ -32,21 +32,29 @@ impl Locker {
     ///
     /// ```
     /// use std::time::Duration;
+    /// use tokio::time::{sleep, timeout};
     /// use tower_redis_lock::{Leadership, Locker, MemoryStore, lock_key};
     ///
-    /// # async fn send_next_batch() {}
-    /// async fn relay(leader: Leadership) {
+    /// # async fn send_next_batch() -> std::io::Result<()> { Ok(()) }
+    /// async fn relay(leader: Leadership) -> std::io::Result<()> {
     ///     while !leader.is_shutting_down() {
-    ///         send_next_batch().await;
-    ///         tokio::time::sleep(Duration::from_millis(100)).await;
+    ///         // Nothing else stops or reports a batch that hangs.
+    ///         timeout(Duration::from_secs(30), send_next_batch()).await??;
+    ///         sleep(Duration::from_millis(100)).await;
     ///     }
+    ///     Ok(())
     /// }
     ///
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
     /// let (outbox, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    /// tokio::spawn(async move { outbox.run_as_leader(&key, relay).await });
+    /// tokio::spawn(async move {
+    ///     while let Some(Err(error)) = outbox.run_as_leader(&key, relay).await {
+    ///         eprintln!("relay failed: {error}");
+    ///         sleep(Duration::from_secs(1)).await; // another instance can take over meanwhile
+    ///     }
+    /// });
     /// # tokio::task::yield_now().await;
     /// // When the process ends:
     /// let report = locker.drain(Duration::from_secs(5)).await;
@@ -54,6 +62,11 @@ impl Locker {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// **Give each step of `work` a timeout. Nothing else stops or reports a leader that hangs:** its
+    /// lock is renewed forever, no standby takes over, and no alert fires. A step that timed out may
+    /// still take effect, so make it safe to repeat. The
+    /// [guide's recipe](crate::guide::jobs#leader-election) also rejoins the election after a panic.
     ///
     /// | event | effect |
     /// |---|---|

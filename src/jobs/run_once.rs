@@ -30,7 +30,9 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-    /// let key = lock_key!("nightly", "invoices")?;
+    /// // Without `max_hold`, a run that hangs would make every later call skip the job.
+    /// let settings = locker.settings().to_builder().max_hold(Duration::from_secs(3600)).build()?;
+    /// let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
     /// match locker.run_once(&key, HALF_A_DAY, |_held| send_invoices()).await? {
     ///     Some(result) => println!("{} invoices sent", result?),
     ///     None => println!("another instance sends them, or has sent them"),

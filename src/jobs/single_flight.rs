@@ -53,6 +53,10 @@ impl Locker {
     /// is fine if `fill` is quick and safe to repeat, and it lets `fill` borrow data. To keep
     /// `fill` running instead, use [`single_flight_to_end`](Self::single_flight_to_end).
     ///
+    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) keeps its lock, unless you set
+    /// [`max_hold`](crate::LockSettingsBuilder::max_hold). `look_up` also runs once under the lock,
+    /// so give your cache client a timeout.
+    ///
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
     /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over
@@ -92,7 +96,7 @@ impl Locker {
     }
 
     /// Like [`single_flight`](Self::single_flight), but `fill` keeps running even if the caller is
-    /// cancelled. `limit` is the timeout for `fill`.
+    /// cancelled. `limit` is the timeout for `fill`, and does not cover `look_up`.
     ///
     /// Use this in handlers, where one client's disconnect would otherwise cancel the fill for all
     /// waiting callers. The fill runs as a task, so it must own its data. [`drain`](Self::drain)

@@ -39,13 +39,16 @@ impl LockKey {
     /// # A manual run from a handler
     ///
     /// Pass the job's name to `with_name` too, or the `TowerLockHeldLeak` alert mistakes a run of over
-    /// 10 minutes for a leaked lock.
+    /// 10 minutes for a leaked lock. Set `max_hold` well above your slowest run.
     ///
     /// ```
+    /// use std::time::Duration;
     /// use tower_redis_lock::{LockKey, Locker};
     ///
     /// async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
-    ///     let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
+    ///     // Without `max_hold`, a manual run that hangs would block every scheduled run.
+    ///     let settings = locker.settings().to_builder().max_hold(Duration::from_secs(3600)).build()?;
+    ///     let (locker, key) = (locker.with_name("bills").with_settings(settings), LockKey::of_job("bills"));
     ///     let run = async move { locker.try_with_lock(&key, |_held| send_bills()).await };
     ///     // In a task of its own, so that the run continues if a handler's client disconnects.
     ///     match tokio::spawn(run).await?? {

@@ -67,6 +67,8 @@ impl LockKey {
     /// const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
     /// /// How long an import waits. Choose more than the slowest booking takes.
     /// const IMPORT_WAIT: Duration = Duration::from_secs(10);
+    /// /// Stops an import job that hangs, which would block all bookings. The route has this limit by default.
+    /// const IMPORT_LIMIT: Duration = Duration::from_secs(300);
     ///
     /// fn tenant_key(tenant: u64) -> Result<LockKey, KeyError> {
     ///     Ok(lock_key!("tenant", tenant)?.at_most(BOOKINGS))
@@ -88,7 +90,7 @@ impl LockKey {
     /// }
     ///
     /// async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
-    ///     let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).build()?;
+    ///     let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
     ///     let places = tenant_key(tenant)?.places();
     ///     let locks = locker.with_settings(settings).acquire_all(&places).await?;
     ///     locks.run(import()).await?; // stops if a place is lost

@@ -13,6 +13,7 @@ mod promtool;
 mod simulation;
 
 mod direct_calls;
+mod hangs;
 mod instances;
 mod jobs;
 mod layers;

@@ -107,6 +107,8 @@ impl Locker {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
     /// let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
+    /// // Stops a run that hangs, in time for a retry.
+    /// let locker = locker.with_settings(locker.settings().to_builder().max_hold(HOUR / 3).build()?);
     /// tokio::spawn(locker.run_on_schedule("bills", nightly, |run: Run| send_bills(run.due())));
     /// # Ok(())
     /// # }
@@ -143,7 +145,8 @@ impl Locker {
     ///
     /// A run that hangs prevents all later ones. To limit the duration of a run, set
     /// [`max_hold`](crate::LockSettingsBuilder::max_hold). Exceeding that limit counts as a
-    /// failure.
+    /// failure. Choose a limit well above your slowest run, and at most a third of the window, so
+    /// that a stopped run can be retried.
     ///
     /// # When a tick can run twice
     ///
@@ -193,7 +196,9 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-    /// let (reports, nightly) = (locker.with_name("reports"), Schedule::every(Duration::from_secs(86_400))?);
+    /// let settings = locker.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
+    /// let reports = locker.with_name("reports").with_settings(settings); // stops a report that hangs
+    /// let nightly = Schedule::every(Duration::from_secs(86_400))?;
     /// for tenant in [7, 8] {
     ///     let key = lock_key!("report", tenant)?;
     ///     tokio::spawn(reports.run_on_schedule_for(&key, nightly.clone(), move |_run| send_report(tenant)));

@@ -8,6 +8,7 @@ use axum::http::{StatusCode, Uri};
 use axum::{Router, routing::post};
 use futures_util::FutureExt;
 use test_support::doubles::gate::Gate;
+use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, secs, within};
 use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
@@ -62,7 +63,7 @@ impl Instance {
         let (old_locks, new_locks) = (layer(&old_locker, "order:{id}"), layer(&new_locker, new_key));
         let route = match release {
             Old => post(ship).route_layer(old_locks),
-            Interim => post(ship).route_layer(new_locks).route_layer(old_locks),
+            Interim => post(ship).route_layer(new_locks.name("ship-v2")).route_layer(old_locks.name("ship")),
             New => post(ship).route_layer(new_locks),
         };
         let gate = Gate::new();
@@ -135,6 +136,20 @@ async fn interim_release_keeps_both_locks_after_a_disconnect_and_leaves_none_aft
         }
         let locks: Vec<String> = redis.command(&["KEYS", "*:42"]).await;
         assert!(locks.is_empty(), "{change:?}: {locks:?}");
+    }
+}
+
+#[tokio::test]
+async fn interim_release_counts_ten_requests_as_ten_under_each_lock_name() {
+    for change in [Change::Key, Change::Prefix] {
+        let (redis, recorded) = (RedisServer::start().await, Recorded::start());
+        let interim = Instance::start(&redis, change, Interim);
+        interim.gate.open_for(10);
+        for _ in 0..10 {
+            assert_eq!(interim.request().end().await, 200);
+        }
+        let calls = ["ship", "ship-v2"].map(|name| recorded.sum("tower_lock_calls_total", &[("lock", name)]));
+        assert_eq!(calls, [10.0; 2], "{change:?}");
     }
 }
 

@@ -1,14 +1,20 @@
 //! "In a handler" in `guide/jobs.md`.
 
+use std::time::Duration;
+
 use axum::extract::{Path, State};
 use axum::{Router, routing::post};
 use test_support::eventually::{eventually, secs};
+use test_support::running::Running;
+use test_support::service::{self, send};
 use tower_redis_lock::{Locker, MemoryStore, Rejection, lock_key};
 
-use super::{End, Server, Work};
+use super::{End, FastForward, MINUTE, Server, Work, at};
 
 async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), Rejection> {
     let key = lock_key!("order", id)?;
+    let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
+    let locker = locker.with_settings(settings.expect("a valid max_hold"));
     let work = async move { locker.with_lock(&key, |_held| archive_order(id)).await };
     Ok(tokio::spawn(work).await.expect("the work panicked")?)
 }
@@ -46,4 +52,15 @@ async fn disconnect_releases_the_lock_if_the_work_is_not_in_a_spawned_task() {
     server.disconnect_during("/plain/42").await;
     eventually("the release, although the work never ends", secs(60), async || store.is_empty()).await;
     assert!(locker.inspect().held().is_empty());
+}
+
+#[tokio::test]
+async fn work_that_hangs_is_stopped_after_five_minutes_and_its_client_gets_500() {
+    let service = FastForward::starting_at(at(0, 0)).await;
+    let app = Router::new().route("/{id}", post(archive)).with_state(service.instance());
+    let request = Running::start(async move { send(&app, service::post("/42")).await });
+    Work::until_started(1).await;
+    service.check_released_after(5 * MINUTE, "shop:order:42").await;
+    let answer = request.end().await;
+    assert_eq!((answer.status.as_u16(), answer.headers.get("retry-after")), (500, None));
 }

@@ -9,12 +9,14 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, OnDisconnect, lock_key};
 
-use super::{End, Server, Work};
+use super::{End, FastForward, MINUTE, Server, Work, at};
 
 /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
 const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
 /// How long an import waits. Choose more than the slowest booking takes.
 const IMPORT_WAIT: Duration = Duration::from_secs(10);
+/// Stops an import job that hangs, which would block all bookings. The route has this limit by default.
+const IMPORT_LIMIT: Duration = Duration::from_secs(300);
 
 fn tenant_key(tenant: u64) -> Result<LockKey, KeyError> {
     Ok(lock_key!("tenant", tenant)?.at_most(BOOKINGS))
@@ -36,7 +38,7 @@ fn routes(locker: Locker) -> Router {
 }
 
 async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
-    let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).build()?;
+    let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
     let places = tenant_key(tenant)?.places();
     let locks = locker.with_settings(settings).acquire_all(&places).await?;
     locks.run(import()).await?; // stops if a place is lost
@@ -143,4 +145,14 @@ async fn redis_restart_stops_the_import_job_and_new_bookings_succeed() {
     assert!(job.end().await.unwrap_err().is::<LostReason>());
     Work::end(End::Success);
     assert_eq!(server.retry("/7/seats/1").await.status, 200);
+}
+
+#[tokio::test]
+async fn import_job_that_hangs_frees_its_places_after_five_minutes() {
+    let service = FastForward::starting_at(at(0, 0)).await;
+    let job = start_job(&service.instance());
+    Work::until_started(1).await;
+    service.check_released_after(5 * MINUTE, "shop:tenant:7").await;
+    assert_eq!(job.end().await.unwrap_err().downcast_ref(), Some(&LostReason::MaxHold));
+    until_all_places_are_free(&service.redis).await;
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tower_redis_lock::{KeyError, Leadership, Locker, lock_key};
 
-use super::{End, Work};
+use super::{End, FastForward, Work, at};
 
 fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     let (locker, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
@@ -32,7 +32,7 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
 
 async fn relay(db: &Database, leader: Leadership) -> std::io::Result<()> {
     loop {
-        send_next_batch(db).await?;
+        timeout(Duration::from_secs(30), send_next_batch(db)).await??;
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => {}
             () = leader.shutting_down() => return Ok(()),
@@ -86,4 +86,21 @@ async fn drain_ends_the_leader_loop_and_another_instance_takes_over() {
     assert_eq!(locker.drain(secs(10)).await.unfinished(), 0);
     eventually("the end of the loop", secs(60), async || Arc::strong_count(&db) == 1).await;
     eventually("the successor", secs(60), async || SENDER.get() == "b").await;
+}
+
+#[tokio::test]
+async fn leader_whose_batch_hangs_steps_down_and_batches_resume() {
+    let service = FastForward::starting_at(at(0, 0)).await;
+    for name in ["a", "b"] {
+        start_relay(&service.instance(), Arc::new(name)).unwrap();
+    }
+    Work::until_started(1).await;
+    let first_term = service.redis.get("shop:outbox").await;
+    service.skip(secs(15)).await;
+    assert_eq!(Work::started(), 1, "a slow batch was stopped early");
+    service.skip(secs(15)).await;
+    Work::until_started(2).await;
+    assert_ne!(service.redis.get("shop:outbox").await, first_term);
+    Work::end(End::Success);
+    Work::until_started(3).await;
 }

@@ -1,12 +1,16 @@
 //! The manual run in the documentation of `LockKey::of_job`.
 
+use std::time::Duration;
+
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, Schedule};
 
-use super::{End, MINUTE, Service, Work, at};
+use super::{End, FastForward, MINUTE, Service, Work, at};
 
 async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
-    let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
+    // Without `max_hold`, a manual run that hangs would block every scheduled run.
+    let settings = locker.settings().to_builder().max_hold(Duration::from_secs(3600)).build()?;
+    let (locker, key) = (locker.with_name("bills").with_settings(settings), LockKey::of_job("bills"));
     let run = async move { locker.try_with_lock(&key, |_held| send_bills()).await };
     // In a task of its own, so that the run continues if a handler's client disconnects.
     match tokio::spawn(run).await?? {
@@ -76,4 +80,14 @@ async fn panic_in_a_manual_run_returns_an_error_and_releases_the_job_lock() {
     assert!(bill_by_hand(&service.instance()).await.is_err());
     service.sleep_until(at(0, 1)).await;
     assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "3 bills sent");
+}
+
+#[tokio::test]
+async fn manual_run_that_hangs_releases_the_job_lock_after_an_hour() {
+    let service = FastForward::starting_at(at(0, 0)).await;
+    let locker = service.instance();
+    let by_hand = Running::start(async move { bill_by_hand(&locker).await });
+    Work::until_started(1).await;
+    service.check_released_after(60 * MINUTE, "shop:job::bills").await;
+    assert!(by_hand.end().await.is_err());
 }

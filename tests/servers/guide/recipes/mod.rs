@@ -4,6 +4,7 @@
 //! `tests/memory/documents.rs` checks that each copy of a recipe matches the guide.
 
 mod manual_runs;
+mod authorization;
 mod cache;
 mod cooldown;
 mod debug_locks;
@@ -35,12 +36,14 @@ use axum::middleware::{Next, from_fn};
 use parking_lot::Mutex;
 use test_support::eventually::{eventually, secs, within};
 use test_support::http::{Answer, HttpClient, Version};
+use test_support::lockers::{builder_on, tolerant};
 use test_support::raw_http::RawRequest;
+use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore};
+use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, RedisStore};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -70,6 +73,45 @@ impl Service {
 
     async fn sleep_until(&self, time: SystemTime) {
         tokio::time::sleep_until(self.started.1 + time.duration_since(self.started.0).unwrap()).await;
+    }
+}
+
+/// The instances of a service on a real Redis, with a clock that the test can move forward. Redis
+/// keeps its own time, so a key that disappears meanwhile was released, and has not expired.
+struct FastForward {
+    redis: RedisServer,
+    clock: Clock,
+}
+
+impl FastForward {
+    async fn starting_at(time: SystemTime) -> Self {
+        Self { redis: RedisServer::start().await, clock: Clock::tokio_at(time) }
+    }
+
+    fn instance(&self) -> Locker {
+        // The timeout allows for many steps of `skip`, and the TTL outlasts the test.
+        let settings = tolerant().ttl(10 * MINUTE).command_timeout(3 * MINUTE);
+        let builder = builder_on(RedisStore::new(&self.redis.url()).unwrap(), "shop:", settings);
+        builder.clock(self.clock.clone()).keeper(KeeperMode::Task).build().unwrap()
+    }
+
+    /// Moves tokio's clock in steps of a second. A round trip after each step lets renewals finish.
+    async fn skip(&self, duration: Duration) {
+        let mut connection = self.redis.connection().await;
+        for _ in 0..duration.as_secs() {
+            tokio::time::pause();
+            tokio::time::advance(secs(1)).await;
+            tokio::time::resume();
+            redis::cmd("PING").exec_async(&mut connection).await.unwrap();
+        }
+    }
+
+    /// Checks that work that has just started, and hangs, holds `key` for about `limit`.
+    async fn check_released_after(&self, limit: Duration, key: &str) {
+        self.skip(limit / 2).await;
+        assert!(self.redis.get(key).await.is_some(), "{key} was released early");
+        self.skip(limit / 2).await;
+        self.redis.until_no_key(key, secs(20)).await;
     }
 }
 

@@ -5,27 +5,35 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use test_support::doubles::logged::Logged;
+use test_support::eventually::{eventually, secs};
 use test_support::running::Running;
 use tower_redis_lock::{ConfigError, Locker, Run, Schedule};
 
-use super::{End, MINUTE, Service, Work, at};
+use super::{End, FastForward, MINUTE, Service, Work, at};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn start_bills(locker: &Locker, db: Pool) -> Result<(), ConfigError> {
     let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
+    let locker = locker.with_settings(locker.settings().to_builder().max_hold(HOUR / 3).build()?);
     tokio::spawn(locker.run_on_schedule("bills", nightly, move |run| send_bills(db.clone(), run)));
     Ok(())
 }
 
 async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
+    let mut result = Ok(());
     for bill in unsent_bills(&db, run.due()).await? {
         if run.is_shutting_down() {
             return Err(io::Error::other("shutting down")); // the retry sends the rest
         }
-        send_and_mark_sent(&db, bill).await?;
+        let sent = tokio::time::timeout(Duration::from_secs(60), send_and_mark_sent(&db, bill)).await;
+        if let Err(error) = sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            eprintln!("bill {bill} failed: {error}");
+            result = Err(error); // the later bills are still sent
+        }
     }
-    Ok(())
+    result
 }
 
 #[derive(Clone, Default)]
@@ -34,10 +42,15 @@ struct Pool {
     tries: Arc<Mutex<Vec<SystemTime>>>,
     /// A try that finds no bill adds one, so each tick has work.
     unsent: Arc<Mutex<Vec<u64>>>,
+    /// The query of the first try never returns.
+    first_query_hangs: bool,
 }
 
 async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
     db.tries.lock().push(due);
+    if db.first_query_hangs && db.tries.lock().len() == 1 {
+        std::future::pending::<()>().await;
+    }
     let mut unsent = db.unsent.lock();
     if unsent.is_empty() {
         unsent.push(0);
@@ -96,6 +109,44 @@ async fn nightly_job_that_always_fails_is_tried_ten_times() {
     }
     service.sleep_until(at(12, 0)).await;
     assert_eq!(*db.tries.lock(), [at(2, 0); 10]);
+}
+
+const KEY: &str = "shop:job::bills";
+
+#[tokio::test]
+async fn run_that_hangs_releases_its_lock_after_20_minutes() {
+    let service = FastForward::starting_at(at(2, 0)).await;
+    let db = Pool { first_query_hangs: true, ..Pool::default() };
+    start_bills(&service.instance(), db.clone()).unwrap();
+    eventually("the first try", secs(60), async || db.tries.lock().len() == 1).await;
+    service.check_released_after(20 * MINUTE, KEY).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_hangs_is_retried_in_its_window_and_the_next_tick_runs() {
+    let (service, db) = (Service::starting_at(at(2, 0)), Pool { first_query_hangs: true, ..Pool::default() });
+    for _ in 0..2 {
+        start_bills(&service.instance(), db.clone()).unwrap();
+        Work::end(End::Success);
+    }
+    service.sleep_until(at(30, 0)).await;
+    assert_eq!(*db.tries.lock(), [at(2, 0), at(2, 0), at(26, 0)]);
+    assert!(db.unsent.lock().is_empty());
+}
+
+#[tokio::test]
+async fn run_sends_the_bills_after_one_that_fails_and_one_that_hangs_and_then_fails() {
+    let (service, db, log) = (FastForward::starting_at(at(2, 0)).await, Pool::default(), Logged::start());
+    db.unsent.lock().extend([1, 2, 3, 4]);
+    Work::end(End::Error);
+    start_bills(&service.instance(), db.clone()).unwrap();
+    Work::until_started(2).await;
+    service.skip(MINUTE).await;
+    Work::until_started(3).await;
+    Work::end(End::Success);
+    Work::end(End::Success);
+    eventually("the failure", secs(60), async || !log.lines_with("job failed").is_empty()).await;
+    assert_eq!((db.unsent.lock().clone(), db.tries.lock().len()), (vec![1, 2], 1));
 }
 
 fn daily_at(hour: u32) -> Schedule {

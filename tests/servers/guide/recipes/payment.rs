@@ -1,8 +1,10 @@
 //! "Payments and other critical work" in `guide/recipes.md`.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::time::Duration;
 
+use axum::extract::Path;
 use axum::middleware::{Next, from_fn};
 use axum::routing::{MethodRouter, post};
 use axum::{Extension, Router, body::Body, extract::Request, http::StatusCode, response::Response};
@@ -10,10 +12,12 @@ use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
+use test_support::running::Running;
+use test_support::service::{self, send};
 use tower::ServiceExt;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
 
-use super::{End, Server, Service, Work, at};
+use super::{End, FastForward, Server, Service, Work, at};
 
 pub(super) fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
@@ -22,12 +26,20 @@ pub(super) fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
         .on_disconnect(OnDisconnect::RunToEnd)) // and if its client disconnects
 }
 
-async fn charge() -> Result<(), StatusCode> {
-    let call = tokio::time::timeout(Duration::from_secs(10), call_provider());
+async fn charge(_lock: HeldLock, Path(order): Path<u64>) -> Result<(), StatusCode> {
+    let idempotency_key = format!("charge-order-{order}"); // the same in each retry
+    let call = tokio::time::timeout(Duration::from_secs(10), call_provider(order, &idempotency_key));
     call.await.map_err(|_| StatusCode::GATEWAY_TIMEOUT)? // the charge may still succeed
 }
 
-async fn call_provider() -> Result<(), StatusCode> {
+thread_local! {
+    /// The order of each charge, by its idempotency key.
+    static CHARGES: RefCell<HashMap<String, u64>> = RefCell::default();
+}
+
+/// Charges once for each key. Like a real provider, it charges even if its caller gives up waiting.
+async fn call_provider(order: u64, idempotency_key: &str) -> Result<(), StatusCode> {
+    CHARGES.with_borrow_mut(|charges| charges.insert(idempotency_key.to_owned(), order));
     Work::run().await.map_err(|_| StatusCode::BAD_GATEWAY)
 }
 
@@ -80,6 +92,27 @@ async fn hanging_payment_call_times_out_and_releases_the_lock_even_after_a_disco
     tokio::time::sleep(secs(10)).await;
     Work::end(End::Success);
     assert_eq!(status_within(secs(5)).await, Some(200));
+}
+
+#[tokio::test]
+async fn retry_after_the_504_of_a_slow_provider_charges_once_even_on_another_instance() {
+    let service = FastForward::starting_at(at(0, 0)).await;
+    let pay = |path| {
+        let locks = payments(service.instance()).unwrap();
+        let app = Router::new().route("/orders/{id}/pay", post(charge).route_layer(locks));
+        Running::start(async move { send(&app, service::post(path)).await.status })
+    };
+    let first = pay(PAY);
+    Work::until_started(1).await;
+    service.skip(secs(15)).await;
+    assert_eq!(first.end().await, 504);
+    for path in [PAY, "/orders/042/pay", "/orders/43/pay"] {
+        Work::end(End::Success);
+        assert_eq!(pay(path).end().await, 200);
+    }
+    let mut charged: Vec<_> = CHARGES.take().into_values().collect();
+    charged.sort_unstable();
+    assert_eq!(charged, [42, 43]);
 }
 
 #[tokio::test]
