@@ -2,12 +2,16 @@
 //!
 //! `cargo run --example faulty_job -- --listen 127.0.0.1:3000 --fault fails` serves `/metrics`.
 //! `POST /report` calls `run_once` with work that always fails.
+//!
+//! This job has no `max_hold`, so that `--fault hangs` can make it overdue. Copy `worker` instead.
 
 #![allow(missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
 
 #[path = "common/arguments.rs"]
 mod arguments;
+#[path = "common/signals.rs"]
+mod signals;
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -18,7 +22,6 @@ use axum::extract::State;
 use axum::routing::post;
 use clap::{Parser, ValueEnum};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tower_redis_lock::{LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule, lock_key};
 
@@ -100,7 +103,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(arguments::log_has_colours()).init();
     let Options { listen, redis_url, instance, ttl, name, every, start_within, work, fault } =
         arguments::parse();
-    let mut terminate = signal(SignalKind::terminate())?;
+    let terminated = signals::termination()?;
 
     let app = Router::new().route("/report", post(report));
     #[cfg(feature = "prometheus")]
@@ -108,7 +111,10 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
     let locker = match redis_url {
         Some(url) => Locker::builder(RedisStore::new(&url)?, "billing:"),
-        None => Locker::builder(MemoryStore::new(), "billing:"),
+        None => {
+            eprintln!("using in-memory locks; set --redis-url to share them between instances");
+            Locker::builder(MemoryStore::new(), "billing:")
+        }
     };
     let settings = LockSettings::builder().ttl(ttl).build()?;
     let name: &str = name.leak();
@@ -118,6 +124,6 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
     let (listener, app) = (TcpListener::bind(listen).await?, app.with_state(locker.clone()));
     let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    locker.serve_until(terminate.recv(), Duration::from_secs(5), server).await?;
+    locker.serve_until(terminated, Duration::from_secs(5), server).await?;
     Ok(())
 }

@@ -22,10 +22,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Parser;
 use tokio::time::sleep;
 use tower::BoxError;
-use tower_redis_lock::{Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule};
+use tower_redis_lock::{LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule};
 
 /// How long a run may continue after SIGTERM. Kubernetes kills the process after 30 s.
 const DRAIN_LIMIT: Duration = Duration::from_secs(20);
+/// The highest `max_hold` that the crate accepts.
+const LONGEST_MAX_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Runs a simulated billing job once per interval, on only one of the running instances.
 #[derive(Parser)]
@@ -56,9 +58,11 @@ fn period(text: &str) -> Result<Duration, String> {
     Schedule::every(period).map(|_| period).map_err(|error| format!("the {error}"))
 }
 
-/// Redis can lose a lock, and a process can be killed after its work but before its success is recorded. If a second
-/// run costs money, let the database decide: `UPDATE periods SET billed = true, fence = :fence WHERE period = :period AND
-/// NOT billed AND fence < :fence`, in the transaction of the work.
+/// A retry starts again at the first batch, and a shutdown, a crash or a lost lock can cause one.
+/// Real work therefore records each batch and skips the recorded ones, as the recipe in
+/// `guide/jobs.md` does with bills. In the transaction of a batch, run `INSERT INTO batches (period,
+/// batch) VALUES (:period, :batch) ON CONFLICT DO NOTHING`, and skip the batch if that adds no row.
+/// To refuse the late writes of a former holder, check the fencing token as `examples/shop` does.
 async fn send_bills(run: Run, every: Duration, batches: u32, work: Duration) -> Result<(), BoxError> {
     let period = run.due().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() / every.as_nanos();
     let fence = run.held().fencing_token().await?;
@@ -87,9 +91,16 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let Options { redis_url, instance, every, batches, work } = arguments::parse();
     let locker = match redis_url {
         Some(url) => Locker::builder(RedisStore::new(&url)?, "billing:"),
-        None => Locker::builder(MemoryStore::new(), "billing:"),
+        None => {
+            eprintln!("using in-memory locks; set --redis-url to share them between instances");
+            Locker::builder(MemoryStore::new(), "billing:")
+        }
     };
-    let locker = locker.owner(instance).build()?;
+    // Without `max_hold`, a run that hangs would block all later periods on every instance.
+    let expected = work.saturating_mul(batches.get());
+    let max_hold = expected.saturating_mul(3).saturating_add(Duration::from_secs(10)).min(LONGEST_MAX_HOLD);
+    let settings = LockSettings::builder().max_hold(max_hold).build()?;
+    let locker = locker.owner(instance).settings(settings).build()?;
     // The job is tried again in each period, so a failed check does not end the worker.
     if let Err(error) = locker.check().await {
         eprintln!("starting anyway, although the lock store cannot be used yet: {error}");

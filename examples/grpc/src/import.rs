@@ -1,5 +1,7 @@
 //! Reads a client stream, and makes sure that no row is missing.
 
+use std::time::Duration;
+
 use tonic::{Status, Streaming};
 
 use crate::accounts::ImportRow;
@@ -12,7 +14,10 @@ const MAX_ROWS: usize = 100_000;
 pub async fn all_amounts(mut rows: Streaming<ImportRow>) -> Result<Vec<i64>, Status> {
     let mut amounts = Vec::new();
     while amounts.len() < MAX_ROWS {
-        let row = rows.message().await?.ok_or_else(|| Status::invalid_argument("last row missing"))?;
+        // A silent client would otherwise hold the lock until `max_hold`.
+        let next = tokio::time::timeout(Duration::from_secs(30), rows.message()).await;
+        let row = next.map_err(|_| Status::deadline_exceeded("no row for 30 s"))??;
+        let row = row.ok_or_else(|| Status::invalid_argument("last row missing"))?;
         amounts.push(row.amount);
         if row.is_last {
             return Ok(amounts); // only now may the handler commit

@@ -3,6 +3,9 @@
 //! `cargo run -p metrics-recipes -- axum-prometheus`. It reads the environment variables `LISTEN`,
 //! `REDIS_URL` (without it, locks are kept in memory) and `LOCK_KEY` (the template of the key).
 
+#[path = "../../common/signals.rs"]
+mod signals;
+
 use std::collections::HashMap;
 use std::env;
 use std::error::Error;
@@ -14,7 +17,7 @@ use axum::routing::{get, post};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_recipes::{beside_axum_prometheus, first_metrics, own_builder, prometheus_crate};
 use prometheus::TextEncoder;
-use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, RedisStore, RouteKey};
+use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, RedisStore, RouteKey};
 
 const USAGE: &str = "name a recipe (first-metrics, own-builder, axum-prometheus, prometheus-crate), \
     or a mistake that raises an alert (no-buckets, no-recorder)";
@@ -26,13 +29,17 @@ async fn ship(Query(query): Query<HashMap<String, u64>>) -> &'static str {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init(); // logs why requests are refused
     let locker = match env::var("REDIS_URL") {
         Ok(url) => Locker::builder(RedisStore::new(&url)?, "orders:"),
-        Err(_) => Locker::builder(MemoryStore::new(), "orders:"),
+        Err(_) => {
+            eprintln!("using in-memory locks; set REDIS_URL to share them between instances");
+            Locker::builder(MemoryStore::new(), "orders:")
+        }
     };
     let locker = locker.settings(LockSettings::builder().ttl(Duration::from_secs(6)).build()?).build()?;
     let key = RouteKey::new(env::var("LOCK_KEY").as_deref().unwrap_or("order:{id}"))?;
-    let layer = LockLayer::new(locker.with_name("orders"), key);
+    let layer = LockLayer::new(locker.with_name("orders"), key).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer));
 
     let app = match env::args().nth(1).ok_or(USAGE)?.as_str() {
@@ -55,6 +62,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let listener =
         tokio::net::TcpListener::bind(env::var("LISTEN").as_deref().unwrap_or("127.0.0.1:3000")).await?;
+    let terminated = signals::termination()?;
     println!("listening on http://{}", listener.local_addr()?);
-    Ok(axum::serve(listener, app).await?)
+    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    locker.serve_until(terminated, Duration::from_secs(20), server).await?;
+    Ok(())
 }

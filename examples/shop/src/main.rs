@@ -8,6 +8,9 @@
 //! curl -X PUT 127.0.0.1:3000/orders/42
 //! curl -X POST 127.0.0.1:3000/orders/42/ship & curl -X POST 127.0.0.1:3000/orders/42/ship; wait
 //! ```
+//!
+//! `DATABASE_URL` must name the primary database, because a replica can lack the previous request's parcel. `CARRIER_MS`
+//! sets how long the simulated carrier takes.
 
 #[path = "../../common/signals.rs"]
 mod signals;
@@ -18,49 +21,68 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header::RETRY_AFTER};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{post, put};
-use sqlx::AnyPool;
+use sqlx::{AnyPool, Executor, any::AnyPoolOptions};
+use tokio::time::timeout;
 use tower_redis_lock::{
     HeldLock, LockError, LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, OnLost, RedisStore,
     Rejection, RouteKey,
 };
 
-async fn ship(
-    lock: HeldLock,
-    State(database): State<AnyPool>,
-    Path(id): Path<i64>,
-) -> Result<String, ShipError> {
+/// With `Notify` and `RunToEnd`, only the handler's own timeouts stop it. This one covers what `statement_timeout` does not:
+/// a `COMMIT`, and a database that has stopped answering. Keep it below the shutdown timeout.
+const SHIP_TIMEOUT: Duration = Duration::from_secs(15);
+const CARRIER_TIMEOUT: Duration = Duration::from_secs(10);
+
+async fn ship(lock: HeldLock, database: State<AnyPool>, Path(id): Path<i64>) -> Result<String, ShipError> {
+    timeout(SHIP_TIMEOUT, ship_once(&lock, &database, id))
+        .await
+        .map_err(|_| ShipError::TimedOut("shipping"))?
+}
+
+async fn ship_once(lock: &HeldLock, database: &AnyPool, id: i64) -> Result<String, ShipError> {
     let fence = lock.fencing_token().await? as i64;
 
     // Before the order is read: from now on, the database refuses to write for earlier holders of the lock.
     let claim = sqlx::query("UPDATE orders SET fence = $1 WHERE id = $2 AND fence < $1");
-    let is_superseded = claim.bind(fence).bind(id).execute(&database).await?.rows_affected() == 0;
+    let is_superseded = claim.bind(fence).bind(id).execute(database).await?.rows_affected() == 0;
 
     // A double click arrives here after the first click has been handled.
-    let order = sqlx::query_scalar::<_, Option<String>>("SELECT parcel FROM orders WHERE id = $1");
-    match order.bind(id).fetch_optional(&database).await? {
-        None => return Err(ShipError::UnknownOrder),
-        Some(Some(parcel)) => return Ok(format!("order {id} was shipped before, as {parcel}\n")),
-        Some(None) if is_superseded => return Err(ShipError::Superseded),
-        Some(None) => {}
+    if let Some(parcel) = parcel_of(database, id).await? {
+        return Ok(format!("order {id} was shipped before, as {parcel}\n"));
+    }
+    if is_superseded {
+        return Err(ShipError::SupersededBeforeBooking);
     }
 
-    let parcel = book_parcel(id, fence).await;
+    let booking = timeout(CARRIER_TIMEOUT, book_parcel(id, fence));
+    let parcel = booking.await.map_err(|_| ShipError::TimedOut("the carrier"))?;
 
-    // Changes no row if the lock was lost and has a newer holder, which ships the order.
+    // Changes no row if the lock was lost and has a newer holder.
     let written = sqlx::query("UPDATE orders SET parcel = $1 WHERE id = $3 AND fence = $2");
-    match written.bind(&parcel).bind(fence).bind(id).execute(&database).await?.rows_affected() {
-        0 => Err(ShipError::Superseded),
-        _ => Ok(format!("order {id} shipped as {parcel}\n")),
+    if written.bind(&parcel).bind(fence).bind(id).execute(database).await?.rows_affected() == 1 {
+        return Ok(format!("order {id} shipped as {parcel}\n"));
+    }
+    tracing::warn!(order = id, parcel, "parcel booked, but not recorded");
+    match parcel_of(database, id).await? {
+        Some(_) => Err(ShipError::ShippedByAnother),
+        None => Err(ShipError::SupersededAfterBooking(parcel)),
     }
 }
 
-/// Books a parcel with a carrier. Real carriers accept an idempotency key, such as the id of the order. Use it: no lock can
-/// keep a paused process from repeating a call to another service.
+async fn parcel_of(database: &AnyPool, id: i64) -> Result<Option<String>, ShipError> {
+    let order = sqlx::query_scalar("SELECT parcel FROM orders WHERE id = $1");
+    order.bind(id).fetch_optional(database).await?.ok_or(ShipError::UnknownOrder)
+}
+
+/// Books a parcel with a carrier. Real carriers accept an idempotency key. Send the id of the order as that key: a booking
+/// that timed out may still succeed, and no lock can keep a retry or a paused process from repeating it.
 async fn book_parcel(order: i64, fence: i64) -> String {
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    let millis =
+        env::var("CARRIER_MS").map_or(500, |text| text.parse().expect("CARRIER_MS must be a number"));
+    tokio::time::sleep(Duration::from_millis(millis)).await;
     format!("{order}-{fence}")
 }
 
@@ -72,8 +94,13 @@ async fn create(State(database): State<AnyPool>, Path(id): Path<i64>) -> Result<
 
 enum ShipError {
     UnknownOrder,
-    /// The lock has a newer holder.
-    Superseded,
+    /// The row has a newer holder's fence. This request did nothing, so a retry is safe.
+    SupersededBeforeBooking,
+    /// A newer holder claimed the row while this request booked this parcel.
+    SupersededAfterBooking(String),
+    ShippedByAnother,
+    /// What timed out.
+    TimedOut(&'static str),
     Lock(Rejection),
     Database(sqlx::Error),
 }
@@ -94,12 +121,26 @@ impl IntoResponse for ShipError {
     fn into_response(self) -> Response {
         match self {
             Self::UnknownOrder => (StatusCode::NOT_FOUND, "unknown order\n").into_response(),
-            Self::Superseded => {
+            Self::SupersededBeforeBooking => {
+                let text = "a newer request has claimed the order; this request booked nothing\n";
+                (StatusCode::CONFLICT, [(RETRY_AFTER, "1")], text).into_response()
+            }
+            Self::SupersededAfterBooking(parcel) => {
+                let text =
+                    format!("a newer request has claimed the order; {parcel} was booked, but not recorded\n");
+                (StatusCode::CONFLICT, text).into_response()
+            }
+            Self::ShippedByAnother => {
                 (StatusCode::CONFLICT, "another request has shipped the order\n").into_response()
+            }
+            Self::TimedOut(what) => {
+                tracing::error!("{what} timed out");
+                (StatusCode::GATEWAY_TIMEOUT, format!("{what} timed out; a parcel may have been booked\n"))
+                    .into_response()
             }
             Self::Lock(rejection) => rejection.into_response(),
             Self::Database(error) => {
-                eprintln!("database: {error}");
+                tracing::error!("database: {error}");
                 StatusCode::INTERNAL_SERVER_ERROR.into_response()
             }
         }
@@ -108,9 +149,19 @@ impl IntoResponse for ShipError {
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init(); // logs why requests are refused
     sqlx::any::install_default_drivers();
     let url = env::var("DATABASE_URL").unwrap_or_else(|_| "sqlite:shop.db?mode=rwc".to_owned());
-    let database = AnyPool::connect(&url).await?;
+    let pool = AnyPoolOptions::new().after_connect(|connection, _| {
+        Box::pin(async move {
+            // A statement that the handler has given up on would otherwise keep running in the database.
+            if connection.backend_name() == "PostgreSQL" {
+                connection.execute("SET statement_timeout = '5s'").await?;
+            }
+            Ok(())
+        })
+    });
+    let database = pool.connect(&url).await?;
     sqlx::query(
         "CREATE TABLE IF NOT EXISTS orders (id BIGINT PRIMARY KEY, parcel TEXT, fence BIGINT NOT NULL DEFAULT 0)",
     )
@@ -119,7 +170,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let locker = match env::var("REDIS_URL") {
         Ok(url) => Locker::builder(RedisStore::new(&url)?, "shop:prod:"),
-        Err(_) => Locker::builder(MemoryStore::new(), "shop:prod:"),
+        Err(_) => {
+            eprintln!("using in-memory locks; set REDIS_URL to share them between instances");
+            Locker::builder(MemoryStore::new(), "shop:prod:")
+        }
     };
     let settings = LockSettings::builder()
         // After a crash, the next request can ship the order within 3 s.

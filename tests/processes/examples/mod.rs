@@ -4,6 +4,7 @@ mod basic;
 mod colours;
 mod costs;
 mod hyper;
+mod in_memory;
 mod leader;
 mod locks;
 mod locks_inspect;

@@ -77,6 +77,20 @@ async fn run_with_a_backlog_stops_between_two_batches_after_sigterm() {
     assert!(lines.last().unwrap().contains("stopped after batch"), "{lines:?}");
 }
 
+/// The pause imitates a batch that hangs. It is longer than the run's limit of 13 s, and shorter
+/// than the TTL.
+#[tokio::test]
+async fn run_that_takes_far_longer_than_its_batches_need_fails_at_max_hold_and_frees_its_lock() {
+    let redis = RedisServer::start().await;
+    let mut worker = Process::start(worker(&redis, "1h", "100ms").args(["--batches", "10"]), BUILD);
+    worker.stdout.until("started").await;
+    worker.pause().await;
+    sleep(secs(14)).await;
+    worker.resume();
+    assert!(worker.stderr.until("job failed").await.contains("max_hold"));
+    redis.until_no_key("billing:job::bills", secs(60)).await;
+}
+
 /// The period is an hour, so each process starts after a tick at which all instances were down.
 #[tokio::test]
 async fn missed_tick_runs_once_although_instances_are_added_and_redis_loses_its_data() {
@@ -172,6 +186,17 @@ async fn rolling_deployment_that_lengthens_the_job_period_repeats_no_run() {
     sleep(secs(1)).await;
     // Only an hour that begins during the test may run.
     assert!(ticks(&new, 3600).iter().all(|tick| *tick >= deployed), "{:?}", ticks(&new, 3600));
+}
+
+#[tokio::test]
+async fn faulty_job_releases_the_lock_of_a_hung_run_after_ctrl_c() {
+    let (redis, mut job) = (RedisServer::start().await, command("faulty_job"));
+    job.env("REDIS_URL", redis.url()).args(["--listen", "127.0.0.1:0", "--fault", "hangs"]);
+    let mut job = Process::start(job.args(["--every", "366d", "--start-within", "366d"]), BUILD);
+    redis.until_key("billing:job::bills").await;
+    job.signal(Signal::INT);
+    assert!(job.wait_exit(secs(30)).await.success());
+    assert_eq!(redis.get("billing:job::bills").await, None);
 }
 
 /// The window is a year, so the pause after the second crash outlasts the test.
