@@ -71,7 +71,8 @@ use crate::http::BoxBody;
 /// - The layer does not trigger `100 Continue` for a waiting request. After a refusal, it discards
 ///   what such a client sends anyway, and closes the connection.
 /// - The stream of a refused gRPC call is reset instead of discarded. After 1,024 such resets of
-///   unread bodies, the `h2` crate closes the connection.
+///   unread bodies, the `h2` crate can close the connection. The server of tonic 0.14.9 turns that
+///   limit off.
 /// - Discarding stops 0.25 s after the locker begins shutting down, and does not delay
 ///   `Locker::drain`.
 /// - Buffering begins after a wait of 5 ms, and starts the timer of an outer

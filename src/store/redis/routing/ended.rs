@@ -5,6 +5,10 @@
 //! sent just before a crash or while replication was broken. It also affects planned failovers,
 //! where the old master keeps accepting releases for a few seconds. Unless they are released again,
 //! these locks block their keys until the TTL expires.
+//!
+//! Releases are repeated only on the first new master. If Sentinel fails over again before the
+//! second new master has replicated them, their keys stay locked until the TTL expires. No handlers
+//! overlap because of that.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
