@@ -37,9 +37,9 @@ const SHIP_TIMEOUT: Duration = Duration::from_secs(15);
 const CARRIER_TIMEOUT: Duration = Duration::from_secs(10);
 
 async fn ship(lock: HeldLock, database: State<AnyPool>, Path(id): Path<i64>) -> Result<String, ShipError> {
-    timeout(SHIP_TIMEOUT, ship_once(&lock, &database, id))
-        .await
-        .map_err(|_| ShipError::TimedOut("shipping"))?
+    let result = timeout(SHIP_TIMEOUT, ship_once(&lock, &database, id)).await;
+    let result = result.unwrap_or(Err(ShipError::TimedOut("shipping")));
+    result.inspect_err(|error| tracing::warn!(order = id, ?error, "shipping failed"))
 }
 
 async fn ship_once(lock: &HeldLock, database: &AnyPool, id: i64) -> Result<String, ShipError> {
@@ -59,13 +59,14 @@ async fn ship_once(lock: &HeldLock, database: &AnyPool, id: i64) -> Result<Strin
 
     let booking = timeout(CARRIER_TIMEOUT, book_parcel(id, fence));
     let parcel = booking.await.map_err(|_| ShipError::TimedOut("the carrier"))?;
+    // If the write below fails or times out, only the log knows this parcel.
+    tracing::info!(order = id, parcel, "parcel booked");
 
     // Changes no row if the lock was lost and has a newer holder.
     let written = sqlx::query("UPDATE orders SET parcel = $1 WHERE id = $3 AND fence = $2");
     if written.bind(&parcel).bind(fence).bind(id).execute(database).await?.rows_affected() == 1 {
         return Ok(format!("order {id} shipped as {parcel}\n"));
     }
-    tracing::warn!(order = id, parcel, "parcel booked, but not recorded");
     match parcel_of(database, id).await? {
         Some(_) => Err(ShipError::ShippedByAnother),
         None => Err(ShipError::SupersededAfterBooking(parcel)),
@@ -86,12 +87,16 @@ async fn book_parcel(order: i64, fence: i64) -> String {
     format!("{order}-{fence}")
 }
 
-async fn create(State(database): State<AnyPool>, Path(id): Path<i64>) -> Result<StatusCode, ShipError> {
+async fn create(State(database): State<AnyPool>, Path(id): Path<i64>) -> StatusCode {
     let created = sqlx::query("INSERT INTO orders (id) VALUES ($1) ON CONFLICT DO NOTHING");
-    created.bind(id).execute(&database).await?;
-    Ok(StatusCode::NO_CONTENT)
+    if let Err(error) = created.bind(id).execute(&database).await {
+        tracing::error!("database: {error}");
+        return StatusCode::INTERNAL_SERVER_ERROR;
+    }
+    StatusCode::NO_CONTENT
 }
 
+#[derive(Debug)]
 enum ShipError {
     UnknownOrder,
     /// The row has a newer holder's fence. This request did nothing, so a retry is safe.
@@ -134,14 +139,14 @@ impl IntoResponse for ShipError {
                 (StatusCode::CONFLICT, "another request has shipped the order\n").into_response()
             }
             Self::TimedOut(what) => {
-                tracing::error!("{what} timed out");
                 (StatusCode::GATEWAY_TIMEOUT, format!("{what} timed out; a parcel may have been booked\n"))
                     .into_response()
             }
             Self::Lock(rejection) => rejection.into_response(),
             Self::Database(error) => {
                 tracing::error!("database: {error}");
-                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+                (StatusCode::INTERNAL_SERVER_ERROR, "the database failed; a parcel may have been booked\n")
+                    .into_response()
             }
         }
     }
@@ -156,7 +161,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         Box::pin(async move {
             // A statement that the handler has given up on would otherwise keep running in the database.
             if connection.backend_name() == "PostgreSQL" {
-                connection.execute("SET statement_timeout = '5s'").await?;
+                let unless_set = "SELECT set_config('statement_timeout', '10s', false) \
+                                  WHERE current_setting('statement_timeout') = '0'";
+                connection.execute(unless_set).await?;
             }
             Ok(())
         })

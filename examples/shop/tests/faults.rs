@@ -121,3 +121,26 @@ async fn request_that_is_superseded_during_its_booking_names_its_parcel_and_has_
     shop.stderr.until(&parcel).await;
     assert_eq!(order(&mut rival).await.1, None);
 }
+
+#[tokio::test]
+async fn parcel_that_the_database_fails_to_record_is_logged_and_the_500_warns_of_it() {
+    let (database, redis) = (Postgres::start(), RedisServer::start().await);
+    let (shop, client) = start(&[("DATABASE_URL", &database.url), ("REDIS_URL", &redis.url())]).await;
+    let mut admin = PgConnection::connect(&database.url).await.unwrap();
+    admin.execute("ALTER TABLE orders ADD CHECK (parcel IS NULL)").await.unwrap();
+    let answer = client.post(SHIP).await;
+    assert_eq!((answer.status.as_u16(), answer.header("retry-after")), (500, None));
+    assert!(answer.text().contains("a parcel may have been booked"), "{answer:?}");
+    shop.stderr.until(&format!("1-{}", order(&mut admin).await.0)).await;
+}
+
+/// The shop's own `statement_timeout` would cancel the statement.
+#[tokio::test]
+async fn statement_timeout_in_the_database_url_is_kept() {
+    let (database, redis) = (Postgres::start(), RedisServer::start().await);
+    let url = format!("{}?options=-c%20statement_timeout%3D60s", database.url);
+    let (_shop, client) = start(&[("DATABASE_URL", &url), ("REDIS_URL", &redis.url())]).await;
+    let mut blocker = PgConnection::connect(&database.url).await.unwrap();
+    blocker.execute("BEGIN; SELECT * FROM orders FOR UPDATE").await.unwrap();
+    assert_eq!(client.post(SHIP).await.status, 504, "only the handler's timeout applies");
+}
