@@ -26,6 +26,8 @@ use tower_redis_lock::{LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore
 
 /// How long a run may continue after SIGTERM. Kubernetes kills the process after 30 s.
 const DRAIN_LIMIT: Duration = Duration::from_secs(20);
+/// What a batch needs in addition to its work: even the shortest sleep takes a timer tick.
+const BATCH_OVERHEAD: Duration = Duration::from_millis(10);
 /// The highest `max_hold` that the crate accepts.
 const LONGEST_MAX_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
 
@@ -97,7 +99,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
         }
     };
     // Without `max_hold`, a run that hangs would block all later periods on every instance.
-    let expected = work.saturating_mul(batches.get());
+    let expected = work.saturating_add(BATCH_OVERHEAD).saturating_mul(batches.get());
     let max_hold = expected.saturating_mul(3).saturating_add(Duration::from_secs(10)).min(LONGEST_MAX_HOLD);
     let settings = LockSettings::builder().max_hold(max_hold).build()?;
     let locker = locker.owner(instance).settings(settings).build()?;

@@ -77,9 +77,10 @@ async fn run_with_a_backlog_stops_between_two_batches_after_sigterm() {
     assert!(lines.last().unwrap().contains("stopped after batch"), "{lines:?}");
 }
 
-/// The pause imitates a batch that hangs. It is longer than the run's limit of 13 s, and shorter
+/// The pause imitates a batch that hangs. It is longer than the run's limit of 13.3 s, and shorter
 /// than the TTL.
 #[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn run_that_takes_far_longer_than_its_batches_need_fails_at_max_hold_and_frees_its_lock() {
     let redis = RedisServer::start().await;
     let mut worker = Process::start(worker(&redis, "1h", "100ms").args(["--batches", "10"]), BUILD);
@@ -89,6 +90,15 @@ async fn run_that_takes_far_longer_than_its_batches_need_fails_at_max_hold_and_f
     worker.resume();
     assert!(worker.stderr.until("job failed").await.contains("max_hold"));
     redis.until_no_key("billing:job::bills", secs(60)).await;
+}
+
+/// A timer takes at least 1 ms, so these batches need over 12 s.
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn run_of_many_batches_without_work_is_not_stopped_by_max_hold() {
+    let redis = RedisServer::start().await;
+    let worker = Process::start(worker(&redis, "1h", "0s").args(["--batches", "12000"]), BUILD);
+    worker.stdout.until("finished").await;
 }
 
 /// The period is an hour, so each process starts after a tick at which all instances were down.
