@@ -20,7 +20,7 @@ use std::time::Duration;
 use http_body_util::Either;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONTENT_TYPE};
-use hyper::{Request, Response, http, service::service_fn};
+use hyper::{Request, Response, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::{conn::auto, graceful::GracefulShutdown};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
@@ -76,9 +76,9 @@ async fn serve(listener: TcpListener, transfers: Locked, metrics: PrometheusHand
     let service = service_fn(move |request| route(request, transfers.clone(), metrics.clone()));
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().half_close(env::var("HALF_CLOSE").is_ok_and(|value| value == "1"));
-    // Closes an HTTP/1 connection whose next request head is not complete after 30 s, including an
-    // idle kept-alive one. hyper needs the timer for that. The timeout does not cover request
-    // bodies, HTTP/2, or a new client that has sent too little to tell its HTTP version.
+    // Closes an HTTP/1 connection whose next request head is not complete after 30 s. hyper needs
+    // the timer for that. The timeout also closes idle kept-alive connections, so a load balancer
+    // should close them sooner. It does not cover request bodies, responses or HTTP/2.
     server.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(30));
 
     let connections = GracefulShutdown::new();

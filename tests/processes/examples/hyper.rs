@@ -173,12 +173,16 @@ async fn get_of_a_transfer_gets_405_while_its_key_is_busy() {
 }
 
 #[tokio::test]
-async fn client_that_sends_half_a_request_head_is_disconnected_after_30_s() {
+async fn client_that_sends_half_a_request_head_or_nothing_is_disconnected_after_30_s() {
     let (_server, address) = start(&mut command("hyper")).await;
-    let (began, mut client) = (Instant::now(), TcpStream::connect(address).await.unwrap());
-    client.write_all(b"POST /accounts/7/transfer HTTP/1.1\r\nhost: ba").await.unwrap();
-    within("the server to close", secs(55), client.read_to_end(&mut Vec::new())).await.unwrap();
-    assert!(began.elapsed() >= secs(30), "{:?}", began.elapsed());
+    let check = async |sent: &str| {
+        let (began, mut client) = (Instant::now(), TcpStream::connect(address).await.unwrap());
+        client.write_all(sent.as_bytes()).await.unwrap();
+        within("the server to close", secs(55), client.read_to_end(&mut Vec::new())).await.unwrap();
+        assert!(began.elapsed() >= secs(30), "{sent:?}: {:?}", began.elapsed());
+    };
+    // "P" can also begin HTTP/2's preface.
+    tokio::join!(check("POST /accounts/7/transfer HTTP/1.1\r\nhost: ba"), check("P"), check(""));
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! "Uploads in hyper" in `guide/hyper_and_tonic.md`.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -8,6 +9,7 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::server::conn::auto;
 use hyper_util::{rt::TokioExecutor, rt::TokioIo, service::TowerToHyperService};
+use test_support::doubles::logged::Logged;
 use test_support::eventually::secs;
 use test_support::http::{HttpClient, Version};
 use test_support::lockers::tolerant_locker;
@@ -16,30 +18,46 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tower::ServiceBuilder;
+use tower::{ServiceBuilder, ServiceExt, util::BoxCloneService};
 use tower_http::timeout::{RequestBodyTimeoutLayer, TimeoutBody};
-use tower_redis_lock::{LockLayer, OnDisconnect, PathKey, RequestBody};
+use tower_redis_lock::{LockLayer, LockedBody, OnDisconnect, PathKey, RequestBody};
 
 use super::file_server::file_locks;
 
 const KEY: &str = "files:file:a";
 
-async fn upload(request: Request<RequestBody>) -> anyhow::Result<Response<String>> {
-    let body = request.into_body();
+type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;
+
+async fn upload(request: Request<RequestBody>) -> Result<Response<String>, Infallible> {
+    let mut response = Response::default();
+    // If the handler returned the error, hyper would close the connection without a response.
+    if let Err(error) = save(request.into_body()).await {
+        tracing::warn!("upload failed: {error:#}");
+        *response.status_mut() = match error.downcast_ref::<tower::BoxError>() {
+            Some(_of_the_body) => http::StatusCode::BAD_REQUEST,
+            None => http::StatusCode::INTERNAL_SERVER_ERROR,
+        };
+    }
+    Ok(response)
+}
+
+async fn save(body: RequestBody) -> anyhow::Result<()> {
     let bytes = body.collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
-    Ok(Response::new(format!("{} bytes", bytes.len())))
+    anyhow::ensure!(bytes != "too much", "the disk is full");
+    Ok(())
 }
 
 /// A macro, because the two kinds of layer have different types.
 macro_rules! serve {
     ($locks:expr) => {{
         let locks = $locks;
-        let uploads = ServiceBuilder::new()
+        let uploads: Locked = ServiceBuilder::new()
             .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
             .layer(locks)
             .layer(RequestBodyTimeoutLayer::new(Duration::from_secs(10)))
             .map_request(|request: Request<TimeoutBody<RequestBody>>| request.map(RequestBody::new))
-            .service_fn(upload);
+            .service_fn(upload)
+            .boxed_clone();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = Running::start(async move {
@@ -55,11 +73,12 @@ macro_rules! serve {
 
 async fn check_silent_client_loses_its_lock(redis: &RedisServer, address: SocketAddr) {
     let (began, client) = (Instant::now(), HttpClient::new(address, Version::H1));
-    let _silent = RawRequest::send_with(address, "PUT", "/a", &[("content-length", "8")]).await;
+    let mut silent = RawRequest::send_with(address, "PUT", "/a", &[("content-length", "8")]).await;
     redis.until_key(KEY).await;
     redis.until_no_key(KEY, secs(40)).await;
     assert!(began.elapsed() >= secs(10), "{:?}", began.elapsed());
-    assert_eq!(client.send(Method::PUT, "/a").await.unwrap().text(), "0 bytes");
+    assert_eq!(client.send(Method::PUT, "/a").await.unwrap().status, 200);
+    silent.read_until("HTTP/1.1 400").await;
 }
 
 #[tokio::test]
@@ -91,5 +110,13 @@ async fn slow_upload_that_outlasts_the_idle_timeout_without_a_long_pause_is_serv
     }
     let mut response = String::new();
     client.read_to_string(&mut response).await.unwrap();
-    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("12 bytes"), "{response}");
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+}
+
+#[tokio::test]
+async fn upload_that_cannot_be_saved_gets_500_and_the_log_has_the_cause() {
+    let (redis, log) = (RedisServer::start().await, Logged::start());
+    let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
+    let answer = HttpClient::new(address, Version::H1).post_json("/a", "ada", "too much").await;
+    assert_eq!((answer.status.as_u16(), log.lines_with("upload failed: the disk is full").len()), (500, 1));
 }
