@@ -72,6 +72,33 @@ impl Locker {
     /// between the end of the work and the lock's expiry. If duplicate runs are costly, record each
     /// completed run in your database, and check for that record before doing the work.
     ///
+    /// # Replacing a loop with a schedule
+    ///
+    /// [`run_on_schedule`](Self::run_on_schedule) uses its own keys, so it cannot tell which runs a
+    /// loop around this method has completed. While migrating, let the scheduled job also acquire the
+    /// loop's keys. For an hourly loop with the keys `bills:running` and `bills:<hour>`:
+    ///
+    /// ```
+    /// use std::time::{Duration, UNIX_EPOCH};
+    /// use tower_redis_lock::{Locker, Run, lock_key};
+    ///
+    /// const HOUR: Duration = Duration::from_secs(3600);
+    ///
+    /// async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    ///     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
+    ///     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
+    ///     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
+    ///     Ok(locker.with_lock(&running, once).await??.unwrap_or(Ok(()))?)
+    /// }
+    ///
+    /// // Your code:
+    /// async fn send_bills() -> std::io::Result<()> { Ok(()) }
+    /// ```
+    ///
+    /// If an old instance is running the job, `bill_as_before` cannot get the lock, and the scheduler
+    /// retries later. The schedule's [`max_hold`](crate::guide::jobs#scheduled-jobs) limits the whole
+    /// function. Once no instance runs the loop, call `send_bills` directly.
+    ///
     /// # Errors
     ///
     /// Same as [`acquire`](Self::acquire), except that finding the lock held is not an error. If

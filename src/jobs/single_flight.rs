@@ -151,9 +151,9 @@ impl Locker {
     ///
     /// # Errors
     ///
-    /// Same as [`single_flight`](Self::single_flight). After `limit`, or `max_hold` if that is
-    /// shorter, the fill is dropped, and its caller gets [`LostReason::MaxHold`]. A panic in the
-    /// fill propagates to its caller.
+    /// Same as [`single_flight`](Self::single_flight). After `limit`, the fill is dropped, and its
+    /// caller gets [`LostReason::MaxHold`]. A shorter `max_hold` has the same effect, except with
+    /// [`OnLost::Notify`](crate::OnLost::Notify). A panic in the fill propagates to its caller.
     ///
     /// # Cancel safety
     ///

@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use actix_web::{App, HttpServer, web};
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{RedisStore, lock_key};
+use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, RedisStore, lock_key};
 
 use crate::{eventually, post};
 
 mod recipe {
     use super::ship_order;
+
+    use std::time::Duration;
 
     use actix_web::error::InternalError;
     use actix_web::web::{Data, Path};
@@ -29,7 +31,14 @@ mod recipe {
 
     async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
         let key = lock_key!("order", id).map_err(refuse)?;
+        // Without `max_hold`, work that hangs would keep its lock.
+        let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
+        let locker = locker.with_settings(settings.expect("a valid max_hold"));
         locker.with_lock(&key, |_held| ship_order(*id)).await.map_err(refuse)
+    }
+
+    pub async fn ship_directly(locker: Locker, id: u64) -> Result<String, Error> {
+        ship(Data::new(locker), id.into()).await
     }
 
     pub fn routes(config: &mut actix_web::web::ServiceConfig) {
@@ -38,9 +47,13 @@ mod recipe {
 }
 
 const PANICS: u64 = 13;
+const HANGS: u64 = 99;
 
 async fn ship_order(id: u64) -> String {
     assert_ne!(id, PANICS, "a record is broken");
+    if id == HANGS {
+        return std::future::pending().await;
+    }
     format!("order {id} shipped")
 }
 
@@ -56,7 +69,7 @@ fn check_refusal(response: &str, status: u16, slug: &str) {
 fn actix_recipe_answers_409_if_locked_and_503_during_an_outage_or_drain() {
     actix_web::rt::System::new().block_on(async {
         let mut redis = RedisServer::start().await;
-        let locker = tower_redis_lock::Locker::new(RedisStore::new(&redis.url()).unwrap(), "shop:").unwrap();
+        let locker = Locker::new(RedisStore::new(&redis.url()).unwrap(), "shop:").unwrap();
         let shared = web::Data::new(locker.clone());
         let server = HttpServer::new(move || App::new().app_data(shared.clone()).configure(recipe::routes));
         let server = server.workers(2).disable_signals().bind("127.0.0.1:0").unwrap();
@@ -81,4 +94,15 @@ fn actix_recipe_answers_409_if_locked_and_503_during_an_outage_or_drain() {
         locker.drain(Duration::from_secs(1)).await;
         check_refusal(&ship(42).await, 503, "shutting-down");
     });
+}
+
+#[tokio::test(start_paused = true)]
+async fn actix_recipe_stops_work_that_hangs_with_500_and_releases_its_lock() {
+    let clock = Clock::tokio();
+    let builder = Locker::builder(MemoryStore::with_clock(clock.clone()), "shop:").clock(clock);
+    let locker = builder.keeper(KeeperMode::Task).build().unwrap();
+    let request = recipe::ship_directly(locker.clone(), HANGS);
+    let refusal = tokio::time::timeout(Duration::from_secs(301), request).await.unwrap().unwrap_err();
+    assert_eq!(refusal.error_response().status().as_u16(), 500);
+    drop(locker.acquire(&lock_key!("order", HANGS).unwrap()).await.unwrap());
 }

@@ -286,6 +286,8 @@ impl Rejection {
     /// `HttpServer::new`, and give each worker a clone.
     ///
     /// ```rs
+    /// use std::time::Duration;
+    ///
     /// use actix_web::error::InternalError;
     /// use actix_web::web::{Data, Path};
     /// use actix_web::{Error, HttpResponse, http::StatusCode};
@@ -304,6 +306,9 @@ impl Rejection {
     ///
     /// async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
     ///     let key = lock_key!("order", id).map_err(refuse)?;
+    ///     // Without `max_hold`, work that hangs would keep its lock.
+    ///     let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
+    ///     let locker = locker.with_settings(settings.expect("a valid max_hold"));
     ///     locker.with_lock(&key, |_held| ship_order(*id)).await.map_err(refuse)
     /// }
     /// ```

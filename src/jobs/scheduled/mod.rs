@@ -261,7 +261,7 @@ impl Locker {
     /// }
     ///
     /// async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
-    ///     let tenants = load_tenants(db).await?;
+    ///     let tenants = tokio::time::timeout(Duration::from_secs(60), load_tenants(db)).await??;
     ///     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
     ///         job.abort(); // removed or changed
     ///     }

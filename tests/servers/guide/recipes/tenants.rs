@@ -36,7 +36,7 @@ async fn run_reports(locker: Locker, db: Pool) {
 }
 
 async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
-    let tenants = load_tenants(db).await?;
+    let tenants = tokio::time::timeout(Duration::from_secs(60), load_tenants(db)).await??;
     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
         job.abort(); // removed or changed
     }
@@ -62,6 +62,8 @@ struct Pool {
     reports: Arc<Mutex<Vec<u64>>>,
     /// The reports of the tenants below this id never end.
     hangs_below: u64,
+    /// The next query for the tenants never returns.
+    next_query_hangs: Arc<Mutex<bool>>,
 }
 
 impl Pool {
@@ -73,6 +75,9 @@ impl Pool {
 }
 
 async fn load_tenants(db: &Pool) -> Result<HashMap<u64, Plan>, Error> {
+    if std::mem::take(&mut *db.next_query_hangs.lock()) {
+        return std::future::pending().await;
+    }
     let time_of_day = *db.time_of_day.lock();
     Ok(db.tenants.lock().iter().map(|(&id, &since)| (id, Plan { time_of_day, since })).collect())
 }
@@ -190,4 +195,15 @@ async fn ten_hanging_tenant_jobs_do_not_make_the_other_90_miss_a_run() {
         let healthy: Vec<_> = db.take_reports().into_iter().filter(|id| *id >= 10).collect();
         assert_eq!(healthy, Vec::from_iter(10..100), "day {day}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reports_start_although_the_first_query_for_the_tenants_hangs() {
+    let (service, db) = (Service::starting_at(at(0, 0)), Pool::default());
+    db.tenants.lock().insert(7, at(0, 0));
+    *db.next_query_hangs.lock() = true;
+    Work::end(End::Success);
+    let _reports = Running::start(run_reports(service.instance(), db.clone()));
+    service.sleep_until(at(0, 5)).await;
+    assert_eq!(db.take_reports(), [7]);
 }
