@@ -3,8 +3,10 @@
 use std::time::Duration;
 
 use axum::extract::{Path, State};
-use axum::{Router, routing::post};
+use axum::{Router, http::Method, routing::post};
 use test_support::eventually::{eventually, secs};
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::service::{self, send};
 use tower_redis_lock::{Locker, MemoryStore, Rejection, lock_key};
@@ -13,6 +15,7 @@ use super::{End, FastForward, MINUTE, Server, Work, at};
 
 async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), Rejection> {
     let key = lock_key!("order", id)?;
+    // Stops work that hangs, as the layer would.
     let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
     let locker = locker.with_settings(settings.expect("a valid max_hold"));
     let work = async move { locker.with_lock(&key, |_held| archive_order(id)).await };
@@ -63,4 +66,20 @@ async fn work_that_hangs_is_stopped_after_five_minutes_and_its_client_gets_500()
     service.check_released_after(5 * MINUTE, "shop:order:42").await;
     let answer = request.end().await;
     assert_eq!((answer.status.as_u16(), answer.headers.get("retry-after")), (500, None));
+}
+
+#[tokio::test]
+async fn work_that_panics_or_loses_its_lock_in_a_redis_restart_leaves_the_order_free() {
+    let mut redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "shop:");
+    let server = Server::start(Router::new().route("/{id}", post(archive)).with_state(locker)).await;
+    Work::end(End::Panic);
+    assert!(server.http.send(Method::POST, "/42").await.is_err());
+    redis.until_no_key("shop:order:42", secs(20)).await;
+
+    let request = server.begin("/42").await;
+    redis.restart().await;
+    assert_eq!(request.end().await.status, 500);
+    Work::end(End::Success);
+    assert_eq!(server.retry("/42").await.status, 200);
 }

@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use hyper_util::server::conn::auto;
 use hyper_util::{rt::TokioExecutor, rt::TokioIo, service::TowerToHyperService};
 use test_support::doubles::logged::Logged;
-use test_support::eventually::secs;
+use test_support::eventually::{eventually, secs};
 use test_support::http::{HttpClient, Version};
 use test_support::lockers::tolerant_locker;
 use test_support::raw_http::RawRequest;
@@ -43,6 +43,10 @@ async fn upload(request: Request<RequestBody>) -> Result<Response<String>, Infal
 
 async fn save(body: RequestBody) -> anyhow::Result<()> {
     let bytes = body.collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
+    if bytes == "a bug" {
+        // Without the panic hook, whose backtrace can block the thread until commands time out.
+        std::panic::resume_unwind(Box::new("the handler has a bug"));
+    }
     anyhow::ensure!(bytes != "too much", "the disk is full");
     Ok(())
 }
@@ -119,4 +123,35 @@ async fn upload_that_cannot_be_saved_gets_500_and_the_log_has_the_cause() {
     let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
     let answer = HttpClient::new(address, Version::H1).post_json("/a", "ada", "too much").await;
     assert_eq!((answer.status.as_u16(), log.lines_with("upload failed: the disk is full").len()), (500, 1));
+}
+
+#[tokio::test]
+async fn upload_leaves_its_file_free_after_a_disconnect_a_panic_and_a_redis_restart() {
+    let mut redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "files:");
+    let (address, _server) = serve!(file_locks(locker.clone()));
+    let begin = async |redis: &RedisServer| {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(b"PUT /a HTTP/1.1\r\nhost: files\r\ncontent-length: 5\r\n\r\na ").await.unwrap();
+        redis.until_key(KEY).await;
+        client
+    };
+
+    drop(begin(&redis).await);
+    redis.until_no_key(KEY, secs(20)).await;
+
+    let mut panicking = begin(&redis).await;
+    panicking.write_all(b"bug").await.unwrap();
+    assert_eq!(panicking.read(&mut [0]).await.unwrap(), 0, "a panic closes the connection");
+    redis.until_no_key(KEY, secs(20)).await;
+
+    let mut interrupted = begin(&redis).await;
+    eventually("the lock", secs(20), async || !locker.inspect().held().is_empty()).await;
+    redis.restart().await;
+    let mut status_line = [0; 12];
+    interrupted.read_exact(&mut status_line).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&status_line), "HTTP/1.1 500", "the lost lock stops the upload");
+    let client = HttpClient::new(address, Version::H1);
+    let is_saved = async || client.send(Method::PUT, "/a").await.unwrap().status == 200;
+    eventually("another upload", secs(20), is_saved).await;
 }

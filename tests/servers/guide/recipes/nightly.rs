@@ -149,6 +149,21 @@ async fn run_sends_the_bills_after_one_that_fails_and_one_that_hangs_and_then_fa
     assert_eq!((db.unsent.lock().clone(), db.tries.lock().len()), (vec![1, 2], 1));
 }
 
+#[tokio::test]
+async fn run_that_is_stopped_by_a_redis_restart_is_retried_and_sends_only_the_remaining_bills() {
+    let (mut service, db) = (FastForward::starting_at(at(2, 0)).await, Pool::default());
+    db.unsent.lock().extend([1, 2, 3]);
+    Work::end(End::Success);
+    start_bills(&service.instance(), db.clone()).unwrap();
+    Work::until_started(2).await;
+    service.redis.restart().await;
+    Work::until_started(3).await;
+    Work::end(End::Success);
+    Work::end(End::Success);
+    eventually("the remaining bills", secs(60), async || db.unsent.lock().is_empty()).await;
+    assert_eq!((Work::started(), db.tries.lock().len()), (4, 2));
+}
+
 fn daily_at(hour: u32) -> Schedule {
     Schedule::every(24 * HOUR).unwrap().offset(hour * HOUR)
 }

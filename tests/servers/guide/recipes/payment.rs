@@ -179,3 +179,20 @@ async fn redis_restart_lets_two_payments_succeed_and_the_first_sees_its_lock_los
     assert_eq!((first.status.as_u16(), first.text()), (200, "paid, lock lost: true"));
     assert_eq!((second.status.as_u16(), second.text()), (200, "paid, lock lost: false"));
 }
+
+#[tokio::test]
+async fn retries_after_a_panic_a_disconnect_and_a_redis_restart_charge_once() {
+    let mut redis = RedisServer::start().await;
+    let locks = payments(tolerant_locker(&redis.url(), "shop:")).unwrap();
+    let shop = shop(post(charge).route_layer(locks)).await;
+    Work::end(End::Panic);
+    assert!(shop.http.send(http::Method::POST, PAY).await.is_err());
+    redis.until_no_key("shop:order:42", secs(20)).await;
+
+    shop.disconnect_during(PAY).await;
+    redis.restart().await;
+    Work::end(End::Success);
+    Work::end(End::Success);
+    assert_eq!(shop.retry(PAY).await.status, 200);
+    assert_eq!((Work::started(), CHARGES.take().len()), (3, 1));
+}
