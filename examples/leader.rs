@@ -47,9 +47,9 @@ struct Options {
 /// Short, so that the printed times show when one leader stops and the next one starts.
 const STEP: Duration = Duration::from_millis(20);
 
-/// This work calls no other service. **Give each such call a timeout: nothing else stops or reports
-/// a leader that hangs.** A call that timed out may still take effect. The recipe in `guide/jobs.md`
-/// has the timeout, and rejoins the election after an error.
+/// **If your work calls another service, give each call a timeout. Nothing else stops or reports a
+/// leader that hangs.** A call that timed out may still take effect. The recipe in `guide/jobs.md`
+/// has such a timeout, and rejoins the election after an error.
 async fn work(leader: Leadership, verbose: bool) {
     // Give this number to the database, so that it can refuse the late writes of a former leader.
     let fencing_token = loop {

@@ -98,7 +98,9 @@ async fn run() -> Result<(), Box<dyn Error>> {
             Locker::builder(MemoryStore::new(), "billing:")
         }
     };
-    // Without `max_hold`, a run that hangs would block all later periods on every instance.
+    // Without `max_hold`, a run that hangs would block all later periods on every instance. The
+    // limit is three times the expected duration, plus 10 s for a slow Redis, so that a run that is
+    // only slow still finishes.
     let expected = work.saturating_add(BATCH_OVERHEAD).saturating_mul(batches.get());
     let max_hold = expected.saturating_mul(3).saturating_add(Duration::from_secs(10)).min(LONGEST_MAX_HOLD);
     let settings = LockSettings::builder().max_hold(max_hold).build()?;
