@@ -14,6 +14,7 @@ releases=(
   b11d29c493ba9cb3ee5178072e31861376d5d74d # 0.1.7
   a6d723625f3efff4565eebffd38333bf587c0433 # 0.1.8
   6d782e0e3db6f8ed7be1936e6fa8eebe52fea090 # 0.1.9
+  0e6171b3b6209297b4adaf19d89be696a26f26da # 0.1.10
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
