@@ -47,6 +47,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/uploads.md", "post(upload)", "tests/servers/guide/recipes/stalled_upload.rs"),
     ("src/http/key_fn/keys.rs", "fn note_key", "tests/memory/http/key_fn/guide.rs"),
     ("src/http/layer/from_body_fn.rs", "fn file_locks", "tests/servers/guide/recipes/file_server.rs"),
+    ("src/http/layer/from_body_fn.rs", "fn route", "tests/servers/guide/recipes/file_server.rs"),
     ("src/http/layer/from_fn.rs", "AuthSession<", "tests/recipes/sessions.rs"),
     ("src/http/rejection/mod.rs", "fn refuse", "tests/recipes/actix.rs"),
     ("src/jobs/run_once.rs", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
@@ -94,10 +95,11 @@ fn code_of(page: &str) -> Vec<(&str, &str)> {
 }
 
 /// Returns a part of the code that `source` lacks. Whitespace does not count, and neither do the
-/// stubs after `// Your code:`.
+/// lines that rustdoc hides, or the stubs after `// Your code:`.
 fn missing_part(language: &str, code: &str, source: &str) -> Option<String> {
     let recipe = code.split("// Your code:").next().unwrap();
-    let (imports, body): (Vec<_>, Vec<_>) = recipe.lines().partition(|line| line.starts_with("use "));
+    let shown = recipe.lines().filter(|line| !line.starts_with("# "));
+    let (imports, body): (Vec<_>, Vec<_>) = shown.partition(|line| line.starts_with("use "));
     let body = body.join("\n");
     let mut parts = vec![body.as_str()];
     // No doctest compiles a block in `rs`, so its imports are compared too.
@@ -105,8 +107,9 @@ fn missing_part(language: &str, code: &str, source: &str) -> Option<String> {
         parts.extend(imports);
     }
     let compact = |text: &str| text.split_whitespace().collect::<String>();
+    let source = source.replace("pub(super) ", ""); // other tests use some recipes too
     // The tests build fewer features of a dependency than a user does.
-    let sources = [source, &source.replace("default-features = false, ", "")].map(compact);
+    let sources = [&*source, &source.replace("default-features = false, ", "")].map(compact);
     let is_in_source = |part: &str| sources.iter().any(|source| source.contains(&compact(part)));
     parts.into_iter().find(|part| !is_in_source(part)).map(str::to_owned)
 }

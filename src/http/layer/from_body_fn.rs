@@ -52,16 +52,20 @@ impl LockLayer<FromFn<RequestBody>> {
     ///
     /// # A file server
     ///
-    /// This layer locks one path, or two for a move. It needs no `axum` feature.
+    /// This layer locks the path of each write, and both paths of a move or a copy. The recipe needs
+    /// no `axum` feature.
     ///
     /// ```
-    /// use http::{Method, Uri, request::Parts};
+    /// use http::{Uri, request::Parts};
     /// use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, OnDisconnect, RequestBody, lock_key};
+    ///
+    /// // A method that is not listed here runs without a lock. Add any other that writes in your server.
+    /// const WRITES: &[&str] = &["PUT", "PATCH", "POST", "DELETE", "MOVE", "COPY", "MKCOL", "PROPPATCH", "LOCK"];
     ///
     /// fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
     ///     let keys = async |head: Parts, _empty| {
     ///         let mut keys = vec![lock_key!("file", normalise(head.uri.path())?)];
-    ///         if head.method == "MOVE" {
+    ///         if head.method == "MOVE" || head.method == "COPY" {
     ///             let target = head.headers.get("destination").and_then(|url| Uri::try_from(url.as_bytes()).ok());
     ///             keys.push(lock_key!("file", normalise(target.ok_or(KeyError::Missing)?.path())?));
     ///         }
@@ -69,19 +73,55 @@ impl LockLayer<FromFn<RequestBody>> {
     ///     };
     ///     LockLayer::from_body_fn(locker, keys)
     ///         .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
-    ///         .methods([Method::PUT, Method::DELETE, "MOVE".parse().unwrap()])
+    ///         .methods(WRITES.iter().map(|method| method.parse().unwrap()))
     ///         .on_disconnect(OnDisconnect::RunToEnd)
     /// }
     ///
     /// // Your code:
-    /// /// Decodes the path exactly as the handler does, and refuses `..`.
+    /// /// Gives every spelling of a file the same result: decodes the path exactly as the handler does,
+    /// /// and refuses `..`. Returns `/` for the root, because an empty key gets 400.
     /// fn normalise(path: &str) -> Result<String, KeyError> { todo!() }
     /// ```
     ///
-    /// Reads are not locked, so write to a temporary file,
-    /// [check its length](crate::guide::uploads#partial-uploads), and rename it. Also add an
-    /// [idle timeout](crate::guide::hyper_and_tonic#uploads-in-hyper), or a silent client holds its
-    /// lock until `max_hold`.
+    /// Build the service `uploads` from this layer, with an
+    /// [idle timeout](crate::guide::hyper_and_tonic#uploads-in-hyper). Without that timeout, a silent
+    /// client holds its lock until `max_hold`.
+    ///
+    /// Route reads around the layer. The layer would count them as requests without a lock, so a
+    /// nightly backup could raise the alert `TowerLockNotLocking`:
+    ///
+    /// ```
+    /// use std::convert::Infallible;
+    /// use http_body_util::Either;
+    /// use hyper::{Request, Response, body::Incoming};
+    /// use tower::{ServiceExt, util::BoxCloneService};
+    /// use tower_redis_lock::LockedBody;
+    ///
+    /// # const WRITES: &[&str] = &[];
+    /// type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;
+    /// type Body = Either<LockedBody<String>, String>;
+    ///
+    /// async fn route(request: Request<Incoming>, uploads: Locked) -> Result<Response<Body>, Infallible> {
+    ///     if WRITES.contains(&request.method().as_str()) {
+    ///         Ok(uploads.oneshot(request).await?.map(Either::Left))
+    ///     } else {
+    ///         Ok(read(request).await.map(Either::Right))
+    ///     }
+    /// }
+    ///
+    /// // Your code:
+    /// async fn read(request: Request<Incoming>) -> Response<String> { todo!() }
+    /// ```
+    ///
+    /// - **A folder's lock does not cover its files.** A request can delete, move or overwrite a
+    ///   folder while one of its files is being written. If that matters, lock the user or the share
+    ///   instead of the path.
+    /// - Reads are not locked, so write to a temporary file,
+    ///   [check its length](crate::guide::uploads#partial-uploads), and rename it.
+    /// - `COPY` locks its source too, so that it cannot copy half of a `PATCH`. Two copies of one
+    ///   file therefore run one at a time.
+    /// - WebDAV's `LOCK` is listed because it can create a file. A client that refreshes its WebDAV
+    ///   lock during a long upload therefore gets 409.
     pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self
     where
         F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,

@@ -1,18 +1,31 @@
 //! "A file server" in the documentation of `LockLayer::from_body_fn`, served by hyper.
 
-use http::{Method, Request, Response, Uri, request::Parts};
-use http_body_util::BodyExt;
-use percent_encoding::percent_decode_str;
-use test_support::service::{TestBody, connect};
-use tower::{BoxError, Layer, service_fn};
-use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, OnDisconnect, RequestBody, lock_key};
+use std::convert::Infallible;
 
-use super::{Service, at};
+use http::{Request, Response, Uri, request::Parts};
+use http_body_util::{BodyExt, Either};
+use hyper::body::Incoming;
+use percent_encoding::percent_decode_str;
+use test_support::doubles::recorded::Recorded;
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::RedisServer;
+use test_support::running::Running;
+use test_support::service::{TestBody, connect};
+use tower::{BoxError, Layer, ServiceExt, service_fn, util::BoxCloneService};
+use tower_redis_lock::telemetry::names::BYPASSED;
+use tower_redis_lock::{
+    FromFn, KeyError, LockLayer, LockedBody, Locker, OnDisconnect, RequestBody, lock_key,
+};
+
+use super::{Service, Work, at};
+
+// A method that is not listed here runs without a lock. Add any other that writes in your server.
+const WRITES: &[&str] = &["PUT", "PATCH", "POST", "DELETE", "MOVE", "COPY", "MKCOL", "PROPPATCH", "LOCK"];
 
 pub(super) fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
     let keys = async |head: Parts, _empty| {
         let mut keys = vec![lock_key!("file", normalise(head.uri.path())?)];
-        if head.method == "MOVE" {
+        if head.method == "MOVE" || head.method == "COPY" {
             let target = head.headers.get("destination").and_then(|url| Uri::try_from(url.as_bytes()).ok());
             keys.push(lock_key!("file", normalise(target.ok_or(KeyError::Missing)?.path())?));
         }
@@ -20,8 +33,23 @@ pub(super) fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
     };
     LockLayer::from_body_fn(locker, keys)
         .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
-        .methods([Method::PUT, Method::DELETE, "MOVE".parse().unwrap()])
+        .methods(WRITES.iter().map(|method| method.parse().unwrap()))
         .on_disconnect(OnDisconnect::RunToEnd)
+}
+
+type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;
+type Body = Either<LockedBody<String>, String>;
+
+async fn route(request: Request<Incoming>, uploads: Locked) -> Result<Response<Body>, Infallible> {
+    if WRITES.contains(&request.method().as_str()) {
+        Ok(uploads.oneshot(request).await?.map(Either::Left))
+    } else {
+        Ok(read(request).await.map(Either::Right))
+    }
+}
+
+async fn read(_request: Request<Incoming>) -> Response<String> {
+    Response::default()
 }
 
 fn normalise(path: &str) -> Result<String, KeyError> {
@@ -29,6 +57,8 @@ fn normalise(path: &str) -> Result<String, KeyError> {
     let names: Vec<_> = path.split('/').filter(|name| !["", "."].contains(name)).collect();
     if names.contains(&"..") {
         Err(KeyError::Invalid("the path contains ..".into()))
+    } else if names.is_empty() {
+        Ok("/".to_owned())
     } else {
         Ok(names.join("/"))
     }
@@ -70,4 +100,51 @@ async fn write_or_move_gets_409_for_each_spelling_of_a_locked_path_and_a_read_ge
         let response = send(&service.instance(), request.body(TestBody::default()).unwrap()).await;
         assert_eq!(response.status(), status, "{method} {path} {destination}");
     }
+}
+
+/// Sends a request to an instance of its own. A `PUT` runs until the test ends.
+async fn status_of(url: String, method: &str, path: &str, destination: &str) -> u16 {
+    let write = service_fn(async |request: Request<RequestBody>| {
+        if request.method() == "PUT" {
+            Work::run().await.unwrap();
+        }
+        Ok(Response::default())
+    });
+    let uploads: Locked = BoxCloneService::new(file_locks(tolerant_locker(&url, "files:")).layer(write));
+    let (mut client, _tasks) = connect(service_fn(move |request| route(request, uploads.clone()))).await;
+    let request = Request::builder().method(method).uri(path).header("destination", destination);
+    client.send_request(request.body(TestBody::default()).unwrap()).await.unwrap().status().as_u16()
+}
+
+#[tokio::test]
+async fn each_method_that_changes_a_file_gets_409_during_its_put() {
+    let redis = RedisServer::start().await;
+    let _put = Running::start(status_of(redis.url(), "PUT", "/docs/a", ""));
+    Work::until_started(1).await;
+    // The methods of RFC 9110, 5789 and 4918 that can create, change or remove their target.
+    for method in ["PUT", "PATCH", "POST", "DELETE", "MKCOL", "PROPPATCH", "LOCK", "MOVE"] {
+        assert_eq!(status_of(redis.url(), method, "/docs/%61", "/b").await, 409, "{method}");
+    }
+    for (method, path, destination, status) in [
+        ("COPY", "/b", "http://files/docs/%61", 409),
+        ("COPY", "/docs/a", "/b", 409),
+        ("COPY", "/b", "/c", 200),
+        ("COPY", "/b", "", 400),
+        ("PROPPATCH", "/", "", 200),
+        ("DELETE", "/docs", "", 200), // the limit that the page states
+    ] {
+        assert_eq!(status_of(redis.url(), method, path, destination).await, status, "{method} {path}");
+    }
+}
+
+/// `TowerLockNotLocking` fires only if requests are counted as bypassed.
+#[tokio::test]
+async fn reads_get_200_during_a_put_and_are_not_counted_as_bypassed() {
+    let (redis, recorded) = (RedisServer::start().await, Recorded::start());
+    let _put = Running::start(status_of(redis.url(), "PUT", "/a", ""));
+    Work::until_started(1).await;
+    for method in ["GET", "HEAD", "OPTIONS", "PROPFIND", "REPORT"] {
+        assert_eq!(status_of(redis.url(), method, "/a", "").await, 200, "{method}");
+    }
+    assert_eq!((recorded.acquisitions("acquired"), recorded.sum(BYPASSED, &[])), (1.0, 0.0));
 }
