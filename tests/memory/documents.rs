@@ -50,6 +50,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/http/layer/from_body_fn.rs", "fn route", "tests/servers/guide/recipes/file_server.rs"),
     ("src/http/layer/from_fn.rs", "AuthSession<", "tests/recipes/sessions.rs"),
     ("src/http/rejection/mod.rs", "fn refuse", "tests/recipes/actix.rs"),
+    ("src/http/rejection/mod.rs", "shutdown_signal", "tests/recipes/actix.rs"),
     ("src/jobs/run_once.rs", "fn bill_as_before", "tests/servers/guide/schedule.rs"),
     ("src/jobs/scheduled/mod.rs", "fn update_reports", "tests/servers/guide/recipes/tenants.rs"),
     ("src/jobs/single_flight.rs", "fn for_token", "tests/servers/guide/jobs.rs"),

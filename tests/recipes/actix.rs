@@ -1,8 +1,13 @@
 //! "In actix-web" in the documentation of `Rejection::to_response`.
 
+use std::net::SocketAddr;
+use std::sync::Mutex;
 use std::time::Duration;
 
+use actix_web::rt::task::JoinHandle;
 use actix_web::{App, HttpServer, web};
+use test_support::lockers::patient_locker;
+use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
 use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, RedisStore, lock_key};
 
@@ -34,7 +39,9 @@ mod recipe {
         // Without `max_hold`, work that hangs would keep its lock.
         let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
         let locker = locker.with_settings(settings.expect("a valid max_hold"));
-        locker.with_lock(&key, |_held| ship_order(*id)).await.map_err(refuse)
+        let work = async move { locker.with_lock(&key, |_held| ship_order(*id)).await };
+        // actix drops the handler of a reset connection, which would release the lock during a write.
+        actix_web::rt::spawn(work).await.expect("the work panicked").map_err(refuse)
     }
 
     pub async fn ship_directly(locker: Locker, id: u64) -> Result<String, Error> {
@@ -48,11 +55,29 @@ mod recipe {
 
 const PANICS: u64 = 13;
 const HANGS: u64 = 99;
+/// From this id on, shipping writes for 800 ms on another thread.
+const BLOCKS: u64 = 100;
+
+static STEPS: Mutex<Vec<(u64, &str)>> = Mutex::new(Vec::new());
+
+fn steps_of(order: u64) -> Vec<&'static str> {
+    STEPS.lock().unwrap().iter().filter(|(id, _)| *id == order).map(|(_, step)| *step).collect()
+}
 
 async fn ship_order(id: u64) -> String {
     assert_ne!(id, PANICS, "a record is broken");
     if id == HANGS {
         return std::future::pending().await;
+    }
+    if id >= BLOCKS {
+        let note = move |step| STEPS.lock().unwrap().push((id, step));
+        let write = move || {
+            note("begun");
+            std::thread::sleep(Duration::from_millis(800));
+            note("written");
+        };
+        web::block(write).await.unwrap();
+        note("recorded");
     }
     format!("order {id} shipped")
 }
@@ -101,8 +126,56 @@ async fn actix_recipe_stops_work_that_hangs_with_500_and_releases_its_lock() {
     let clock = Clock::tokio();
     let builder = Locker::builder(MemoryStore::with_clock(clock.clone()), "shop:").clock(clock);
     let locker = builder.keeper(KeeperMode::Task).build().unwrap();
-    let request = recipe::ship_directly(locker.clone(), HANGS);
+    let worker = tokio::task::LocalSet::new(); // as in an actix worker
+    let request = worker.run_until(recipe::ship_directly(locker.clone(), HANGS));
     let refusal = tokio::time::timeout(Duration::from_secs(301), request).await.unwrap().unwrap_err();
     assert_eq!(refusal.error_response().status().as_u16(), 500);
     drop(locker.acquire(&lock_key!("order", HANGS).unwrap()).await.unwrap());
+}
+
+fn serve(
+    locker: Locker,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> (SocketAddr, JoinHandle<std::io::Result<()>>) {
+    let shared = web::Data::new(locker.clone());
+    let server = HttpServer::new(move || App::new().app_data(shared.clone()).configure(recipe::routes));
+    let server = server.workers(2).bind("127.0.0.1:0").unwrap();
+    let server = server.shutdown_signal(async move {
+        shutdown.await; // SIGTERM or Ctrl-C
+        locker.drain(Duration::from_secs(20)).await;
+    });
+    (server.addrs()[0], actix_web::rt::spawn(server.run()))
+}
+
+async fn reset_during_the_write(address: SocketAddr, order: u64) {
+    let request = RawRequest::send(address, "POST", &format!("/orders/{order}")).await;
+    eventually("the write", async || !steps_of(order).is_empty()).await;
+    request.reset();
+}
+
+#[test]
+fn retry_after_a_reset_connection_writes_only_after_the_first_write() {
+    actix_web::rt::System::new().block_on(async {
+        let redis = RedisServer::start().await;
+        let (address, _server) = serve(patient_locker(&redis.url()), std::future::pending());
+        reset_during_the_write(address, BLOCKS).await;
+        let response = post(&address.to_string(), &format!("/orders/0{BLOCKS}")).await;
+        assert!(response.ends_with("shipped"), "{response}");
+        assert_eq!(steps_of(BLOCKS), ["begun", "written", "recorded"].repeat(2));
+    });
+}
+
+#[test]
+fn shutdown_waits_for_the_work_of_a_reset_connection() {
+    actix_web::rt::System::new().block_on(async {
+        let (redis, (signal, signalled)) = (RedisServer::start().await, tokio::sync::oneshot::channel());
+        let (address, server) = serve(patient_locker(&redis.url()), async { signalled.await.unwrap() });
+        reset_during_the_write(address, BLOCKS + 1).await;
+        // Lets actix notice the reset. Its own shutdown would wait for an open connection.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        signal.send(()).unwrap();
+        server.await.unwrap().unwrap();
+        assert_eq!(steps_of(BLOCKS + 1), ["begun", "written", "recorded"]);
+        assert_eq!(redis.keys("p:order:*").await, []);
+    });
 }

@@ -309,9 +309,24 @@ impl Rejection {
     ///     // Without `max_hold`, work that hangs would keep its lock.
     ///     let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
     ///     let locker = locker.with_settings(settings.expect("a valid max_hold"));
-    ///     locker.with_lock(&key, |_held| ship_order(*id)).await.map_err(refuse)
+    ///     let work = async move { locker.with_lock(&key, |_held| ship_order(*id)).await };
+    ///     // actix drops the handler of a reset connection, which would release the lock during a write.
+    ///     actix_web::rt::spawn(work).await.expect("the work panicked").map_err(refuse)
     /// }
     /// ```
+    ///
+    /// actix's own shutdown drops spawned work whose client has left, so drain the locker first. With
+    /// actix-web 4.11 or newer, add this to your `HttpServer`:
+    ///
+    /// ```rs
+    /// let server = server.shutdown_signal(async move {
+    ///     shutdown.await; // SIGTERM or Ctrl-C
+    ///     locker.drain(Duration::from_secs(20)).await;
+    /// });
+    /// ```
+    ///
+    /// Neither `max_hold` nor a lost lock stops a closure in `web::block`, so give its calls
+    /// [their own timeouts](crate::guide::guarantees#cancellation-and-timeouts).
     pub fn to_response(&self) -> Response<Bytes> {
         let Answer { status, slug, title, .. } = self.answer();
         if status == StatusCode::NOT_FOUND {
