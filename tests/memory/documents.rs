@@ -15,6 +15,8 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/hyper_and_tonic.md", "fn router", "examples/grpc/tests/guide/key_from_message.rs"),
     ("guide/hyper_and_tonic.md", "fn to_status", "examples/grpc/tests/guide/in_handler.rs"),
     ("guide/hyper_and_tonic.md", "fn all_amounts", "examples/grpc/src/import.rs"),
+    ("guide/hyper_and_tonic.md", "io::Error::other", "tests/servers/guide/recipes/hyper_upload.rs"),
+    ("guide/hyper_and_tonic.md", "Server::add_service", "tests/servers/guide/recipes/wrapped_body.rs"),
     ("guide/jobs.md", "State(locker)", "tests/servers/guide/recipes/handler.rs"),
     ("guide/jobs.md", "fn start_bills", "tests/servers/guide/recipes/nightly.rs"),
     ("guide/jobs.md", "croner = ", "Cargo.toml"),

@@ -23,7 +23,9 @@ use crate::http::BoxBody;
 /// [can read and check it](crate::guide::hyper_and_tonic#wrap-the-body).
 ///
 /// The body's error is a [`BoxError`]. To pass it into `anyhow` with `?`, first call
-/// `.map_err(anyhow::Error::from_boxed)`.
+/// `.map_err(anyhow::Error::from_boxed)`. For a handler that needs a concrete error type, use
+/// `body.map_err(std::io::Error::other).boxed()` from [`BodyExt`]. Without `boxed`, the compiler can
+/// fail to prove that the handler's future is `Send`.
 ///
 /// The sections below add to the [guide](crate::guide::uploads), and apply to axum's body too.
 ///

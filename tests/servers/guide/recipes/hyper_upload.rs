@@ -1,6 +1,7 @@
 //! "Uploads in hyper" in `guide/hyper_and_tonic.md`.
 
 use std::convert::Infallible;
+use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,7 @@ use tower_http::timeout::{RequestBodyTimeoutLayer, TimeoutBody};
 use tower_redis_lock::{LockLayer, LockedBody, OnDisconnect, PathKey, RequestBody};
 
 use super::file_server::file_locks;
+use super::{End, Work};
 
 const KEY: &str = "files:file:a";
 
@@ -31,7 +33,7 @@ type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, I
 async fn upload(request: Request<RequestBody>) -> Result<Response<String>, Infallible> {
     let mut response = Response::default();
     // If the handler returned the error, hyper would close the connection without a response.
-    if let Err(error) = save(request.into_body()).await {
+    if let Err(error) = save(request).await {
         tracing::warn!("upload failed: {error:#}");
         *response.status_mut() = match error.downcast_ref::<tower::BoxError>() {
             Some(_of_the_body) => http::StatusCode::BAD_REQUEST,
@@ -41,8 +43,14 @@ async fn upload(request: Request<RequestBody>) -> Result<Response<String>, Infal
     Ok(response)
 }
 
-async fn save(body: RequestBody) -> anyhow::Result<()> {
+async fn save(request: Request<RequestBody>) -> anyhow::Result<()> {
+    let (head, body) = request.into_parts();
+    let declared = head.headers.get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
     let bytes = body.collect().await.map_err(anyhow::Error::from_boxed)?.to_bytes();
+    anyhow::ensure!(declared.unwrap_or(0) == bytes.len(), "the upload may be incomplete");
+    if bytes == "slow" {
+        Work::run().await?;
+    }
     if bytes == "a bug" {
         // Without the panic hook, whose backtrace can block the thread until commands time out.
         std::panic::resume_unwind(Box::new("the handler has a bug"));
@@ -57,7 +65,7 @@ macro_rules! serve {
         let locks = $locks;
         let uploads: Locked = ServiceBuilder::new()
             .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
-            .layer(locks)
+            .layer(locks.on_disconnect(OnDisconnect::RunToEnd))
             .layer(RequestBodyTimeoutLayer::new(Duration::from_secs(10)))
             .map_request(|request: Request<TimeoutBody<RequestBody>>| request.map(RequestBody::new))
             .service_fn(upload)
@@ -73,6 +81,10 @@ macro_rules! serve {
         });
         (address, server)
     }};
+}
+
+fn without_options(redis: &RedisServer) -> LockLayer {
+    LockLayer::new(tolerant_locker(&redis.url(), "files:"), PathKey::new("/{name}", "file:{name}").unwrap())
 }
 
 async fn check_silent_client_loses_its_lock(redis: &RedisServer, address: SocketAddr) {
@@ -95,9 +107,7 @@ async fn silent_client_of_the_file_server_loses_its_lock_after_the_idle_timeout(
 #[tokio::test]
 async fn silent_client_of_a_layer_with_a_path_key_loses_its_lock_after_the_idle_timeout() {
     let redis = RedisServer::start().await;
-    let per_file = PathKey::new("/{name}", "file:{name}").unwrap();
-    let locks = LockLayer::new(tolerant_locker(&redis.url(), "files:"), per_file);
-    let (address, _server) = serve!(locks.on_disconnect(OnDisconnect::RunToEnd));
+    let (address, _server) = serve!(without_options(&redis));
     check_silent_client_loses_its_lock(&redis, address).await;
 }
 
@@ -154,4 +164,54 @@ async fn upload_leaves_its_file_free_after_a_disconnect_a_panic_and_a_redis_rest
     let client = HttpClient::new(address, Version::H1);
     let is_saved = async || client.send(Method::PUT, "/a").await.unwrap().status == 200;
     eventually("another upload", secs(20), is_saved).await;
+}
+
+#[tokio::test]
+async fn second_upload_gets_409_while_the_upload_of_a_reset_connection_is_saved() {
+    let redis = RedisServer::start().await;
+    let (address, _server) = serve!(without_options(&redis));
+    let mut first = TcpStream::connect(address).await.unwrap();
+    first.write_all(b"PUT /a HTTP/1.1\r\nhost: files\r\ncontent-length: 4\r\n\r\nslow").await.unwrap();
+    Work::until_started(1).await;
+    first.set_zero_linger().unwrap();
+    drop(first);
+
+    let client = HttpClient::new(address, Version::H1);
+    assert_eq!(client.send(Method::PUT, "/a").await.unwrap().status, 409);
+    Work::end(End::Success);
+    redis.until_no_key(KEY, secs(20)).await;
+}
+
+#[tokio::test]
+async fn save_accepts_an_upload_of_its_declared_length_and_can_refuse_one_without_a_length() {
+    let redis = RedisServer::start().await;
+    let (address, _server) = serve!(without_options(&redis));
+    for (rest, is_saved) in [
+        ("content-length: 4\r\n\r\nfull", true),
+        ("transfer-encoding: chunked\r\n\r\n4\r\nhalf\r\n0\r\n\r\n", false),
+    ] {
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(format!("PUT /a HTTP/1.1\r\nhost: files\r\n{rest}").as_bytes()).await.unwrap();
+        let mut status_line = [0; 12];
+        client.read_exact(&mut status_line).await.unwrap();
+        assert_eq!(&status_line == b"HTTP/1.1 200", is_saved, "{rest}");
+    }
+}
+
+#[tokio::test]
+async fn handler_that_needs_a_concrete_error_type_reads_the_mapped_body() {
+    async fn echo<B>(request: Request<B>) -> Response<String>
+    where
+        B: hyper::body::Body<Error: std::error::Error + Send + Sync + 'static>,
+    {
+        let bytes = request.into_body().collect().await.unwrap().to_bytes();
+        Response::new(String::from_utf8_lossy(&bytes).into_owned())
+    }
+    // `serve!` calls this function instead of the page's.
+    async fn upload(request: Request<RequestBody>) -> Result<Response<String>, Infallible> {
+        Ok(echo(request.map(|body| body.map_err(io::Error::other).boxed())).await)
+    }
+    let redis = RedisServer::start().await;
+    let (address, _server) = serve!(without_options(&redis));
+    assert_eq!(HttpClient::new(address, Version::H1).post_json("/a", "ada", "text").await.text(), "text");
 }

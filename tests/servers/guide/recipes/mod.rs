@@ -24,6 +24,7 @@ mod stalled_upload;
 mod stream;
 mod tenants;
 mod two_servers;
+mod wrapped_body;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
