@@ -35,13 +35,23 @@ use crate::key::{KeyError, LockKey};
 /// An extractor is synchronous and sees only the request head. For a key from the signed-in user,
 /// the body or a database, use [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
+/// **Do not lock the raw `head.uri.path()`.** A handler reads both `/wiki/C++` and `/wiki/C%2B%2B`
+/// as the page `C++`, but the two paths would be different locks. Build the key from the value that
+/// the handler uses:
+///
 /// ```
 /// use http::request::Parts;
-/// use tower_redis_lock::{LockLayer, Locker, MemoryStore, lock_key};
+/// use tower_redis_lock::{KeyError, LockLayer, OnDisconnect, PathKey, lock_key};
 ///
-/// let locker = Locker::new(MemoryStore::new(), "wiki:prod:")?;
-/// let per_page = LockLayer::new(locker.clone(), |head: &Parts| lock_key!("page", head.uri.path()));
-/// let one_for_all = LockLayer::new(locker, lock_key!("reindex")?);
+/// # struct UserId(u64);
+/// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "wiki:prod:")?;
+/// // Decodes the path once. In axum, use `RouteKey`.
+/// let page = PathKey::new("/wiki/{*page}", "page:{page}")?;
+/// let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
+///
+/// // Your authentication middleware has inserted the `UserId`.
+/// let user = |head: &Parts| lock_key!("drafts", head.extensions.get::<UserId>().ok_or(KeyError::Missing)?.0);
+/// let per_user = LockLayer::new(locker, user).on_disconnect(OnDisconnect::RunToEnd);
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 #[diagnostic::on_unimplemented(

@@ -91,8 +91,8 @@ impl<K: Clone> LockLayer<K> {
     /// use serde_json::json;
     /// # use tower_redis_lock::{LockLayer, Locker, MemoryStore, RouteKey};
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
+    /// # let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?);
     ///
-    /// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?);
     /// let locks = locks.reject_with(|rejection, head| {
     ///     let id = head.headers.get("x-request-id").and_then(|id| id.to_str().ok());
     ///     (rejection.status(), Json(json!({ "error": rejection.slug(), "request": id })))
@@ -143,6 +143,10 @@ impl<K: Clone> LockLayer<K> {
     /// the unlocked ones. Listing `GET` also locks `HEAD`, because axum routes both to the same
     /// handler.
     ///
+    /// Requests with other methods are counted in `tower_lock_bypassed_total`, and can raise the alert
+    /// `TowerLockNotLocking` while no locked request arrives. To avoid that, route them around the
+    /// layer.
+    ///
     /// # Preflights
     ///
     /// By default, CORS preflights never wait for a lock. An `OPTIONS` request with a body is no
@@ -182,13 +186,11 @@ impl<K: Clone> LockLayer<K> {
     /// `orders-7f9c/req-81`. Default: none.
     ///
     /// ```
-    /// use tower_redis_lock::{HeaderKey, LockLayer, Locker, MemoryStore, OwnerLabel};
+    /// use tower_redis_lock::{LockLayer, OwnerLabel};
     ///
-    /// let locker = Locker::new(MemoryStore::new(), "lock:")?;
-    /// let layer = LockLayer::new(locker, HeaderKey::new("x-tenant")?)
-    ///     .request_label(|head| OwnerLabel::from_untrusted(head.headers.get("x-request-id")?));
-    /// # drop(layer);
-    /// # Ok::<_, Box<dyn std::error::Error>>(())
+    /// fn with_request_id(locks: LockLayer) -> LockLayer {
+    ///     locks.request_label(|head| OwnerLabel::from_untrusted(head.headers.get("x-request-id")?))
+    /// }
     /// ```
     #[must_use]
     pub fn request_label(self, label: impl Fn(&Parts) -> Option<OwnerLabel> + Send + Sync + 'static) -> Self {

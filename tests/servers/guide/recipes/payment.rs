@@ -19,7 +19,7 @@ use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, O
 
 use super::{End, FastForward, Server, Service, Work, at};
 
-pub(super) fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
+fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
     Ok(LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?)
         .settings(settings) // the handler continues if its lock is lost

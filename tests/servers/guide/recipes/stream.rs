@@ -1,4 +1,4 @@
-//! The stream in the documentation of `HeldLock::keep`, with the layer for payments.
+//! The stream in the documentation of `HeldLock::keep`.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -10,9 +10,8 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
-use tower_redis_lock::{HeldLock, Locker};
+use tower_redis_lock::{HeldLock, LockLayer, Locker, RouteKey};
 
-use super::payment::payments;
 use super::{End, Work};
 
 async fn chat(lock: HeldLock) -> Result<impl IntoResponse, StatusCode> {
@@ -42,7 +41,8 @@ async fn record_usage() {
 
 /// Returns when the handler has returned, and its task waits for the first event.
 async fn start_chat(locker: Locker) -> Response {
-    let app = Router::new().route("/{id}", post(chat).route_layer(payments(locker).unwrap()));
+    let locks = LockLayer::new(locker, RouteKey::new("order:{id}").unwrap());
+    let app = Router::new().route("/{id}", post(chat).route_layer(locks));
     let response = app.oneshot(Request::post("/42").body(Body::empty()).unwrap()).await.unwrap();
     Work::until_started(1).await;
     response

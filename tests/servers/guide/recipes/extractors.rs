@@ -1,0 +1,88 @@
+//! The layers in the documentation of `KeyExtractor`, `HeaderKey` and `JoinedKey`.
+
+use axum::extract::Request;
+use axum::{Router, middleware::map_request, routing::post};
+use http::request::Parts;
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::RedisServer;
+use tower::BoxError;
+use tower_redis_lock::{
+    HeaderKey, JoinedKey, KeyError, LockLayer, Locker, OnDisconnect, PathKey, RouteKey, lock_key,
+};
+
+use super::{End, Server, Work};
+
+#[derive(Clone)]
+struct UserId(u64);
+
+fn wiki_layers(locker: Locker) -> Result<[LockLayer; 2], BoxError> {
+    // Decodes the path once. In axum, use `RouteKey`.
+    let page = PathKey::new("/wiki/{*page}", "page:{page}")?;
+    let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
+
+    // Your authentication middleware has inserted the `UserId`.
+    let user =
+        |head: &Parts| lock_key!("drafts", head.extensions.get::<UserId>().ok_or(KeyError::Missing)?.0);
+    let per_user = LockLayer::new(locker, user).on_disconnect(OnDisconnect::RunToEnd);
+    Ok([per_page, per_user])
+}
+
+fn per_customer(locker: Locker) -> Result<LockLayer, BoxError> {
+    // One request at a time for each customer, with keys such as `customer:7`. The gateway sets the header, not the client.
+    let key = JoinedKey::new(lock_key!("customer")?).and(HeaderKey::new("x-customer")?.typed::<u64>());
+    let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
+    Ok(layer)
+}
+
+fn per_order_of_a_tenant(locker: Locker) -> Result<LockLayer, BoxError> {
+    // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
+    let tenant = HeaderKey::new("x-tenant")?; // set by the gateway, not by the client
+    let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+    let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
+    Ok(layer)
+}
+
+async fn gateway(mut request: Request) -> Request {
+    request.headers_mut().insert("x-customer", 7.into());
+    request.headers_mut().insert("x-tenant", "acme".parse().unwrap());
+    request.extensions_mut().insert(UserId(7));
+    request
+}
+
+/// Checks that `second` gets 409 during the work of `first`, even if the first client has left.
+async fn check_excludes(layer: fn(Locker) -> LockLayer, first: &'static str, second: &str) {
+    let redis = RedisServer::start().await;
+    let locks = layer(tolerant_locker(&redis.url(), "shop:"));
+    let write = post(async || Work::run().await.unwrap()).put(async || ()).route_layer(locks);
+    let server = Server::start(Router::new().route("/{kind}/{*id}", write).layer(map_request(gateway))).await;
+    let second_status = async || server.http.send(http::Method::PUT, second).await.unwrap().status;
+
+    let request = server.begin(first).await;
+    assert_eq!(second_status().await, 409);
+    Work::end(End::Success);
+    assert_eq!(request.end().await.status, 200);
+    assert_eq!(second_status().await, 200);
+
+    server.disconnect_during(first).await;
+    assert_eq!(second_status().await, 409, "after a disconnect");
+}
+
+#[tokio::test]
+async fn another_spelling_of_a_busy_wiki_page_gets_409() {
+    check_excludes(|locker| wiki_layers(locker).unwrap()[0].clone(), "/wiki/C++", "/wiki/C%2B%2B").await;
+}
+
+#[tokio::test]
+async fn second_request_of_a_user_gets_409() {
+    check_excludes(|locker| wiki_layers(locker).unwrap()[1].clone(), "/drafts/1", "/drafts/2").await;
+}
+
+#[tokio::test]
+async fn second_request_of_a_customer_gets_409() {
+    check_excludes(|locker| per_customer(locker).unwrap(), "/bills/1", "/bills/2").await;
+}
+
+#[tokio::test]
+async fn another_spelling_of_a_tenants_busy_order_gets_409() {
+    check_excludes(|locker| per_order_of_a_tenant(locker).unwrap(), "/orders/42", "/orders/042").await;
+}
