@@ -20,32 +20,44 @@ impl Locker {
     /// for some resource, lock that resource separately inside `work`, using
     /// [`with_lock`](Self::with_lock).
     ///
+    /// **`None` does not mean that the job is done.** The holder may still be working, or may be dead:
+    /// the lock of a killed process stays for up to one TTL, 30 s by default. The same can happen
+    /// after a panic that ends the process. The job is done only if its [`holder`](Self::holder)
+    /// [has finished](crate::Holder::is_finished).
+    ///
+    /// This function for a cron program returns `Ok` only when an instance has sent the invoices:
+    ///
     /// ```
     /// use std::time::Duration;
-    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
+    /// use tokio::time::sleep;
+    /// use tower_redis_lock::{Locker, lock_key};
     ///
-    /// const HALF_A_DAY: Duration = Duration::from_secs(12 * 3600);
+    /// const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // half of the job's period
     ///
-    /// # async fn send_invoices() -> Result<u32, std::io::Error> { Ok(7) }
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-    /// // Without `max_hold`, a run that hangs would make every later call skip the job.
-    /// let settings = locker.settings().to_builder().max_hold(Duration::from_secs(3600)).build()?;
-    /// let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
-    /// match locker.run_once(&key, HALF_A_DAY, |_held| send_invoices()).await? {
-    ///     Some(result) => println!("{} invoices sent", result?),
-    ///     None => println!("another instance sends them, or has sent them"),
+    /// async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    ///     // Stops a run that hangs. Choose well above your slowest run, and well below `AT_LEAST`.
+    ///     let settings = locker.settings().to_builder().max_hold(AT_LEAST / 12).build()?;
+    ///     let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
+    ///     loop {
+    ///         match locker.run_once(&key, AT_LEAST, |_held| send_invoices()).await? {
+    ///             Some(sent) => return Ok(sent?),
+    ///             None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => return Ok(()),
+    ///             None => sleep(Duration::from_secs(1)).await, // the holder is still working, or has died
+    ///         }
+    ///     }
     /// }
-    /// # assert!(locker.run_once(&key, HALF_A_DAY, |_held| send_invoices()).await?.is_none());
-    /// # Ok(())
-    /// # }
+    ///
+    /// // Your code:
+    /// async fn send_invoices() -> std::io::Result<()> { Ok(()) }
     /// ```
     ///
-    /// If `work` returns an error, panics or is dropped, the lock is released immediately. If the
-    /// process is killed, the lock expires after its TTL. In all these cases, the next call on any
-    /// instance runs the job again. If `work` returns an error, the log says only that the job
-    /// failed, so log the error yourself.
+    /// A waiting instance takes over if the holder fails or dies, so make the work safe to repeat. If
+    /// the program must not wait, return an error instead of sleeping. Call [`drain`](Self::drain)
+    /// before the program exits.
+    ///
+    /// If `work` returns an error, panics or is dropped, and the process keeps running, the lock is
+    /// released immediately. The next call on any instance then runs the job again. If `work` returns
+    /// an error, the log says only that the job failed, so log the error yourself.
     ///
     /// After a success, the lock stays held for `at_least`, measured from when it was acquired. See
     /// [`HeldLock::hold_at_least`]. An error nested inside `Ok`, such as the `Ok(Err(_))` from
@@ -88,15 +100,21 @@ impl Locker {
     ///     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
     ///     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
     ///     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    ///     Ok(locker.with_lock(&running, once).await??.unwrap_or(Ok(()))?)
+    ///     match locker.with_lock(&running, once).await?? {
+    ///         Some(sent) => Ok(sent?),
+    ///         None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => Ok(()),
+    ///         // The hourly key of a killed run can outlive its other locks.
+    ///         None => Err("an unfinished run holds this hour's key".into()),
+    ///     }
     /// }
     ///
     /// // Your code:
     /// async fn send_bills() -> std::io::Result<()> { Ok(()) }
     /// ```
     ///
-    /// If an old instance is running the job, `bill_as_before` cannot get the lock, and the scheduler
-    /// retries later. The schedule's [`max_hold`](crate::guide::jobs#scheduled-jobs) limits the whole
+    /// If an old instance is running the job, or a killed run still holds a key, `bill_as_before`
+    /// fails, and the scheduler retries within the tick's window.
+    /// The schedule's [`max_hold`](crate::guide::jobs#scheduled-jobs) limits the whole
     /// function. Once no instance runs the loop, call `send_bills` directly.
     ///
     /// # Errors

@@ -19,24 +19,11 @@ impl LockKey {
     /// [`Locker::run_on_schedule`](crate::Locker::run_on_schedule)). Lock this key during a manual
     /// run to keep scheduled runs from overlapping with yours.
     ///
-    /// ```
-    /// # use tower_redis_lock::{LockKey, Locker, MemoryStore};
-    /// # async fn send_bills() {}
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-    /// if locker.try_with_lock(&LockKey::of_job("bills"), |_held| send_bills()).await?.is_none() {
-    ///     println!("the job is busy");
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// A manual run does not count as a scheduled run: the job still runs at its next scheduled
     /// time. The scheduled run waits for the manual one, but gives up after `start_within` or at the
     /// next tick.
     ///
-    /// # A manual run from a handler
+    /// # A manual run from a handler or a command
     ///
     /// Pass the job's name to `with_name` too, or the `TowerLockHeldLeak` alert mistakes a run of over
     /// 10 minutes for a leaked lock. Set `max_hold` well above your slowest run.
@@ -53,7 +40,7 @@ impl LockKey {
     ///     // In a task of its own, so that the run continues if a handler's client disconnects.
     ///     match tokio::spawn(run).await?? {
     ///         Some(sent) => Ok(format!("{} bills sent", sent?)),
-    ///         None => Ok("the job is busy: try again later".to_owned()),
+    ///         None => Err("the job is busy: try again later".into()),
     ///     }
     /// }
     ///

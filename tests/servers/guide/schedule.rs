@@ -1,12 +1,10 @@
 //! Runs the recipes for scheduled jobs and for the shutdown.
 
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use rustix::process::{Signal, getpid, kill_process};
-use test_support::doubles::scripted_store::ScriptedStore;
-use test_support::doubles::{key, locker};
+use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::process::output_of_this_test;
@@ -15,7 +13,7 @@ use test_support::running::Running;
 use tokio::net::TcpListener;
 use tokio::signal::{ctrl_c, unix::SignalKind, unix::signal};
 use tokio::time::sleep;
-use tower_redis_lock::{Clock, KeeperMode, LockSettings, Locker, MemoryStore, Run, Schedule, lock_key};
+use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, Run, Schedule};
 
 static SYNCED: Mutex<Vec<SystemTime>> = Mutex::new(Vec::new());
 
@@ -63,37 +61,6 @@ async fn daily_job_runs_at_3_am_berlin_time_on_each_day_of_a_year() {
         hours.insert(due.duration_since(std::mem::replace(&mut last, due)).unwrap().as_secs() / 3600);
     }
     assert_eq!(hours, [23, 24, 25].into());
-}
-
-const HOUR: Duration = Duration::from_secs(3600);
-
-async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
-    let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
-    let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    Ok(locker.with_lock(&running, once).await??.unwrap_or(Ok(()))?)
-}
-
-static BILLED: AtomicUsize = AtomicUsize::new(0);
-
-async fn send_bills() -> std::io::Result<()> {
-    BILLED.fetch_add(1, SeqCst);
-    Ok(())
-}
-
-#[tokio::test(start_paused = true)]
-async fn migration_from_run_once_to_a_schedule_bills_each_hour_once() {
-    let locker = locker(ScriptedStore::new(), LockSettings::builder());
-    // The test begins in the middle of an hour, whatever the time is.
-    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
-    sleep(secs(5400 - now % 3600)).await;
-    let hour = lock_key!("bills", now / 3600 + 1).unwrap();
-    locker.run_once(&hour, 2 * HOUR, |_| send_bills()).await.unwrap();
-    let own = locker.clone();
-    let work = move |run| bill_as_before(own.clone(), run);
-    let _job = Running::start(locker.run_on_schedule("bills", Schedule::every(HOUR).unwrap(), work));
-    sleep(HOUR).await;
-    assert_eq!(BILLED.load(SeqCst), 2);
 }
 
 async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower_redis_lock::{LockKey, Locker, Schedule};
 
-use super::{End, FastForward, MINUTE, Service, Work, at};
+use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
 
 async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
     // Without `max_hold`, a manual run that hangs would block every scheduled run.
@@ -15,7 +17,7 @@ async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Err
     // In a task of its own, so that the run continues if a handler's client disconnects.
     match tokio::spawn(run).await?? {
         Some(sent) => Ok(format!("{} bills sent", sent?)),
-        None => Ok("the job is busy: try again later".to_owned()),
+        None => Err("the job is busy: try again later".into()),
     }
 }
 
@@ -42,7 +44,10 @@ async fn scheduled_run_waits_for_a_manual_run_and_then_blocks_another_manual_run
     assert_eq!(by_hand.end().await, "3 bills sent");
 
     Work::until_started(2).await;
-    assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "the job is busy: try again later");
+    assert_eq!(
+        bill_by_hand(&service.instance()).await.unwrap_err().to_string(),
+        "the job is busy: try again later"
+    );
     assert_eq!(Work::started(), 2);
 }
 
@@ -90,4 +95,21 @@ async fn manual_run_that_hangs_releases_the_job_lock_after_an_hour() {
     Work::until_started(1).await;
     service.check_released_after(60 * MINUTE, "shop:job::bills").await;
     assert!(by_hand.end().await.is_err());
+}
+
+#[tokio::test]
+async fn manual_run_fails_while_a_killed_run_holds_the_lock_and_if_redis_restarts() {
+    if let Some(url) = other_process::url() {
+        return drop(bill_by_hand(&tolerant_locker(&url, "shop:")).await);
+    }
+    let mut redis = RedisServer::start().await;
+    other_process::holding(&redis, "shop:job::bills").await.kill();
+    let locker = tolerant_locker(&redis.url(), "shop:");
+    assert_eq!(bill_by_hand(&locker).await.unwrap_err().to_string(), "the job is busy: try again later");
+
+    let () = redis.command(&["DEL", "shop:job::bills"]).await;
+    let interrupted = Running::start(async move { bill_by_hand(&locker).await });
+    Work::until_started(1).await;
+    redis.restart().await;
+    assert!(interrupted.end().await.is_err());
 }

@@ -4,6 +4,7 @@
 //! `tests/memory/documents.rs` checks that each copy of a recipe matches the guide.
 
 mod manual_runs;
+mod archive;
 mod authorization;
 mod cache;
 mod cooldown;
@@ -17,9 +18,11 @@ mod import;
 mod last_scrape;
 mod leader;
 mod nightly;
+mod other_process;
 mod partial_upload;
 mod payment;
 mod pool;
+mod run_once;
 mod semaphore;
 mod stack;
 mod stalled_upload;

@@ -1,0 +1,188 @@
+//! The two recipes in the documentation of `Locker::run_once`.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use test_support::doubles::locker;
+use test_support::doubles::scripted_store::ScriptedStore;
+use test_support::eventually::{eventually, secs, within};
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::{RedisServer, connect};
+use test_support::running::Running;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+use tower::BoxError;
+use tower_redis_lock::{LockSettings, Locker, Run, Schedule, lock_key};
+
+use super::{End, FastForward, Work, at, other_process};
+
+const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // half of the job's period
+
+async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    // Stops a run that hangs. Choose well above your slowest run, and well below `AT_LEAST`.
+    let settings = locker.settings().to_builder().max_hold(AT_LEAST / 12).build()?;
+    let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
+    loop {
+        match locker.run_once(&key, AT_LEAST, |_held| send_invoices()).await? {
+            Some(sent) => return Ok(sent?),
+            None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => return Ok(()),
+            None => sleep(Duration::from_secs(1)).await, // the holder is still working, or has died
+        }
+    }
+}
+
+async fn send_invoices() -> std::io::Result<()> {
+    Work::run().await
+}
+
+const INVOICES: &str = "shop:nightly:invoices";
+
+fn cron_program(url: &str) -> Running<Result<(), BoxError>> {
+    let locker = tolerant_locker(url, "shop:");
+    Running::start(async move { invoice_once(&locker).await })
+}
+
+#[tokio::test]
+async fn cron_program_that_is_killed_and_restarted_within_the_ttl_sends_the_invoices() {
+    if let Some(url) = other_process::url() {
+        return cron_program(&url).end().await.unwrap();
+    }
+    let redis = RedisServer::start().await;
+    other_process::holding(&redis, INVOICES).await.kill();
+    Work::end(End::Success);
+    cron_program(&redis.url()).end().await.unwrap();
+    assert_eq!(Work::started(), 1);
+}
+
+#[tokio::test]
+async fn second_cron_program_succeeds_after_the_first_and_sends_the_invoices_only_if_the_first_failed() {
+    for (end, runs) in [(End::Success, 1), (End::Error, 2), (End::Panic, 2)] {
+        let (redis, before) = (RedisServer::start().await, Work::started());
+        let first = tokio::spawn(cron_program(&redis.url()).end());
+        Work::until_started(before + 1).await;
+        let second = cron_program(&redis.url());
+        sleep(secs(2)).await;
+        assert!(!second.has_ended(), "no invoice has been sent");
+
+        Work::end(end);
+        assert_eq!(matches!(first.await, Ok(Ok(()))), runs == 1, "{end:?}");
+        if runs == 2 {
+            Work::end(End::Success);
+        }
+        second.end().await.unwrap();
+        assert_eq!(Work::started() - before, runs, "{end:?}");
+    }
+}
+
+#[tokio::test]
+async fn cron_program_fails_if_redis_restarts_and_the_next_one_sends_the_invoices() {
+    let mut redis = RedisServer::start().await;
+    let interrupted = cron_program(&redis.url());
+    Work::until_started(1).await;
+    redis.restart().await;
+    assert!(interrupted.end().await.is_err());
+    Work::end(End::Success);
+    cron_program(&redis.url()).end().await.unwrap();
+    assert_eq!(Work::started(), 2);
+}
+
+#[tokio::test]
+async fn cron_program_that_hangs_fails_after_an_hour() {
+    let service = FastForward::starting_at(at(0, 0)).await;
+    let locker = service.instance();
+    let hanging = Running::start(async move { invoice_once(&locker).await });
+    Work::until_started(1).await;
+    service.check_released_after(HOUR, INVOICES).await;
+    assert!(hanging.end().await.is_err());
+}
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
+    let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
+    let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
+    match locker.with_lock(&running, once).await?? {
+        Some(sent) => Ok(sent?),
+        None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => Ok(()),
+        // The hourly key of a killed run can outlive its other locks.
+        None => Err("an unfinished run holds this hour's key".into()),
+    }
+}
+
+/// Hangs in the process that is killed.
+async fn send_bills() -> std::io::Result<()> {
+    if other_process::url().is_none() {
+        Work::end(End::Success);
+    }
+    Work::run().await
+}
+
+#[tokio::test(start_paused = true)]
+async fn migration_from_run_once_to_a_schedule_bills_each_hour_once() {
+    let locker = locker(ScriptedStore::new(), LockSettings::builder());
+    // The test begins in the middle of an hour, whatever the time is.
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    sleep(secs(5400 - now % 3600)).await;
+    let hour = lock_key!("bills", now / 3600 + 1).unwrap();
+    locker.run_once(&hour, 2 * HOUR, |_| send_bills()).await.unwrap();
+    let own = locker.clone();
+    let work = move |run| bill_as_before(own.clone(), run);
+    let _job = Running::start(locker.run_on_schedule("bills", Schedule::every(HOUR).unwrap(), work));
+    sleep(HOUR).await;
+    assert_eq!(Work::started(), 2);
+}
+
+/// Makes the tick due now, for all processes. Returns the hour in the loop's key.
+async fn set_tick(redis: &RedisServer) -> u64 {
+    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
+    let () = redis.command(&["SET", "tick", &now.to_string()]).await;
+    now / 3600
+}
+
+/// Starts the job, and reports whether each try succeeds. The short window makes the pause between
+/// two tries 9 s instead of 6 minutes.
+async fn hourly_job(url: &str) -> (Running<()>, mpsc::UnboundedReceiver<bool>) {
+    let mut connection = connect(url.to_owned()).await.unwrap();
+    let tick: u64 = redis::Cmd::get("tick").query_async(&mut connection).await.unwrap();
+    let hourly = Schedule::every(HOUR).unwrap().offset(secs(tick % 3600)).start_within(secs(90));
+    let (locker, (sender, tries)) = (tolerant_locker(url, "shop:"), mpsc::unbounded_channel());
+    let job = locker.clone().run_on_schedule("bills", hourly, move |run| {
+        let (locker, sender) = (locker.clone(), sender.clone());
+        async move {
+            let result = bill_as_before(locker, run).await;
+            sender.send(result.is_ok()).unwrap();
+            result
+        }
+    });
+    (Running::start(job), tries)
+}
+
+#[tokio::test]
+async fn migrated_job_is_retried_if_the_hourly_key_of_a_killed_run_expires_last() {
+    if let Some(url) = other_process::url() {
+        return hourly_job(&url).await.0.end().await;
+    }
+    let redis = RedisServer::start().await;
+    let hourly_key = format!("shop:bills:{}", set_tick(&redis).await);
+    other_process::holding(&redis, &hourly_key).await.kill();
+    // Renewals have jitter, so the locks can expire in any order. The test chooses the order.
+    for (key, _) in redis.keys("shop:*").await {
+        if key != hourly_key && !key.ends_with(":record") {
+            let () = redis.command(&["PEXPIRE", &key, "1"]).await;
+        }
+    }
+    let (_job, mut tries) = hourly_job(&redis.url()).await;
+    assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(false), 0));
+    let () = redis.command(&["PEXPIRE", &hourly_key, "1"]).await;
+    eventually("a try that succeeds", secs(60), async || tries.try_recv() == Ok(true)).await;
+    assert_eq!(Work::started(), 1);
+}
+
+#[tokio::test]
+async fn migrated_job_succeeds_without_billing_if_the_loop_has_finished_that_hour() {
+    let redis = RedisServer::start().await;
+    let key = lock_key!("bills", set_tick(&redis).await).unwrap();
+    tolerant_locker(&redis.url(), "shop:").run_once(&key, 2 * HOUR, |_| send_bills()).await.unwrap();
+    let (_job, mut tries) = hourly_job(&redis.url()).await;
+    assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(true), 1));
+}
