@@ -150,8 +150,8 @@ impl Locker {
     ///
     /// # When a tick can run twice
     ///
-    /// - A run is interrupted by a crash, a lost lock or a drain timeout. The run is then retried,
-    ///   unless `max_tries` is 1.
+    /// - A run fails, or is interrupted by a crash, a lost lock or a drain timeout. The run is then
+    ///   retried from its beginning, unless `max_tries` is 1.
     /// - Redis loses its data or is unreachable while a run is in progress or finishing.
     /// - Redis loses its data after a run, and another instance then reaches the same tick within
     ///   `start_within`. That instance may be late because it has just started, was paused, had
@@ -286,7 +286,7 @@ impl Locker {
     /// async fn send_report(_db: Pool, _tenant: u64) -> Result<(), Error> { Ok(()) }
     /// ```
     ///
-    /// Follow two rules:
+    /// Follow three rules:
     ///
     /// 1. Set `max_concurrent` to how many jobs one process can handle, such as the size of its
     ///    database pool. Additional jobs wait, and miss their tick if the window closes first.
@@ -294,6 +294,8 @@ impl Locker {
     /// 2. Set `max_hold` well above your slowest report. A run that takes longer is cancelled, and
     ///    counts as a failure. Without `max_hold`, a run that hangs counts towards `max_concurrent`
     ///    until the process ends.
+    /// 3. Make `send_report` safe to repeat, because a run that fails or is killed after sending is
+    ///    retried. For example, build an idempotency key from the tenant and [`Run::due`].
     ///
     /// # Changing or removing a tenant
     ///

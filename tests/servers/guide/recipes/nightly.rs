@@ -1,5 +1,6 @@
 //! "Scheduled jobs" and "Change a schedule" in `guide/jobs.md`.
 
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -27,7 +28,9 @@ async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
         if run.is_shutting_down() {
             return Err(io::Error::other("shutting down")); // the retry sends the rest
         }
-        let sent = tokio::time::timeout(Duration::from_secs(60), send_and_mark_sent(&db, bill)).await;
+        let idempotency_key = format!("bill-{bill}");
+        let send = send_and_mark_sent(&db, bill, &idempotency_key);
+        let sent = tokio::time::timeout(Duration::from_secs(60), send).await;
         if let Err(error) = sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             eprintln!("bill {bill} failed: {error}");
             result = Err(error); // the later bills are still sent
@@ -44,6 +47,9 @@ struct Pool {
     unsent: Arc<Mutex<Vec<u64>>>,
     /// The query of the first try never returns.
     first_query_hangs: bool,
+    marking_fails: bool,
+    /// The bills that the provider has delivered: one for each idempotency key.
+    delivered: Arc<Mutex<HashMap<String, u64>>>,
 }
 
 async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
@@ -58,8 +64,12 @@ async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
     Ok(unsent.clone())
 }
 
-async fn send_and_mark_sent(db: &Pool, bill: u64) -> io::Result<()> {
+async fn send_and_mark_sent(db: &Pool, bill: u64, idempotency_key: &str) -> io::Result<()> {
     Work::run().await?;
+    db.delivered.lock().entry(idempotency_key.to_owned()).or_insert(bill);
+    if db.marking_fails {
+        return Err(io::Error::other("the database is read-only"));
+    }
     db.unsent.lock().retain(|unsent| *unsent != bill);
     Ok(())
 }
@@ -162,6 +172,30 @@ async fn run_that_is_stopped_by_a_redis_restart_is_retried_and_sends_only_the_re
     Work::end(End::Success);
     eventually("the remaining bills", secs(60), async || db.unsent.lock().is_empty()).await;
     assert_eq!((Work::started(), db.tries.lock().len()), (4, 2));
+}
+
+#[tokio::test]
+async fn each_of_20_bills_is_delivered_once_if_marking_fails_in_ten_tries() {
+    let service = FastForward::starting_at(at(2, 0)).await;
+    let db = Pool { marking_fails: true, ..Pool::default() };
+    db.unsent.lock().extend(1..=20);
+    for _ in 0..200 {
+        Work::end(End::Success);
+    }
+    start_bills(&service.instance(), db.clone()).unwrap();
+    for tries in 1..10 {
+        Work::until_started(20 * tries).await;
+        service.redis.until_no_key(KEY, secs(20)).await;
+        // The job reads the time since the last failure from the TTL of its record.
+        let record = format!("{KEY}:record");
+        let ttl = service.redis.pttl(&record).await - 370_000;
+        let () = service.redis.command(&["PEXPIRE", &record, &ttl.to_string()]).await;
+        service.skip(secs(370)).await;
+    }
+    Work::until_started(200).await;
+    let mut delivered: Vec<_> = db.delivered.lock().values().copied().collect();
+    delivered.sort_unstable();
+    assert_eq!(delivered, Vec::from_iter(1..=20));
 }
 
 fn daily_at(hour: u32) -> Schedule {
