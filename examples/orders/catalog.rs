@@ -20,7 +20,9 @@ use crate::options::Options;
 const LONGEST_FILL: Duration = Duration::from_secs(300);
 
 pub(crate) fn router(locker: &Locker, options: &Options) -> Result<Router, ConfigError> {
-    // If the filling process is killed, requests wait until its lock has expired, and one takes over.
+    // If the filling process is killed, one request takes over when its lock has expired. The other
+    // requests survive that only if two fills fit into the configured `max_wait`, which is added to
+    // the TTL here. With slower fills, they can get 409.
     let settings = locker.settings();
     let ttl = settings.ttl().min((6 * settings.command_timeout()).max(Duration::from_secs(3)));
     let max_wait = (ttl + settings.max_wait()).min(Duration::from_secs(3600));

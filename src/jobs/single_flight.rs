@@ -31,22 +31,31 @@ impl Locker {
     ///
     /// ```
     /// use std::sync::OnceLock;
-    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
+    /// use std::time::Duration;
+    /// use tower::BoxError;
+    /// use tower_redis_lock::{ConfigError, Locker, lock_key};
     ///
-    /// # async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// let cache = OnceLock::<String>::new(); // in production: one that all instances share
-    /// let look_up = || async { std::io::Result::Ok(cache.get().cloned()) };
-    /// let fill = |_held| async {
-    ///     let prices = compute_prices().await?;
-    ///     Ok(cache.get_or_init(|| prices).clone())
-    /// };
-    /// let prices = locker.single_flight(&lock_key!("prices")?, look_up, fill).await??;
-    /// assert_eq!(prices, "9.99");
-    /// # Ok(())
-    /// # }
+    /// const SLOWEST_FILL: Duration = Duration::from_secs(10);
+    ///
+    /// // Call this once, at startup, and pass the result to `prices`.
+    /// fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
+    ///     let max_wait = locker.settings().ttl() + 2 * SLOWEST_FILL; // outlasts a crash of the holder
+    ///     let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+    ///     Ok(locker.with_name("prices").with_settings(settings))
+    /// }
+    ///
+    /// // In production, use a cache that all instances share.
+    /// async fn prices(locker: &Locker, cache: &OnceLock<String>) -> Result<String, BoxError> {
+    ///     let look_up = || async { Ok(cache.get().cloned()) };
+    ///     let fill = |_held| async {
+    ///         let prices = compute_prices().await?;
+    ///         Ok(cache.get_or_init(|| prices).clone())
+    ///     };
+    ///     locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
+    /// }
+    ///
+    /// // Your code:
+    /// async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
     /// ```
     ///
     /// **Cancelling the caller also cancels `fill`,** for example when a client disconnects. This
@@ -61,8 +70,12 @@ impl Locker {
     ///
     /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over
     /// immediately. If the process running `fill` is killed, the takeover happens when the lock
-    /// expires. Callers wait for up to `max_wait`, 1 s by default. **Choose a `max_wait` above the
-    /// TTL plus the duration of a fill.**
+    /// expires. Callers wait for up to `max_wait`, 1 s by default. **To survive one crash, choose a
+    /// `max_wait` of two fills plus the TTL:** a caller waits for the interrupted fill, for the lock
+    /// to expire, and for another fill. A shorter TTL shortens that wait.
+    ///
+    /// Code that deletes or changes the cached value should take the same lock. Otherwise a `fill`
+    /// that has already read the old data can store it afterwards.
     ///
     /// # Errors
     ///
@@ -107,25 +120,31 @@ impl Locker {
     /// ```
     /// use std::sync::{Arc, OnceLock};
     /// use std::time::Duration;
-    /// use tower_redis_lock::{Locker, MemoryStore, lock_key};
+    /// use tower::BoxError;
+    /// use tower_redis_lock::{ConfigError, Locker, lock_key};
     ///
-    /// # async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// let cache = Arc::new(OnceLock::<String>::new()); // in production: one that all instances share
-    /// let look_up = || async { std::io::Result::Ok(cache.get().cloned()) };
-    /// let fill = |_held| {
-    ///     let cache = Arc::clone(&cache);
-    ///     async move {
+    /// const FILL_LIMIT: Duration = Duration::from_secs(10);
+    ///
+    /// // Call this once, at startup, and pass the result to `prices`.
+    /// fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
+    ///     let max_wait = locker.settings().ttl() + 2 * FILL_LIMIT; // outlasts a crash of the holder
+    ///     let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+    ///     Ok(locker.with_name("prices").with_settings(settings))
+    /// }
+    ///
+    /// // In production, use a cache that all instances share.
+    /// async fn prices(locker: &Locker, cache: &Arc<OnceLock<String>>) -> Result<String, BoxError> {
+    ///     let look_up = || async { Ok(cache.get().cloned()) };
+    ///     let cache = Arc::clone(cache);
+    ///     let fill = |_held| async move {
     ///         let prices = compute_prices().await?;
     ///         Ok(cache.get_or_init(|| prices).clone())
-    ///     }
-    /// };
-    /// let (key, limit) = (lock_key!("prices")?, Duration::from_secs(10));
-    /// assert_eq!(locker.single_flight_to_end(&key, limit, look_up, fill).await??, "9.99");
-    /// # Ok(())
-    /// # }
+    ///     };
+    ///     locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
+    /// }
+    ///
+    /// // Your code:
+    /// async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
     /// ```
     ///
     /// # A token that can be refreshed only once
@@ -140,14 +159,15 @@ impl Locker {
     /// use tower_redis_lock::{ConfigError, Locker, OnLost};
     ///
     /// fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
-    ///     let max_wait = locker.settings().ttl() + fill_limit;
+    ///     let max_wait = locker.settings().ttl() + 2 * fill_limit;
     ///     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
     ///     Ok(locker.with_name("token").with_settings(settings))
     /// }
     /// ```
     ///
     /// If the lock is lost, a second caller can still submit the used refresh token, which the OAuth
-    /// provider rejects.
+    /// provider rejects. The new token is also lost if the process is killed, or `limit` ends, before
+    /// `fill` has stored it.
     ///
     /// # Errors
     ///

@@ -62,6 +62,8 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/jobs/run_once.rs", "fn invoice_once", "tests/servers/guide/recipes/run_once.rs"),
     ("src/jobs/scheduled/mod.rs", "fn update_reports", "tests/servers/guide/recipes/tenants.rs"),
     ("src/jobs/single_flight.rs", "fn for_token", "tests/servers/guide/jobs.rs"),
+    ("src/jobs/single_flight.rs", "const SLOWEST_FILL", "tests/servers/guide/recipes/single_flight.rs"),
+    ("src/jobs/single_flight.rs", "const FILL_LIMIT", "tests/servers/guide/recipes/single_flight.rs"),
     ("src/key/job.rs", "fn bill_by_hand", "tests/servers/guide/recipes/manual_runs.rs"),
     ("src/key/places.rs", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
     ("src/lock/hold/held_lock.rs", "fn chat", "tests/servers/guide/recipes/stream.rs"),

@@ -12,8 +12,8 @@ use tower_redis_lock::{ConfigError, HeldLock, Locker, OnLost, lock_key};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
-    let max_wait = locker.settings().ttl() + fill_limit;
+pub(super) fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
+    let max_wait = locker.settings().ttl() + 2 * fill_limit;
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
     Ok(locker.with_name("token").with_settings(settings))
 }

@@ -12,6 +12,7 @@ use test_support::running::Running;
 use tokio::sync::Mutex;
 use tower_redis_lock::{LockError, LockSettings, Locker, lock_key};
 
+use super::single_flight::check_waiters_survive_a_late_crash;
 use super::{End, Work};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -21,7 +22,7 @@ const FILL_LIMIT: Duration = Duration::from_secs(10);
 // Call this once, at startup.
 async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error> {
     let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
-    let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + FILL_LIMIT).build()?;
+    let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + 2 * FILL_LIMIT).build()?;
     let client = Client::open(url)?;
     let manager = Arc::new(Mutex::new(client.get_connection_manager().await?));
     Ok((locker.with_name("prices").with_settings(settings), Cache { client, manager }))
@@ -62,7 +63,11 @@ async fn compute_prices() -> Result<String, Error> {
 }
 
 async fn instance(redis: &RedisServer) -> (Locker, Cache) {
-    let (locker, cache) = for_prices(&tolerant_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap();
+    instance_at(&redis.url()).await
+}
+
+async fn instance_at(url: &str) -> (Locker, Cache) {
+    let (locker, cache) = for_prices(&tolerant_locker(url, "shop:"), url).await.unwrap();
     // The default timeouts of the `redis` crate can fire on a busy machine.
     let patient = ConnectionManagerConfig::new()
         .set_response_timeout(Some(secs(30)))
@@ -168,4 +173,13 @@ async fn waiting_request_fills_the_cache_after_a_panic() {
     Work::end(End::Success);
     assert!(first.await.unwrap_err().is_panic());
     assert_eq!(second.end().await.unwrap(), "9.99");
+}
+
+#[tokio::test]
+async fn waiting_requests_survive_a_crash_late_in_the_fill() {
+    check_waiters_survive_a_late_crash(async |url| {
+        let (locker, cache) = instance_at(url).await;
+        async move || prices(&locker, &cache).await
+    })
+    .await;
 }

@@ -24,6 +24,7 @@ mod payment;
 mod pool;
 mod run_once;
 mod semaphore;
+mod single_flight;
 mod stack;
 mod stalled_upload;
 mod stream;

@@ -1,0 +1,123 @@
+//! The examples of `Locker::single_flight` and `Locker::single_flight_to_end`.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use test_support::eventually::secs;
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::RedisServer;
+use tokio::time::sleep;
+use tower::BoxError;
+use tower_redis_lock::{ConfigError, Locker, lock_key};
+
+use super::{End, Work, other_process};
+use crate::guide::jobs::for_token;
+
+const SLOWEST_FILL: Duration = Duration::from_secs(10);
+
+// Call this once, at startup, and pass the result to `prices`.
+fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
+    let max_wait = locker.settings().ttl() + 2 * SLOWEST_FILL; // outlasts a crash of the holder
+    let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+    Ok(locker.with_name("prices").with_settings(settings))
+}
+
+// In production, use a cache that all instances share.
+async fn prices(locker: &Locker, cache: &OnceLock<String>) -> Result<String, BoxError> {
+    let look_up = || async { Ok(cache.get().cloned()) };
+    let fill = |_held| async {
+        let prices = compute_prices().await?;
+        Ok(cache.get_or_init(|| prices).clone())
+    };
+    locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
+}
+
+mod to_end {
+    use super::*;
+
+    const FILL_LIMIT: Duration = Duration::from_secs(10);
+
+    // Call this once, at startup, and pass the result to `prices`.
+    pub(super) fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
+        let max_wait = locker.settings().ttl() + 2 * FILL_LIMIT; // outlasts a crash of the holder
+        let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+        Ok(locker.with_name("prices").with_settings(settings))
+    }
+
+    // In production, use a cache that all instances share.
+    pub(super) async fn prices(locker: &Locker, cache: &Arc<OnceLock<String>>) -> Result<String, BoxError> {
+        let look_up = || async { Ok(cache.get().cloned()) };
+        let cache = Arc::clone(cache);
+        let fill = |_held| async move {
+            let prices = compute_prices().await?;
+            Ok(cache.get_or_init(|| prices).clone())
+        };
+        locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
+    }
+}
+
+async fn compute_prices() -> std::io::Result<String> {
+    Work::run().await.map(|()| "9.99".to_owned())
+}
+
+/// Kills the process that fills the cache after 6 s, while 20 callers wait. The next fill takes 6 s
+/// too. `instance` gets the URL of Redis, and returns a function that reads the prices.
+pub(super) async fn check_waiters_survive_a_late_crash<F>(instance: impl AsyncFnOnce(&str) -> F)
+where
+    F: AsyncFn() -> Result<String, BoxError>,
+{
+    const KEY: &str = "shop:prices";
+    if let Some(url) = other_process::url() {
+        let read_prices = instance(&url).await;
+        return drop(read_prices().await);
+    }
+    let redis = RedisServer::start().await;
+    let read_prices = instance(&redis.url()).await;
+    let mut holder = other_process::holding(&redis, KEY).await;
+    let ttl = redis.pttl(KEY).await.to_string();
+    let crash = async {
+        sleep(secs(6)).await;
+        holder.kill();
+        // The worst case: the lock was renewed just before the crash.
+        let () = redis.command(&["PEXPIRE", KEY, &ttl]).await;
+        Work::until_started(1).await;
+        sleep(secs(6)).await;
+        Work::end(End::Success);
+    };
+    let waiters = join_all((0..20).map(async |_| assert_eq!(read_prices().await.unwrap(), "9.99")));
+    tokio::join!(crash, waiters);
+    assert_eq!(Work::started(), 1);
+}
+
+#[tokio::test]
+async fn callers_of_single_flight_survive_a_crash_late_in_the_fill() {
+    check_waiters_survive_a_late_crash(async |url| {
+        let (locker, cache) = (for_prices(&tolerant_locker(url, "shop:")).unwrap(), OnceLock::new());
+        async move || prices(&locker, &cache).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn callers_of_single_flight_to_end_survive_a_crash_late_in_the_fill() {
+    check_waiters_survive_a_late_crash(async |url| {
+        let (locker, cache) = (to_end::for_prices(&tolerant_locker(url, "shop:")).unwrap(), Arc::default());
+        async move || to_end::prices(&locker, &cache).await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn callers_with_the_locker_for_tokens_survive_a_crash_late_in_the_fill() {
+    static CACHE: OnceLock<String> = OnceLock::new();
+    check_waiters_survive_a_late_crash(async |url| {
+        let locker = for_token(&tolerant_locker(url, "shop:"), secs(10)).unwrap();
+        async move || {
+            let look_up = async || Ok(CACHE.get().cloned());
+            let fill = async |_| compute_prices().await.map(|prices| CACHE.get_or_init(|| prices).clone());
+            Ok(locker.single_flight_to_end(&lock_key!("prices")?, secs(10), look_up, fill).await??)
+        }
+    })
+    .await;
+}
