@@ -79,3 +79,17 @@ async fn handler_error_or_panic_starts_no_cooldown() {
     redis.until_no_key("shop:code:7", secs(10)).await;
     assert_eq!(Work::started(), 2);
 }
+
+/// The condition that `HeldLock::hold_at_least` and "Duplicates" state.
+#[tokio::test]
+async fn second_click_runs_if_the_period_ends_within_max_wait_and_gets_409_without_a_wait() {
+    for (max_wait, status) in [(secs(30), 200), (Duration::ZERO, 409)] {
+        let redis = RedisServer::start().await;
+        let locks = LockLayer::new(tolerant_locker(&redis.url(), "shop:"), lock_key!("order").unwrap());
+        let ship = post(async |lock: HeldLock| lock.hold_at_least(secs(5)));
+        let server =
+            Server::start(Router::new().route("/", ship.route_layer(locks.max_wait(max_wait)))).await;
+        assert_eq!(server.http.post("/").await.status, 200);
+        assert_eq!(server.http.post("/").await.status, status);
+    }
+}
