@@ -31,6 +31,9 @@ use tower::{ServiceBuilder, ServiceExt, util::BoxCloneService};
 use tower_redis_lock::{ConfigError, LockLayer, LockedBody, OnDisconnect, PathKey, RequestBody};
 use tower_redis_lock::{Locker, MemoryStore, RedisStore, StopSignal, with_buckets};
 
+/// Only the account in the path is locked. To change a second account, lock both with
+/// `LockLayer::from_body_fn`, as `examples/grpc` does.
+///
 /// A handler that reads its body also needs the idle timeout for uploads, which the guide shows.
 async fn transfer(_request: Request<RequestBody>) -> Result<Response<String>, Infallible> {
     sleep(Duration::from_secs(2)).await; // the work

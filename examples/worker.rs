@@ -64,6 +64,7 @@ fn period(text: &str) -> Result<Duration, String> {
 /// Real work therefore records each batch and skips the recorded ones, as the recipe in
 /// `guide/jobs.md` does with bills. In the transaction of a batch, run `INSERT INTO batches (period,
 /// batch) VALUES (:period, :batch) ON CONFLICT DO NOTHING`, and skip the batch if that adds no row.
+/// A transaction cannot undo a call to another service, so give such a call an idempotency key.
 /// To refuse the late writes of a former holder, check the fencing token as `examples/shop` does.
 async fn send_bills(run: Run, every: Duration, batches: u32, work: Duration) -> Result<(), BoxError> {
     let period = run.due().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() / every.as_nanos();

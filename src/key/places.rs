@@ -110,6 +110,10 @@ impl LockKey {
     /// [normally](crate::guide::guarantees#order-of-arrival) wait for the import, and get 429 after
     /// their `max_wait`. If a process is killed, its places block imports until they expire. To wait
     /// that long, set `IMPORT_WAIT` above the TTL.
+    ///
+    /// Every other route or job that changes a tenant's seats must take a place too. `IMPORT_LIMIT`
+    /// applies only to the job: if an import by the route can take over 5 minutes, raise `max_hold`
+    /// in that layer's [`settings`](crate::LockLayer::settings).
     pub fn places(&self) -> Vec<Self> {
         let Some(limit) = self.limit() else { return vec![self.clone()] };
         (1..=limit.get()).map(|number| self.place(number)).collect()

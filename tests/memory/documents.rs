@@ -68,6 +68,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/key/places.rs", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
     ("src/lock/hold/held_lock.rs", "fn chat", "tests/servers/guide/recipes/stream.rs"),
     ("src/lock/locker/drain.rs", "fn wait_for_a_scrape", "tests/servers/guide/recipes/last_scrape.rs"),
+    ("src/lock/locker/serve.rs", "fn serve", "tests/servers/guide/schedule.rs"),
 ];
 
 fn root() -> &'static Path {

@@ -38,6 +38,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     let locker = locker.settings(LockSettings::builder().ttl(Duration::from_secs(6)).build()?).build()?;
+    // If your handler parses its id, add `.typed::<u64>("id")`, or `42` and `042` are different locks.
     let key = RouteKey::new(env::var("LOCK_KEY").as_deref().unwrap_or("order:{id}"))?;
     let layer = LockLayer::new(locker.with_name("orders"), key).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer));

@@ -87,6 +87,7 @@ async fn book_parcel(order: i64, fence: i64) -> String {
     format!("{order}-{fence}")
 }
 
+/// Needs no lock, because it never changes an existing order. A route that does must take the same lock as `ship`.
 async fn create(State(database): State<AnyPool>, Path(id): Path<i64>) -> StatusCode {
     let created = sqlx::query("INSERT INTO orders (id) VALUES ($1) ON CONFLICT DO NOTHING");
     if let Err(error) = created.bind(id).execute(&database).await {

@@ -76,6 +76,9 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// Extract `Session` in the handler. `AuthSession` holds a copy of the session from before the lock
     /// was acquired. Outer layers must not save that stale copy.
+    ///
+    /// A session is saved as a whole, so give every route that changes it these two layers. An
+    /// unlocked route can overwrite the cart, even if that route changes another field.
     pub fn from_fn<F, T>(locker: Locker, keys: F) -> Self
     where
         F: KeyFn<T, ()>,

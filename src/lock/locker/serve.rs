@@ -15,26 +15,28 @@ use crate::telemetry::{Details, Event};
 
 impl Locker {
     /// Runs a server until `signal` resolves, then shuts the server down and [drains](Self::drain)
-    /// this locker. The [guide](crate::guide::layers#graceful-shutdown) has an example that
-    /// handles both SIGTERM and Ctrl-C.
+    /// this locker. The [guide](crate::guide::layers#graceful-shutdown) has the settings for Docker and
+    /// Kubernetes.
     ///
     /// The `server` closure receives a future that resolves when the server must stop accepting
     /// connections. The closure returns the server's future, which should complete once the last
     /// response is sent.
     ///
-    /// ```no_run
+    /// ```
     /// use std::time::Duration;
-    /// # use tower_redis_lock::{Locker, MemoryStore};
+    /// use tokio::net::TcpListener;
+    /// use tokio::signal::{ctrl_c, unix::SignalKind, unix::signal};
+    /// use tower_redis_lock::Locker;
     ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let (locker, app) = (Locker::new(MemoryStore::new(), "shop:")?, axum::Router::new());
-    /// let listener = tokio::net::TcpListener::bind("127.0.0.1:3000").await?;
-    /// let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    /// let report = locker.serve_until(tokio::signal::ctrl_c(), Duration::from_secs(20), server).await?;
-    /// println!("{} locks are left to expire", report.unfinished());
-    /// # Ok(())
-    /// # }
+    /// async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {
+    ///     let mut terminate = signal(SignalKind::terminate())?;
+    ///     let shutdown = async {
+    ///         tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
+    ///     };
+    ///     let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
+    ///     locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
+    ///     Ok(())
+    /// }
     /// ```
     ///
     /// After the shutdown signal, [jobs](Self::run_on_schedule) start no new runs and standbys do
