@@ -186,6 +186,11 @@ impl Watch {
                 }
             }
         }
+        // Nothing reopens a closed watch that has no observers. If the gauge stayed 0, a quiet
+        // service would raise `TowerLockWatchDown` long after the store has recovered.
+        if matches!(self.state, State::Closed { .. }) && self.observers.is_empty() {
+            self.metrics.set_watch_up(None);
+        }
     }
 
     pub(super) fn add(&mut self, observer: Arc<dyn Observer>) {
@@ -246,7 +251,6 @@ impl Watch {
                 self.check(observer);
             } else if std::mem::replace(is_idle, true) {
                 self.state = State::Closed { retry_at: now };
-                self.metrics.set_watch_up(None);
             } else {
                 *check_at = now + IDLE_TIMEOUT;
                 self.observers.clear();

@@ -1,3 +1,4 @@
 //! Metrics, spans and log events.
 
 mod panicking_recorder;
+mod quiet_service;

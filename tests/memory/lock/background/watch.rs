@@ -279,3 +279,34 @@ async fn notification_health_gauge_is_not_set_while_all_key_reads_fail() {
     assert!(store.looks() > 0);
     assert!(recorded.sum(WATCH_UP, &[]).is_nan());
 }
+
+#[tokio::test(start_paused = true)]
+async fn watch_up_becomes_nan_if_the_watch_breaks_at_any_time_after_the_last_release() {
+    for idle in [0, 1, 3, 30, 70] {
+        let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
+        let locker = locker(store.clone(), quick());
+        locker.with_lock(&key("k"), |_| sleep(secs(1))).await.unwrap();
+        sleep(secs(idle)).await;
+        let commands = store.commands() + store.looks();
+        store.break_watch();
+        sleep(secs(10)).await;
+        store.repair_watch();
+        sleep(secs(65)).await;
+        assert!(recorded.sum(WATCH_UP, &[]).is_nan(), "broken after {idle} s");
+        assert_eq!(store.commands() + store.looks(), commands, "an idle process sends no commands");
+    }
+}
+
+/// In a cluster, one node can report a key just after the connection to another node has closed.
+#[tokio::test(start_paused = true)]
+async fn watch_up_becomes_nan_if_the_last_release_is_reported_after_the_watch_has_closed() {
+    let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
+    let locker = locker(store.clone(), quick());
+    let guard = locker.acquire(&key("k")).await.unwrap();
+    sleep(ms(300)).await;
+    store.push(Change::Closed);
+    drop(guard);
+    store.push(Change::Key(key("k")));
+    sleep(secs(65)).await;
+    assert!(recorded.sum(WATCH_UP, &[]).is_nan());
+}
