@@ -52,9 +52,9 @@ macro_rules! catalogue {
 
 catalogue! {
     CALLS = "tower_lock_calls_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Lock requests, each counted once even if it has several keys. outcome=\"skipped\" means another caller did the work. outcome=\"cancelled\" means the caller stopped waiting or a shutdown began. Excludes scheduled jobs, leader elections and cache hits.";
+        "Lock requests, each counted once even if it has several keys. outcome=\"skipped\" means the work was left to another caller. outcome=\"cancelled\" means the caller stopped waiting or a shutdown began. Excludes scheduled jobs, leader elections and cache hits.";
     ACQUISITIONS = "tower_lock_acquisitions_total", Counter(lock, outcome: AcquisitionOutcome),
-        "Lock acquisitions, successful or not, counted once per key. outcome=\"skipped\" means another caller already ran the job or filled the cache.";
+        "Lock acquisitions, successful or not, counted once per key. Excludes the store errors of scheduled jobs and leader elections. outcome=\"skipped\" means the work was left to another caller.";
     ACQUIRE_DURATION = "tower_lock_acquire_duration_seconds", Histogram(lock, outcome: AcquisitionOutcome),
         "How long a request or call took to acquire all its locks, or to give up. Excludes scheduled jobs and leader elections.";
     CONTENTION = "tower_lock_contention_total", Counter(lock),
@@ -114,7 +114,7 @@ catalogue! {
     REJECTIONS = "tower_lock_rejections_total", Counter(lock, status: RejectionStatus),
         "Requests that the lock layer answered with an error, by HTTP status.";
     STORE_UP = "tower_lock_store_up", Gauge(store),
-        "1 while the lock store is usable; 0 once it has not answered for a second.";
+        "0 once an attempt to acquire a lock has failed and the store has stayed unusable for a second; otherwise 1. In an outage, it stays 1 until this process tries to acquire a lock.";
     STORE_ERRORS = "tower_lock_store_errors_total",
         Counter(store, operation: Operation, kind: StoreErrorKind),
         "Failed store operations.";

@@ -161,6 +161,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let pool = AnyPoolOptions::new().after_connect(|connection, _| {
         Box::pin(async move {
             // A statement that the handler has given up on would otherwise keep running in the database.
+            //
+            // Behind a pooler in transaction mode, such as PgBouncer, this session setting can miss our
+            // statements and reach other clients. There, remove this hook, and set the timeout on the
+            // role: `ALTER ROLE shop SET statement_timeout = '10s'`.
             if connection.backend_name() == "PostgreSQL" {
                 let unless_set = "SELECT set_config('statement_timeout', '10s', false) \
                                   WHERE current_setting('statement_timeout') = '0'";

@@ -140,6 +140,9 @@ impl Locker {
     /// such as 2 s, closes before the locks expire, so a killed run is not retried. For such a
     /// window, the cap is half of the schedule's period instead.
     ///
+    /// Between ticks, a wrong password or a dead Redis raises no alert, and is not logged. Call
+    /// [`check`](Self::check) at startup, and monitor Redis itself.
+    ///
     /// A run holds two locks: the job's key, and a lock for its tick. A drain or a lock loss
     /// therefore logs two lines for one run.
     ///

@@ -82,6 +82,16 @@ async fn unix_socket_is_used_with_the_credentials_and_database_of_its_url() {
     assert_eq!(lock_once(&store, &key).await.unwrap_err().kind(), StoreErrorKind::Auth);
 }
 
+#[tokio::test]
+async fn password_in_a_unix_url_works_if_encoded_as_the_guide_says() {
+    let path = std::env::temp_dir().join(format!("tower-redis-lock-{}.sock", fastrand::u64(..)));
+    let socket = path.to_str().unwrap();
+    let redis = RedisServer::start_with(&["--unixsocket", socket]).await;
+    let () = redis.command(&["ACL", "SETUSER", "app", "on", ">a/?#%+&=@:b", "~*", "+@all"]).await;
+    let store = RedisStore::new(&format!("unix://{socket}?user=app&pass=a%2F%3F%23%25%2B%26=@:b")).unwrap();
+    lock_once(&store, &key("k")).await.unwrap();
+}
+
 /// After a failover, it can be the old master, whose replicas follow its successor.
 #[tokio::test]
 async fn lock_commands_fail_with_no_replicas_if_redis_has_too_few_replicas() {

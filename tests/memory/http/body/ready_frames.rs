@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::{Router, routing};
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use futures_util::{FutureExt, StreamExt, stream};
 use http::StatusCode;
 use http_body_util::BodyExt;
@@ -19,6 +19,7 @@ use test_support::running::Running;
 use test_support::service::{by_path, post, send};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
+use tonic::codec::{EncodeBody, EncodeBuf, Encoder};
 use tower::ServiceExt;
 use tower_http::timeout::TimeoutLayer;
 use tower_redis_lock::{HeldLock, LockLayer, Locker, LostReason, MemoryStore};
@@ -180,4 +181,34 @@ async fn stream_that_loses_its_lock_during_its_fourth_ready_part_is_not_polled_a
     let app = Router::new().route("/k", routing::post(handler).route_layer(locks));
     app.oneshot(post("/k")).await.unwrap().into_body().collect().await.unwrap_err();
     assert_eq!(polled.load(Ordering::Relaxed), 4);
+}
+
+struct OneByte;
+
+impl Encoder for OneByte {
+    type Item = u8;
+    type Error = tonic::Status;
+
+    fn encode(&mut self, byte: u8, buffer: &mut EncodeBuf<'_>) -> Result<(), tonic::Status> {
+        buffer.put_u8(byte);
+        Ok(())
+    }
+}
+
+/// The limit and the remedy in the documentation of `LockedBody`.
+#[tokio::test(start_paused = true)]
+async fn ten_tonic_messages_of_100_ms_delay_the_response_by_a_second_unless_the_stream_yields() {
+    for (yields, delay) in [(false, secs(1)), (true, Duration::ZERO)] {
+        let messages = stream::iter(0..10).then(move |message| async move {
+            if yields {
+                tokio::task::yield_now().await;
+            }
+            block_in_paused_time(ms(100));
+            Ok(message)
+        });
+        let body = Body::new(EncodeBody::new_server(OneByte, messages, None, Default::default(), None));
+        let start = Instant::now();
+        let _response = respond(&ScriptedStore::new(), quick(), body).await;
+        assert_eq!(start.elapsed(), delay);
+    }
 }
