@@ -114,7 +114,7 @@ catalogue! {
     REJECTIONS = "tower_lock_rejections_total", Counter(lock, status: RejectionStatus),
         "Requests that the lock layer answered with an error, by HTTP status.";
     STORE_UP = "tower_lock_store_up", Gauge(store),
-        "0 once an attempt to acquire a lock has failed and the store has stayed unusable for a second; otherwise 1. In an outage, it stays 1 until this process tries to acquire a lock.";
+        "0 once this process has found the lock store unusable for a second, otherwise 1. With a dead store, the gauge stays 1 until the process next tries to acquire a lock.";
     STORE_ERRORS = "tower_lock_store_errors_total",
         Counter(store, operation: Operation, kind: StoreErrorKind),
         "Failed store operations.";
