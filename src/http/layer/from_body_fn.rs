@@ -83,9 +83,10 @@ impl LockLayer<FromFn<RequestBody>> {
     /// fn normalise(path: &str) -> Result<String, KeyError> { todo!() }
     /// ```
     ///
-    /// Build the service `uploads` from this layer, with an
-    /// [idle timeout](crate::guide::hyper_and_tonic#uploads-in-hyper). Without that timeout, a silent
-    /// client holds its lock until `max_hold`.
+    /// Put this layer into the service `uploads` of
+    /// [Uploads in hyper](crate::guide::hyper_and_tonic#uploads-in-hyper), whose idle timeout keeps a
+    /// silent client from holding its lock until `max_hold`. Replace the handler `upload` there with
+    /// one that serves each method in `WRITES`.
     ///
     /// Route reads around the layer. The layer would count them as requests without a lock, so a
     /// nightly backup could raise the alert `TowerLockNotLocking`:
@@ -93,7 +94,7 @@ impl LockLayer<FromFn<RequestBody>> {
     /// ```
     /// use std::convert::Infallible;
     /// use http_body_util::Either;
-    /// use hyper::{Request, Response, body::Incoming};
+    /// use hyper::{Request, Response, body::{Body as _, Incoming}};
     /// use tower::{ServiceExt, util::BoxCloneService};
     /// use tower_redis_lock::LockedBody;
     ///
@@ -102,26 +103,26 @@ impl LockLayer<FromFn<RequestBody>> {
     /// type Body = Either<LockedBody<String>, String>;
     ///
     /// async fn route(request: Request<Incoming>, uploads: Locked) -> Result<Response<Body>, Infallible> {
-    ///     if WRITES.contains(&request.method().as_str()) {
+    ///     // A `LOCK` without a body only refreshes a WebDAV lock, as a client must during a long upload.
+    ///     let is_refresh = request.method() == "LOCK" && request.body().is_end_stream();
+    ///     if WRITES.contains(&request.method().as_str()) && !is_refresh {
     ///         Ok(uploads.oneshot(request).await?.map(Either::Left))
     ///     } else {
-    ///         Ok(read(request).await.map(Either::Right))
+    ///         Ok(serve_unlocked(request).await.map(Either::Right))
     ///     }
     /// }
     ///
     /// // Your code:
-    /// async fn read(request: Request<Incoming>) -> Response<String> { todo!() }
+    /// async fn serve_unlocked(request: Request<Incoming>) -> Response<String> { todo!() }
     /// ```
     ///
     /// - **A folder's lock does not cover its files.** A request can delete, move or overwrite a
     ///   folder while one of its files is being written. If that matters, lock the user or the share
     ///   instead of the path.
-    /// - Reads are not locked, so write to a temporary file,
+    /// - Reads are not locked, and an upload can break off, so write to a temporary file,
     ///   [check its length](crate::guide::uploads#partial-uploads), and rename it.
-    /// - `COPY` locks its source too, so that it cannot copy half of a `PATCH`. Two copies of one
-    ///   file therefore run one at a time.
-    /// - WebDAV's `LOCK` is listed because it can create a file. A client that refreshes its WebDAV
-    ///   lock during a long upload therefore gets 409.
+    /// - `COPY` locks its source too, so that it cannot copy half of a `PATCH`. A second copy of
+    ///   one file therefore waits for the first, and gets 409 after `max_wait`.
     pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self
     where
         F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,

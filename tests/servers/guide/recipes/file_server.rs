@@ -4,7 +4,7 @@ use std::convert::Infallible;
 
 use http::{Request, Response, Uri, request::Parts};
 use http_body_util::{BodyExt, Either};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use percent_encoding::percent_decode_str;
 use test_support::doubles::recorded::Recorded;
 use test_support::lockers::tolerant_locker;
@@ -41,14 +41,16 @@ type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, I
 type Body = Either<LockedBody<String>, String>;
 
 async fn route(request: Request<Incoming>, uploads: Locked) -> Result<Response<Body>, Infallible> {
-    if WRITES.contains(&request.method().as_str()) {
+    // A `LOCK` without a body only refreshes a WebDAV lock, as a client must during a long upload.
+    let is_refresh = request.method() == "LOCK" && request.body().is_end_stream();
+    if WRITES.contains(&request.method().as_str()) && !is_refresh {
         Ok(uploads.oneshot(request).await?.map(Either::Left))
     } else {
-        Ok(read(request).await.map(Either::Right))
+        Ok(serve_unlocked(request).await.map(Either::Right))
     }
 }
 
-async fn read(_request: Request<Incoming>) -> Response<String> {
+async fn serve_unlocked(_request: Request<Incoming>) -> Response<String> {
     Response::default()
 }
 
@@ -104,6 +106,12 @@ async fn write_or_move_gets_409_for_each_spelling_of_a_locked_path_and_a_read_ge
 
 /// Sends a request to an instance of its own. A `PUT` runs until the test ends.
 async fn status_of(url: String, method: &str, path: &str, destination: &str) -> u16 {
+    let body = if method == "LOCK" { "<lockinfo/>" } else { "" };
+    let request = Request::builder().method(method).uri(path).header("destination", destination);
+    status_of_request(url, request.body(body.into()).unwrap()).await
+}
+
+async fn status_of_request(url: String, request: Request<TestBody>) -> u16 {
     let write = service_fn(async |request: Request<RequestBody>| {
         if request.method() == "PUT" {
             Work::run().await.unwrap();
@@ -112,8 +120,7 @@ async fn status_of(url: String, method: &str, path: &str, destination: &str) -> 
     });
     let uploads: Locked = BoxCloneService::new(file_locks(tolerant_locker(&url, "files:")).layer(write));
     let (mut client, _tasks) = connect(service_fn(move |request| route(request, uploads.clone()))).await;
-    let request = Request::builder().method(method).uri(path).header("destination", destination);
-    client.send_request(request.body(TestBody::default()).unwrap()).await.unwrap().status().as_u16()
+    client.send_request(request).await.unwrap().status().as_u16()
 }
 
 #[tokio::test]
@@ -147,4 +154,15 @@ async fn reads_get_200_during_a_put_and_are_not_counted_as_bypassed() {
         assert_eq!(status_of(redis.url(), method, "/a", "").await, 200, "{method}");
     }
     assert_eq!((recorded.acquisitions("acquired"), recorded.sum(BYPASSED, &[])), (1.0, 0.0));
+}
+
+#[tokio::test]
+async fn client_can_refresh_and_release_its_webdav_lock_during_its_put() {
+    let redis = RedisServer::start().await;
+    let _put = Running::start(status_of(redis.url(), "PUT", "/a", ""));
+    Work::until_started(1).await;
+    for method in ["LOCK", "UNLOCK"] {
+        let request = Request::builder().method(method).uri("/a").body(TestBody::default()).unwrap();
+        assert_eq!(status_of_request(redis.url(), request).await, 200, "{method}");
+    }
 }
