@@ -33,10 +33,11 @@ impl Locker {
     /// use tower_redis_lock::{Locker, lock_key};
     ///
     /// const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // half of the job's period
+    /// // Stops a run that hangs. Keep it below `AT_LEAST`, or each waiting instance repeats a slow run.
+    /// const RUN_LIMIT: Duration = Duration::from_secs(3600);
     ///
     /// async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    ///     // Stops a run that hangs. Choose well above your slowest run, and well below `AT_LEAST`.
-    ///     let settings = locker.settings().to_builder().max_hold(AT_LEAST / 12).build()?;
+    ///     let settings = locker.settings().to_builder().max_hold(RUN_LIMIT).build()?;
     ///     let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
     ///     loop {
     ///         match locker.run_once(&key, AT_LEAST, |_held| send_invoices()).await? {
@@ -51,9 +52,12 @@ impl Locker {
     /// async fn send_invoices() -> std::io::Result<()> { Ok(()) }
     /// ```
     ///
-    /// A waiting instance takes over if the holder fails or dies, so make the work safe to repeat. If
-    /// the program must not wait, return an error instead of sleeping. Call [`drain`](Self::drain)
-    /// before the program exits.
+    /// A waiting instance takes over if the holder fails or dies. A job that keeps failing therefore
+    /// runs once on each instance, so **make the work safe to repeat.** If the program must not wait,
+    /// return an error instead of sleeping.
+    ///
+    /// A Redis error ends the wait, although the holder may still succeed. Let your scheduler retry a
+    /// program that failed. Call [`drain`](Self::drain) before the program exits.
     ///
     /// If `work` returns an error, panics or is dropped, and the process keeps running, the lock is
     /// released immediately. The next call on any instance then runs the job again. If `work` returns

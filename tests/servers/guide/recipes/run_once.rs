@@ -16,10 +16,11 @@ use tower_redis_lock::{LockSettings, Locker, Run, Schedule, lock_key};
 use super::{End, FastForward, Work, at, other_process};
 
 const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // half of the job's period
+// Stops a run that hangs. Keep it below `AT_LEAST`, or each waiting instance repeats a slow run.
+const RUN_LIMIT: Duration = Duration::from_secs(3600);
 
 async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    // Stops a run that hangs. Choose well above your slowest run, and well below `AT_LEAST`.
-    let settings = locker.settings().to_builder().max_hold(AT_LEAST / 12).build()?;
+    let settings = locker.settings().to_builder().max_hold(RUN_LIMIT).build()?;
     let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
     loop {
         match locker.run_once(&key, AT_LEAST, |_held| send_invoices()).await? {
