@@ -45,7 +45,7 @@ use crate::key::{KeyError, LockKey};
 ///
 /// # struct UserId(u64);
 /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "wiki:prod:")?;
-/// // Decodes the path once. In axum, use `RouteKey`.
+/// // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
 /// let page = PathKey::new("/wiki/{*page}", "page:{page}")?;
 /// let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
 ///

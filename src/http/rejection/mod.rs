@@ -27,7 +27,7 @@ use crate::telemetry::RejectionStatus;
 /// response extensions. [`LockLayer::reject_with`](crate::LockLayer::reject_with) customizes the
 /// response.
 ///
-/// A [`retry_after`](Self::retry_after) tells the client that no work was done and a retry is safe.
+/// A [`retry_after`](Self::retry_after) tells the client that this request did no work, and can be retried.
 /// The client also gets this hint if a handler fails to acquire another lock and returns the error.
 /// Handlers should therefore acquire all their locks before changing any data.
 ///
@@ -315,15 +315,19 @@ impl Rejection {
     /// }
     /// ```
     ///
-    /// actix's own shutdown drops spawned work whose client has left, so drain the locker first. With
-    /// actix-web 4.11 or newer, add this to your `HttpServer`:
+    /// The work runs even if its client left while waiting for the lock. actix's own shutdown drops such
+    /// work, so drain the locker first. With actix-web 4.11 or newer, add this to your `HttpServer`.
+    /// `shutdown` is the guide's [signal future](crate::guide::layers#graceful-shutdown), with `async move`:
     ///
     /// ```rs
     /// let server = server.shutdown_signal(async move {
     ///     shutdown.await; // SIGTERM or Ctrl-C
-    ///     locker.drain(Duration::from_secs(20)).await;
+    ///     locker.drain(Duration::from_secs(30)).await; // as long as actix's own timeout
     /// });
     /// ```
+    ///
+    /// During the drain, actix still accepts requests, and those that need a lock get 503. Remove the
+    /// instance from your load balancer before the signal.
     ///
     /// Neither `max_hold` nor a lost lock stops a closure in `web::block`, so give its calls
     /// [their own timeouts](crate::guide::guarantees#cancellation-and-timeouts).

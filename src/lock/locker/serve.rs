@@ -20,7 +20,8 @@ impl Locker {
     ///
     /// The `server` closure receives a future that resolves when the server must stop accepting
     /// connections. The closure returns the server's future, which should complete once the last
-    /// response is sent.
+    /// response is sent. This example handles SIGTERM and Ctrl-C on Unix. On other systems, pass only
+    /// `ctrl_c()`.
     ///
     /// ```
     /// use std::time::Duration;

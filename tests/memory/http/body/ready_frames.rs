@@ -197,11 +197,11 @@ impl Encoder for OneByte {
 
 /// The limit and the remedy in the documentation of `LockedBody`.
 #[tokio::test(start_paused = true)]
-async fn ten_tonic_messages_of_100_ms_delay_the_response_by_a_second_unless_the_stream_yields() {
-    for (yields, delay) in [(false, secs(1)), (true, Duration::ZERO)] {
+async fn ten_tonic_messages_of_100_ms_delay_the_response_by_a_second_unless_the_stream_sleeps() {
+    for (sleeps, delay) in [(false, secs(1)), (true, Duration::ZERO)] {
         let messages = stream::iter(0..10).then(move |message| async move {
-            if yields {
-                tokio::task::yield_now().await;
+            if sleeps {
+                sleep(ms(1)).await;
             }
             block_in_paused_time(ms(100));
             Ok(message)

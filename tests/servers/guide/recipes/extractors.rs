@@ -16,7 +16,7 @@ use super::{End, Server, Work};
 struct UserId(u64);
 
 fn wiki_layers(locker: Locker) -> Result<[LockLayer; 2], BoxError> {
-    // Decodes the path once. In axum, use `RouteKey`.
+    // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
     let page = PathKey::new("/wiki/{*page}", "page:{page}")?;
     let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
 
