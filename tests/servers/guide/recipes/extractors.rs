@@ -3,6 +3,7 @@
 use axum::extract::Request;
 use axum::{Router, middleware::map_request, routing::post};
 use http::request::Parts;
+use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower::BoxError;
@@ -10,6 +11,7 @@ use tower_redis_lock::{
     HeaderKey, JoinedKey, KeyError, LockLayer, Locker, OnDisconnect, PathKey, RouteKey, lock_key,
 };
 
+use super::semaphore::three_per_tenant;
 use super::{End, Server, Work};
 
 #[derive(Clone)]
@@ -85,4 +87,32 @@ async fn second_request_of_a_customer_gets_409() {
 #[tokio::test]
 async fn another_spelling_of_a_tenants_busy_order_gets_409() {
     check_excludes(|locker| per_order_of_a_tenant(locker).unwrap(), "/orders/42", "/orders/042").await;
+}
+
+#[tokio::test]
+async fn each_layer_frees_its_key_after_a_panic_and_serves_a_retry_after_a_redis_restart() {
+    const PATH: &str = "/wiki/7/42";
+    let mut redis = RedisServer::start().await;
+    let locker = || tolerant_locker(&redis.url(), "shop:");
+    let layers = [
+        wiki_layers(locker()).unwrap()[0].clone(),
+        wiki_layers(locker()).unwrap()[1].clone(),
+        per_customer(locker()).unwrap(),
+        per_order_of_a_tenant(locker()).unwrap(),
+        three_per_tenant(locker()).unwrap(),
+    ];
+    for locks in layers {
+        let write = post(async || Work::run().await.unwrap()).route_layer(locks);
+        let app = Router::new().route("/wiki/{tenant}/{id}", write).layer(map_request(gateway));
+        let server = Server::start(app).await;
+        Work::end(End::Panic);
+        assert!(server.http.send(http::Method::POST, PATH).await.is_err());
+        eventually("the release", secs(20), async || redis.keys("shop:*").await.is_empty()).await;
+
+        let request = server.begin(PATH).await;
+        redis.restart().await;
+        assert_eq!(request.end().await.status, 500);
+        Work::end(End::Success);
+        assert_eq!(server.retry(PATH).await.status, 200);
+    }
 }

@@ -11,7 +11,7 @@ use super::{Server, Work};
 
 const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
 
-fn three_per_tenant(locker: Locker) -> Result<LockLayer, ConfigError> {
+pub(super) fn three_per_tenant(locker: Locker) -> Result<LockLayer, ConfigError> {
     let key = RouteKey::new("exports:{tenant}")?.typed::<u64>("tenant")?; // the handler's type
     Ok(LockLayer::new(locker, key).at_most(THREE).on_disconnect(OnDisconnect::RunToEnd))
 }

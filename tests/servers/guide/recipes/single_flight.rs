@@ -4,9 +4,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use test_support::eventually::secs;
+use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
+use test_support::running::Running;
 use tokio::time::sleep;
 use tower::BoxError;
 use tower_redis_lock::{ConfigError, Locker, lock_key};
@@ -120,4 +121,30 @@ async fn callers_with_the_locker_for_tokens_survive_a_crash_late_in_the_fill() {
         }
     })
     .await;
+}
+
+#[tokio::test]
+async fn both_examples_fill_the_cache_after_a_panic_and_a_redis_restart() {
+    for is_to_end in [false, true] {
+        let (mut redis, before) = (RedisServer::start().await, Work::started());
+        let configure = if is_to_end { to_end::for_prices } else { for_prices };
+        let instance = (configure(&tolerant_locker(&redis.url(), "shop:")).unwrap(), Arc::default());
+        let request = || {
+            let (locker, cache) = instance.clone();
+            Running::start(async move {
+                if is_to_end { to_end::prices(&locker, &cache).await } else { prices(&locker, &cache).await }
+            })
+        };
+        Work::end(End::Panic);
+        assert!(tokio::spawn(request().end()).await.unwrap_err().is_panic());
+        redis.until_no_key("shop:prices", secs(20)).await;
+
+        let interrupted = request();
+        Work::until_started(before + 2).await;
+        redis.restart().await;
+        assert!(interrupted.end().await.is_err());
+        Work::end(End::Success);
+        eventually("a fill", secs(20), async || request().end().await.is_ok()).await;
+        assert_eq!(instance.1.get().unwrap(), "9.99");
+    }
 }

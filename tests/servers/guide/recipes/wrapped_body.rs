@@ -12,8 +12,8 @@ use tower_redis_lock::{OnDisconnect, RequestBody};
 use super::{End, Work};
 
 #[tokio::test]
-async fn cancelled_call_keeps_its_lock_until_its_handler_has_finished() {
-    let (redis, key) = (RedisServer::start().await, lock_key!("account", 7).unwrap());
+async fn call_keeps_its_lock_if_cancelled_frees_it_after_a_panic_and_is_stopped_by_a_redis_restart() {
+    let (mut redis, key) = (RedisServer::start().await, lock_key!("account", 7).unwrap());
     let locks = LockLayer::new(tolerant_locker(&redis.url(), "bank:"), key.clone());
     let accounts = service_fn(async |_: http::Request<RequestBody>| {
         Work::run().await.map(|()| http::Response::new(tonic::body::Body::empty()))
@@ -24,11 +24,24 @@ async fn cancelled_call_keeps_its_lock_until_its_handler_has_finished() {
         .layer(locks.on_disconnect(OnDisconnect::RunToEnd));
     let accounts = locks.named_layer(accounts); // pass this to `Server::add_service`
 
-    let call = http::Request::post("/").body(tonic::body::Body::empty()).unwrap();
-    let call = Running::start(accounts.oneshot(call));
+    let start = || {
+        let call = http::Request::post("/").header("content-type", "application/grpc");
+        Running::start(accounts.clone().oneshot(call.body(tonic::body::Body::empty()).unwrap()))
+    };
+    let call = start();
     Work::until_started(1).await;
     drop(call); // as tonic does if the client cancels
     assert!(tolerant_locker(&redis.url(), "bank:").acquire(&key).await.unwrap_err().is_busy());
     Work::end(End::Success);
     redis.until_no_key("bank:account:7", secs(20)).await;
+
+    Work::end(End::Panic);
+    assert!(tokio::spawn(start().end()).await.unwrap_err().is_panic());
+    redis.until_no_key("bank:account:7", secs(20)).await;
+
+    let interrupted = start();
+    Work::until_started(3).await;
+    redis.restart().await;
+    let status = tonic::Status::from_header_map(interrupted.end().await.unwrap().headers());
+    assert_eq!(status.unwrap().code(), tonic::Code::Internal);
 }
