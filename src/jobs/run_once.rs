@@ -25,22 +25,23 @@ impl Locker {
     /// after a panic that ends the process. The job is done only if its [`holder`](Self::holder)
     /// [has finished](crate::Holder::is_finished).
     ///
-    /// This function for a cron program returns `Ok` only when an instance has sent the invoices:
+    /// This function for a cron program returns `Ok` only when an instance has sent the invoices of
+    /// `day`. The key names that work, so a late success for one day does not skip the next day:
     ///
     /// ```
     /// use std::time::Duration;
     /// use tokio::time::sleep;
     /// use tower_redis_lock::{Locker, lock_key};
     ///
-    /// const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // half of the job's period
+    /// const AT_LEAST: Duration = Duration::from_secs(7 * 24 * 3600); // how long a repeat for a day is skipped
     /// // Stops a run that hangs. Keep it below `AT_LEAST`, or each waiting instance repeats a slow run.
     /// const RUN_LIMIT: Duration = Duration::from_secs(3600);
     ///
-    /// async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    /// async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     ///     let settings = locker.settings().to_builder().max_hold(RUN_LIMIT).build()?;
-    ///     let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
+    ///     let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices", day)?);
     ///     loop {
-    ///         match locker.run_once(&key, AT_LEAST, |_held| send_invoices()).await? {
+    ///         match locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await? {
     ///             Some(sent) => return Ok(sent?),
     ///             None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => return Ok(()),
     ///             None => sleep(Duration::from_secs(1)).await, // the holder is still working, or has died
@@ -49,12 +50,20 @@ impl Locker {
     /// }
     ///
     /// // Your code:
-    /// async fn send_invoices() -> std::io::Result<()> { Ok(()) }
+    /// async fn send_invoices(_day: &str) -> std::io::Result<()> { Ok(()) }
     /// ```
+    ///
+    /// All instances must pass the same text for a day, such as `2026-12-31`, so use one format and
+    /// one time zone. **A rerun passes the day that failed, not today's.** Runs for different days
+    /// can overlap, so `send_invoices` must send only the invoices of its day.
     ///
     /// A waiting instance takes over if the holder fails or dies. A job that keeps failing therefore
     /// runs once on each instance, so **make the work safe to repeat.** If the program must not wait,
     /// return an error instead of sleeping.
+    ///
+    /// **`RUN_LIMIT` or a lost lock does not stop the work's [threads, tasks, child processes and
+    /// statements](crate::guide::guarantees#cancellation-and-timeouts),** which can then overlap with the
+    /// next instance's run.
     ///
     /// A Redis error ends the wait, although the holder may still succeed. Let your scheduler retry a
     /// program that failed. Call [`drain`](Self::drain) before the program exits.
@@ -75,14 +84,15 @@ impl Locker {
     /// Choose a duration longer than the job takes. If the job outlasts `at_least`, an error is
     /// logged and the lock is released as soon as the job ends, so another instance can repeat it.
     ///
-    /// If an external scheduler starts the job on all instances at the same time, use half the
-    /// period: 12 hours for a nightly job. This tolerates up to 12 hours of clock skew. With a full
-    /// period, the lock could still be held when the next run is due, and that run would be
-    /// skipped.
+    /// If the key names the period, as above, `at_least` only says how long a repeat for that period
+    /// is skipped. Cover the latest start on any instance: a monthly job can lock
+    /// `["invoices", "2026-12"]` with an `at_least` of more than a month.
     ///
-    /// If the instances start the job at different times, use a separate key for each period. For
-    /// example, a monthly job can lock `["invoices", "2026-12"]` with an `at_least` of more than a
-    /// month. Runs for different months can then overlap, because their keys differ.
+    /// The alternative is one fixed key, whose runs exclude each other. If a scheduler starts the job on
+    /// all instances at the same time, use half the period: 12 hours for a nightly job. This tolerates
+    /// up to 12 hours of clock skew. **With a fixed key, a late success skips the next run, without an
+    /// error.** For example, if the run of 02:00 fails and is repeated at 15:00, the key stays until
+    /// 03:00, so the next night's run does nothing.
     ///
     /// The job can run again if Redis loses its data, or if this instance cannot reach Redis
     /// between the end of the work and the lock's expiry. If duplicate runs are costly, record each

@@ -1,5 +1,6 @@
 //! The two recipes in the documentation of `Locker::run_once`.
 
+use std::cell::RefCell;
 use std::time::{Duration, UNIX_EPOCH};
 
 use test_support::doubles::locker;
@@ -7,23 +8,23 @@ use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::eventually::{eventually, secs, within};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::{RedisServer, connect};
-use test_support::running::Running;
+use test_support::running::{Running, ends};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tower::BoxError;
-use tower_redis_lock::{LockSettings, Locker, Run, Schedule, lock_key};
+use tower_redis_lock::{KeyError, LockSettings, Locker, Run, Schedule, lock_key};
 
-use super::{End, FastForward, Work, at, other_process};
+use super::{End, FastForward, Service, Work, at, other_process};
 
-const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // half of the job's period
+const AT_LEAST: Duration = Duration::from_secs(7 * 24 * 3600); // how long a repeat for a day is skipped
 // Stops a run that hangs. Keep it below `AT_LEAST`, or each waiting instance repeats a slow run.
 const RUN_LIMIT: Duration = Duration::from_secs(3600);
 
-async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let settings = locker.settings().to_builder().max_hold(RUN_LIMIT).build()?;
-    let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices")?);
+    let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices", day)?);
     loop {
-        match locker.run_once(&key, AT_LEAST, |_held| send_invoices()).await? {
+        match locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await? {
             Some(sent) => return Ok(sent?),
             None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => return Ok(()),
             None => sleep(Duration::from_secs(1)).await, // the holder is still working, or has died
@@ -31,15 +32,101 @@ async fn invoice_once(locker: &Locker) -> Result<(), Box<dyn std::error::Error +
     }
 }
 
-async fn send_invoices() -> std::io::Result<()> {
-    Work::run().await
+thread_local! {
+    /// The day of each run that succeeded.
+    static SENT: RefCell<Vec<String>> = RefCell::default();
 }
 
-const INVOICES: &str = "shop:nightly:invoices";
+async fn send_invoices(day: &str) -> std::io::Result<()> {
+    Work::run().await?;
+    SENT.with_borrow_mut(|sent| sent.push(day.to_owned()));
+    Ok(())
+}
+
+const DAY: &str = "2026-12-30";
+const NEXT_DAY: &str = "2026-12-31";
+const INVOICES: &str = "shop:nightly:invoices:2026-12-30";
+
+fn start(locker: Locker, day: &'static str) -> Running<Result<(), BoxError>> {
+    Running::start(async move { invoice_once(&locker, day).await })
+}
 
 fn cron_program(url: &str) -> Running<Result<(), BoxError>> {
-    let locker = tolerant_locker(url, "shop:");
-    Running::start(async move { invoice_once(&locker).await })
+    start(tolerant_locker(url, "shop:"), DAY)
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_program_sends_the_next_nights_invoices_after_a_rerun_at_15_00() {
+    let service = Service::starting_at(at(2, 0));
+    for (time, day, end) in [(2, DAY, End::Error), (15, DAY, End::Success), (26, NEXT_DAY, End::Success)] {
+        service.sleep_until(at(time, 0)).await;
+        Work::end(end);
+        assert_eq!(start(service.instance(), day).end().await.is_ok(), time != 2);
+    }
+    assert_eq!(SENT.take(), [DAY, NEXT_DAY]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_program_sends_the_next_nights_invoices_after_13_runs_hung_and_a_waiter_took_over() {
+    let service = Service::starting_at(at(2, 0));
+    let mut running = start(service.instance(), DAY);
+    for hour in 2..15 {
+        service.sleep_until(at(hour, 59)).await;
+        let hanging = std::mem::replace(&mut running, start(service.instance(), DAY));
+        assert!(hanging.end().await.is_err());
+    }
+    Work::end(End::Success);
+    running.end().await.unwrap();
+    service.sleep_until(at(26, 0)).await;
+    Work::end(End::Success);
+    start(service.instance(), NEXT_DAY).end().await.unwrap();
+    assert_eq!(SENT.take(), [DAY, NEXT_DAY]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_program_skips_a_day_for_a_week_after_its_success() {
+    let service = Service::starting_at(at(2, 0));
+    Work::end(End::Success);
+    Work::end(End::Success);
+    for (hour, runs) in [(2, 1), (15, 1), (7 * 24 + 1, 1), (7 * 24 + 3, 2)] {
+        service.sleep_until(at(hour, 0)).await;
+        start(service.instance(), DAY).end().await.unwrap();
+        assert_eq!(Work::started(), runs, "at hour {hour}");
+    }
+}
+
+#[tokio::test]
+async fn cron_programs_for_two_days_overlap_and_each_day_is_sent_once() {
+    let redis = RedisServer::start().await;
+    let programs =
+        [DAY, DAY, NEXT_DAY, NEXT_DAY].map(|day| start(tolerant_locker(&redis.url(), "shop:"), day));
+    Work::until_started(2).await;
+    Work::end(End::Success);
+    Work::end(End::Success);
+    assert!(ends(programs.into()).await.iter().all(Result::is_ok));
+    let mut sent = SENT.take();
+    sent.sort();
+    assert_eq!((sent, Work::started()), (vec![DAY.to_owned(), NEXT_DAY.to_owned()], 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_program_fails_if_its_day_is_empty() {
+    Work::end(End::Success);
+    let error = start(Service::starting_at(at(2, 0)).instance(), "").end().await.unwrap_err();
+    assert!(error.is::<KeyError>() && Work::started() == 0, "{error}");
+}
+
+/// The changelog describes this move.
+#[tokio::test]
+async fn cron_job_that_moves_from_a_fixed_key_repeats_a_day_only_if_it_is_given_a_finished_one() {
+    let redis = RedisServer::start().await;
+    let (locker, fixed) = (tolerant_locker(&redis.url(), "shop:"), lock_key!("nightly", "invoices").unwrap());
+    (0..3).for_each(|_| Work::end(End::Success));
+    locker.run_once(&fixed, 12 * HOUR, |_| send_invoices(DAY)).await.unwrap();
+    invoice_once(&locker, NEXT_DAY).await.unwrap();
+    assert_eq!(SENT.take(), [DAY, NEXT_DAY]);
+    invoice_once(&locker, DAY).await.unwrap();
+    assert_eq!(SENT.take(), [DAY]);
 }
 
 #[tokio::test]
@@ -89,8 +176,7 @@ async fn cron_program_fails_if_redis_restarts_and_the_next_one_sends_the_invoice
 #[tokio::test]
 async fn cron_program_that_hangs_fails_after_an_hour() {
     let service = FastForward::starting_at(at(0, 0)).await;
-    let locker = service.instance();
-    let hanging = Running::start(async move { invoice_once(&locker).await });
+    let hanging = start(service.instance(), DAY);
     Work::until_started(1).await;
     service.check_released_after(HOUR, INVOICES).await;
     assert!(hanging.end().await.is_err());
