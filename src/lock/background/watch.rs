@@ -39,7 +39,8 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 /// script call. Without this test, a silently dropped connection would go unnoticed and all changes
 /// would be missed.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// How long the watch connection stays open while no keys are being watched.
+/// How long the watch connection stays open while no keys are being watched. A watch that has failed
+/// and has no observers reports its failure for the same time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Observers that no longer need notifications are purged whenever the total number of observers
 /// has doubled since the last purge. Below this total, no purge runs.
@@ -107,6 +108,13 @@ struct ReadResult {
 enum State {
     Closed {
         retry_at: Moment,
+        /// When the gauge changes from 0 to NaN if there are no observers. `None` if the gauge is
+        /// NaN already.
+        ///
+        /// Nothing reopens a watch without observers, so a lasting 0 would raise
+        /// `TowerLockWatchDown` long after the store has recovered. An immediate NaN would hide a
+        /// connection that hangs, because its reads fail only after their requests have ended.
+        forget_failure_at: Option<Moment>,
     },
     Opening,
     Open {
@@ -135,7 +143,7 @@ impl Watch {
             store,
             clock,
             metrics,
-            state: State::Closed { retry_at: Moment::ORIGIN },
+            state: State::Closed { retry_at: Moment::ORIGIN, forget_failure_at: None },
             number: 0,
             observers: BTreeMap::new(),
             sweep_at: MIN_SWEEP,
@@ -186,11 +194,6 @@ impl Watch {
                 }
             }
         }
-        // Nothing reopens a closed watch that has no observers. If the gauge stayed 0, a quiet
-        // service would raise `TowerLockWatchDown` long after the store has recovered.
-        if matches!(self.state, State::Closed { .. }) && self.observers.is_empty() {
-            self.metrics.set_watch_up(None);
-        }
     }
 
     pub(super) fn add(&mut self, observer: Arc<dyn Observer>) {
@@ -207,10 +210,11 @@ impl Watch {
         self.look(observer, Cause::Check);
     }
 
-    /// Returns when the watch connection is next due to be opened, checked or closed.
+    /// Returns when [`maintain`](Self::maintain) is next due.
     fn due_at(&self) -> Option<Moment> {
         match self.state {
-            State::Closed { retry_at } => (!self.observers.is_empty()).then_some(retry_at),
+            State::Closed { forget_failure_at, .. } if self.observers.is_empty() => forget_failure_at,
+            State::Closed { retry_at, .. } => Some(retry_at),
             State::Open { check_at, .. } => Some(check_at),
             State::Opening | State::Unsupported => None,
         }
@@ -242,7 +246,8 @@ impl Watch {
     }
 
     /// Periodic maintenance of the watch connection: opens it if it is closed, checks that it still
-    /// works, or closes it if no key is watched.
+    /// works, or closes it if no key is watched. A closed watch without observers stays closed, and
+    /// only stops reporting its last failure.
     fn maintain(&mut self) {
         if let State::Open { check_at, is_idle, .. } = &mut self.state {
             let now = self.clock.now();
@@ -250,12 +255,19 @@ impl Watch {
                 *check_at = now + CHECK_EVERY;
                 self.check(observer);
             } else if std::mem::replace(is_idle, true) {
-                self.state = State::Closed { retry_at: now };
+                self.state = State::Closed { retry_at: now, forget_failure_at: None };
+                self.metrics.set_watch_up(None);
             } else {
                 *check_at = now + IDLE_TIMEOUT;
                 self.observers.clear();
             }
             return;
+        }
+        if let State::Closed { forget_failure_at, .. } = &mut self.state
+            && self.observers.is_empty()
+        {
+            *forget_failure_at = None;
+            return self.metrics.set_watch_up(None);
         }
         self.state = State::Opening;
         self.number += 1;
@@ -369,7 +381,8 @@ impl Watch {
     }
 
     fn close(&mut self, pause: Duration) {
-        self.state = State::Closed { retry_at: self.clock.now() + pause };
+        let now = self.clock.now();
+        self.state = State::Closed { retry_at: now + pause, forget_failure_at: Some(now + IDLE_TIMEOUT) };
         self.start_reads();
         self.all_interested().iter().for_each(|observer| observer.unwatched());
         self.metrics.set_watch_up(Some(false));

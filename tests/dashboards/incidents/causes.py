@@ -11,7 +11,7 @@ import urllib.request
 from dataclasses import dataclass, field
 from typing import Callable
 
-from service import Idle, Jobs, Leaders, LongJobs, RareJobs, Recipe, RetriedJob, Service, Single, SingleJob, fake_clock, free_port
+from service import Idle, Jobs, Leaders, LongJobs, Quiet, RareJobs, Recipe, RetriedJob, Service, Single, SingleJob, fake_clock, free_port
 
 CAUSES = {}
 
@@ -227,11 +227,14 @@ def bad_day(service: Service) -> None:
     service.instances[1].kill()
 
 
-async def slow_proxy(port, target, delay):
-    """Forwards all data after `delay` seconds, in both directions."""
+async def slow_proxy(port, target, delay, drops=lambda data: False):
+    """Forwards data after `delay` seconds, in both directions. A connection hangs after the first data that it `drops`."""
     async def pipe(reader, writer):
         loop = asyncio.get_running_loop()
         while data := await reader.read(65536):
+            if drops(data):
+                await reader.read()
+                break
             loop.call_later(delay, writer.write, data)
         loop.call_later(delay, writer.close)
 
@@ -257,6 +260,17 @@ def untracked(service: Service) -> None:
     """Redis forbids client tracking, and closes its connections."""
     service.redis_command("ACL", "SETUSER", "default", "-client|tracking")
     service.redis_command("CLIENT", "KILL", "TYPE", "normal")
+
+
+@cause("TowerLockWatchDown", 40, ("log", "lock watch failed", ""), service=Quiet)
+def tracking_hangs(service: Quiet) -> None:
+    """A proxy stops answering CLIENT TRACKING, and each request ends before its watch has failed."""
+    port, hangs = free_port(), threading.Event()
+    proxy = slow_proxy(port, service.redis_port, 0, lambda data: hangs.is_set() and b"TRACKING" in data)
+    threading.Thread(target=asyncio.run, args=(proxy,), daemon=True).start()
+    time.sleep(0.5)
+    service.replace_instance(0, redis_port=port)
+    hangs.set()
 
 
 @cause("TowerLockAllRejected", 13, ("panel", "Refused and failed requests", {"status": "500"}), service=Recipe, quick=True)

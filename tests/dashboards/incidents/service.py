@@ -196,6 +196,12 @@ class Idle(Single):
         """It gets no requests."""
 
 
+class Quiet(Single):
+    def load(self) -> None:
+        """A request of 1 s about every 20 s."""
+        self.repeat(lambda: self.ship("rare", 1000), 20)
+
+
 class Leaders(Service):
     """Two instances of the example `leader`."""
     program, count = "leader", 2

@@ -7,6 +7,7 @@ use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::{builder_on, tolerant};
+use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::sleep;
@@ -63,6 +64,22 @@ async fn watch_up_stays_0_while_a_lock_is_held_without_the_permission_for_tracki
         recorded.sum(STORE_ERRORS, &[("operation", "watch"), ("kind", "noperm")]) >= 2.0
     })
     .await;
+}
+
+#[tokio::test]
+async fn watch_up_stays_0_between_requests_if_a_proxy_never_answers_client_tracking() {
+    let (redis, recorded) = (RedisServer::start().await, Recorded::start());
+    let proxy = Proxy::to(redis.addr()).await;
+    proxy.swallow_replies_to("CLIENT", usize::MAX);
+    let locker = locker(&proxy.url());
+    let request = async || locker.with_lock(&key("k"), |_| sleep(secs(1))).await.unwrap();
+    request().await;
+    until_gauge_is(&recorded, WATCH_UP, 0.0).await;
+    request().await;
+    for _ in 0..20 {
+        assert_eq!(recorded.sum(WATCH_UP, &[]), 0.0);
+        sleep(secs(1)).await;
+    }
 }
 
 #[tokio::test]

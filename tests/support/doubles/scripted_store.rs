@@ -106,6 +106,8 @@ struct Watch {
     supported: bool,
     refused: bool,
     panics: bool,
+    /// If set, a read is never answered, and times out after this time.
+    times_out_after: Option<Duration>,
     /// How long a question, its answer or a report takes.
     one_way: Duration,
     looks: usize,
@@ -168,6 +170,11 @@ impl ScriptedStore {
     /// The watch works, but panics when it reads a key.
     pub fn panic_at_looks(&self) {
         self.shared.lock().watch.panics = true;
+    }
+
+    /// The watch opens, but each of its reads times out after this time. `None` ends the fault.
+    pub fn time_out_looks_after(&self, time: Option<Duration>) {
+        self.shared.lock().watch.times_out_after = time;
     }
 
     /// How many times a watch was opened.
@@ -516,6 +523,11 @@ impl LockStore for ScriptedStore {
 impl KeyWatch for ScriptedStore {
     fn look<'a>(&'a self, owned: Owned<'a>) -> Looking<'a> {
         Box::pin(async move {
+            let times_out_after = self.shared.lock().watch.times_out_after;
+            if let Some(time) = times_out_after {
+                sleep(time).await;
+                return Err(StoreError::new(StoreErrorKind::Timeout, "scripted error"));
+            }
             let one_way = self.shared.lock().watch.one_way;
             if one_way.is_zero() {
                 return self.look_now(owned);

@@ -310,3 +310,55 @@ async fn watch_up_becomes_nan_if_the_last_release_is_reported_after_the_watch_ha
     sleep(secs(65)).await;
     assert!(recorded.sum(WATCH_UP, &[]).is_nan());
 }
+
+#[tokio::test(start_paused = true)]
+async fn watch_up_stays_0_between_requests_if_each_read_times_out_after_its_request_has_ended() {
+    for pause in [20, 55] {
+        let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
+        let locker = locker(store.clone(), quick());
+        let request = async || locker.with_lock(&key("k"), |_| sleep(secs(1))).await.unwrap();
+        store.time_out_looks_after(Some(secs(5)));
+        request().await;
+        sleep(secs(5)).await;
+        for second in 0..10 * pause {
+            assert_eq!(recorded.sum(WATCH_UP, &[]), 0.0, "after {second} s, with pauses of {pause} s");
+            if second % pause == 0 { request().await } else { sleep(secs(1)).await }
+        }
+        store.time_out_looks_after(None);
+        request().await;
+        assert_eq!(recorded.sum(WATCH_UP, &[]), 1.0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_up_is_0_for_a_minute_after_the_last_failure_and_then_nan_without_any_command() {
+    let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
+    let locker = locker(store.clone(), quick());
+    store.time_out_looks_after(Some(secs(5)));
+    locker.with_lock(&key("k"), |_| sleep(secs(1))).await.unwrap();
+    sleep(secs(5)).await; // the read failed 0.75 s ago
+    store.time_out_looks_after(None);
+    let traffic = || (store.commands(), store.looks(), store.watches());
+    let before = traffic();
+    sleep(secs(58)).await;
+    assert_eq!(recorded.sum(WATCH_UP, &[]), 0.0);
+    sleep(secs(2)).await;
+    assert!(recorded.sum(WATCH_UP, &[]).is_nan());
+    sleep(secs(600)).await;
+    assert_eq!(traffic(), before);
+}
+
+#[tokio::test(start_paused = true)]
+async fn watch_up_stays_1_when_the_minute_after_a_failure_ends_if_the_watch_has_recovered() {
+    let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
+    let locker = locker(store.clone(), quick());
+    store.time_out_looks_after(Some(secs(5)));
+    locker.with_lock(&key("k"), |_| sleep(secs(1))).await.unwrap();
+    sleep(secs(30)).await;
+    store.time_out_looks_after(None);
+    let _held = locker.acquire(&key("k")).await.unwrap();
+    for _ in 0..120 {
+        sleep(secs(1)).await;
+        assert_eq!(recorded.sum(WATCH_UP, &[]), 1.0);
+    }
+}
