@@ -50,12 +50,17 @@ impl Locker {
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
     /// let (outbox, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
     /// tokio::spawn(async move {
-    ///     while let Some(Err(error)) = outbox.run_as_leader(&key, relay).await {
-    ///         eprintln!("relay failed: {error}");
+    ///     // Only `None` means that the process is ending. Work can also return `Ok`, as a consumer
+    ///     // does when its broker closes the connection.
+    ///     while let Some(result) = outbox.run_as_leader(&key, relay).await {
+    ///         if let Err(error) = result {
+    ///             eprintln!("relay failed: {error}");
+    ///         }
     ///         sleep(Duration::from_secs(1)).await; // another instance can take over meanwhile
     ///     }
     /// });
     /// # tokio::task::yield_now().await;
+    ///
     /// // When the process ends:
     /// let report = locker.drain(Duration::from_secs(5)).await;
     /// assert_eq!(report.unfinished(), 0);

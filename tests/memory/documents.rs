@@ -71,6 +71,12 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/lock/locker/serve.rs", "fn serve", "tests/servers/guide/schedule.rs"),
 ];
 
+/// Like [`COPIES`], for a test that runs only the marked paragraph of a recipe, around other work.
+const EXCERPTS: &[(&str, &str, &str)] = &[
+    ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/consumer.rs"),
+    ("src/jobs/leader.rs", "outbox.run_as_leader", "tests/servers/guide/recipes/consumer.rs"),
+];
+
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
@@ -141,6 +147,17 @@ fn each_recipe_matches_the_file_that_runs_it() {
         }
     }
     assert!(mistakes.is_empty(), "{}", mistakes.join("\n\n"));
+}
+
+#[test]
+fn each_excerpt_of_a_recipe_matches_the_file_that_runs_it() {
+    for (page, marker, source) in EXCERPTS {
+        let text = markdown(page);
+        let paragraphs = code_of(&text).into_iter().flat_map(|(_, code)| code.split("\n\n"));
+        let marked: Vec<_> = paragraphs.filter(|paragraph| paragraph.contains(marker)).collect();
+        assert_eq!(marked.len(), 1, "paragraphs of code in {page} with `{marker}`");
+        assert_eq!(missing_part("rust", marked[0], &read(source)), None, "{source} lacks code of {page}");
+    }
 }
 
 /// GitHub shows the lines that rustdoc hides, and they do not compile.

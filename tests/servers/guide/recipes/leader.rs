@@ -20,7 +20,8 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
             let lead = async move { locker.run_as_leader(&key, |me| relay(&db, me)).await };
             // In a task of its own, so that a panic does not end this loop.
             match tokio::spawn(lead).await {
-                Ok(None | Some(Ok(()))) => return, // the process is ending
+                Ok(None) => return,    // the process is ending
+                Ok(Some(Ok(()))) => {} // for example, a broker closed the connection
                 Ok(Some(Err(error))) => eprintln!("relay failed: {error}"),
                 Err(panic) => eprintln!("relay failed: {panic}"),
             }

@@ -7,6 +7,7 @@ mod manual_runs;
 mod archive;
 mod authorization;
 mod cache;
+mod consumer;
 mod cooldown;
 mod debug_locks;
 mod errors;
