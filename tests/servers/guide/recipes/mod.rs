@@ -28,6 +28,7 @@ mod semaphore;
 mod single_flight;
 mod stack;
 mod stalled_upload;
+mod stopped_work;
 mod stream;
 mod tenants;
 mod two_servers;
@@ -166,6 +167,11 @@ impl Work {
 
     fn started() -> usize {
         WORK.with(|work| work.started.load(SeqCst))
+    }
+
+    /// How many runs have neither ended nor been dropped.
+    fn unfinished() -> usize {
+        WORK.with(Arc::strong_count) - 1
     }
 
     async fn until_started(runs: usize) {
