@@ -127,6 +127,15 @@ step_oldest_rust() {
   export RUSTC=$folder/rustc
   "$RUSTC" --version
   "$folder/cargo" check --locked --all-features --target-dir "$target/oldest-rust"
+
+  echo "the quick start, without a lock file, after the command in guide/troubleshooting.md"
+  outside=$(mktemp -d "${work:?}/outside.XXXXXX")
+  new_application oldest_rust
+  rm "${app:?}/Cargo.lock"
+  export PATH=$folder:$PATH
+  cargo add --quiet --manifest-path "$app/Cargo.toml" --path "$PWD" --features prometheus
+  first_block guide/troubleshooting.md sh | (cd "$app" && sh -ex)
+  cargo check --manifest-path "$app/Cargo.toml" --target-dir "$target/oldest-rust"
 }
 
 # Only checks types, so it needs neither a linker nor the SDK of these systems.
