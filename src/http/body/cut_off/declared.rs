@@ -30,11 +30,13 @@ impl<B: Body<Data = Bytes, Error = BoxError> + Unpin> Body for DeclaredLength<B>
         let next = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match &next {
             Some(Ok(frame)) => self.missing = self.missing.saturating_sub(data_length(frame)),
-            // Fail only once, as hyper does. A handler that skips errors would otherwise loop forever.
+            // Add no `CutOff` after the server's own error. That error is passed on unchanged, even if
+            // the server repeats it, as hyper does after an HTTP/2 reset.
             Some(Err(_)) => self.missing = 0,
             // The count alone would fail a complete body if an outer layer shortens the data, but
             // passes on the server's size hint.
             None if self.missing > 0 && self.body.size_hint().lower() > 0 => {
+                // Fail only once. A handler that skips errors would otherwise loop forever.
                 self.missing = 0;
                 return Poll::Ready(Some(Err(CutOff.into())));
             }

@@ -174,23 +174,28 @@ async fn concurrent_grpc_uploads_on_one_connection_succeed_if_the_key_function_s
     }
 }
 
+/// Since version 1.13, hyper reports a reset with `NO_ERROR` itself, and repeats that error at each read.
 #[tokio::test]
-async fn truncated_request_body_yields_exactly_one_error_if_the_handler_keeps_reading() {
+async fn truncated_request_body_yields_an_error_and_at_most_one_cut_off_if_the_handler_keeps_reading() {
     for (wire, length) in [(Wire::Http1, Some(1000)), (QUIET_RESET, Some(1000)), (QUIET_RESET, None)] {
-        let (sender, mut counts) = tokio::sync::mpsc::unbounded_channel();
+        let (sender, mut reports) = tokio::sync::mpsc::unbounded_channel();
         let handler = async move |body: Body| {
-            sender.send(0).unwrap();
+            sender.send(Vec::new()).unwrap();
             let frames: Vec<_> = body.into_data_stream().take(100).collect().await;
-            sender.send(frames.iter().filter(|frame| frame.is_err()).count()).unwrap();
+            let errors = frames.into_iter().filter_map(Result::err);
+            sender.send(errors.map(|error| error.to_string()).collect()).unwrap();
         };
         let locks = LockLayer::new(in_memory(), key("k")).on_disconnect(OnDisconnect::RunToEnd);
         let (socket, _server) =
             serve(wire, Router::new().route("/", axum::routing::post(handler)).layer(locks)).await;
         let mut client = Client::start(wire, socket, length, NO_DEADLINE).await;
         client.send(&[7; 400]);
-        counts.recv().await.expect("the handler starts");
+        reports.recv().await.expect("the handler starts");
         client.leave();
-        assert_eq!(counts.recv().await, Some(1), "{wire:?} {length:?}");
+        let errors = reports.recv().await.unwrap();
+        let cut_offs = errors.iter().filter(|error| error.contains("request body was cut off")).count();
+        assert!(!errors.is_empty(), "{wire:?} {length:?}");
+        assert!(cut_offs == 0 || errors.len() == 1, "{wire:?} {length:?}: {errors:?}");
     }
 }
 
