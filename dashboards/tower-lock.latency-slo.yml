@@ -1,5 +1,6 @@
 # Optional latency objective: 99 % of successful acquisitions within 250 ms. Load it only if that is your
-# objective; 0.25 has to stay an edge of the buckets (other edges: replace le and the texts).
+# objective; 0.25 has to stay an edge of the buckets. For another edge, replace each matcher of le, and the texts.
+# Prometheus 3 stores the edge 1 as 1.0, so match a whole number in both spellings: le=~"1([.]0)?"
 groups:
   - name: tower-lock.latency-rules
     rules:

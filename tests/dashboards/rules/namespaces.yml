@@ -259,3 +259,35 @@ tests:
       - expr: count by (cluster, namespace) (ALERTS{alertname="TowerLockJobOverdue",alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{cluster="eu",namespace="prod"}', value: 1}]
+  # "Adapt the rules" in dashboards/README.md. In `split`, the canary has its own job label. Instance a leads,
+  # and runs `bills` from before its deadline at 5 minutes. `mails` fails once on the canary, and then succeeds on a.
+  - name: canary raises leader and job alerts only if its labels differ from those of the instance that does the work
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_leader{namespace="split",job="shop",instance="a",lock="outbox"}', values: '1x20'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{namespace="split",job="shop",instance="a",lock="bills"}', values: '300x20'}
+      - {series: 'tower_lock_job_period_seconds{namespace="split",job="shop",instance="a",lock="bills"}', values: '86400x20'}
+      - {series: 'tower_lock_held{namespace="split",job="shop",instance="a",lock="bills"}', values: '1x20'}
+      - {series: 'tower_lock_job_runs_total{namespace="split",job="shop",instance="a",lock="mails",outcome="succeeded"}', values: '0x4 1x15'}
+      - {series: 'tower_lock_leader{namespace="split",job="canary",instance="b",lock="outbox"}', values: '0x20'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{namespace="split",job="canary",instance="b",lock="bills"}', values: '300x20'}
+      - {series: 'tower_lock_job_period_seconds{namespace="split",job="canary",instance="b",lock="bills"}', values: '86400x20'}
+      - {series: 'tower_lock_held{namespace="split",job="canary",instance="b",lock="bills"}', values: '0x20'}
+      - {series: 'tower_lock_job_runs_total{namespace="split",job="canary",instance="b",lock="mails",outcome="failed"}', values: '0x4 1x15'}
+      - {series: 'tower_lock_leader{namespace="same",job="shop",instance="a",lock="outbox"}', values: '1x20'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{namespace="same",job="shop",instance="a",lock="bills"}', values: '300x20'}
+      - {series: 'tower_lock_job_period_seconds{namespace="same",job="shop",instance="a",lock="bills"}', values: '86400x20'}
+      - {series: 'tower_lock_held{namespace="same",job="shop",instance="a",lock="bills"}', values: '1x20'}
+      - {series: 'tower_lock_job_runs_total{namespace="same",job="shop",instance="a",lock="mails",outcome="succeeded"}', values: '0x4 1x15'}
+      - {series: 'tower_lock_leader{namespace="same",job="shop",instance="b",lock="outbox"}', values: '0x20'}
+      - {series: 'tower_lock_job_deadline_timestamp_seconds{namespace="same",job="shop",instance="b",lock="bills"}', values: '300x20'}
+      - {series: 'tower_lock_job_period_seconds{namespace="same",job="shop",instance="b",lock="bills"}', values: '86400x20'}
+      - {series: 'tower_lock_held{namespace="same",job="shop",instance="b",lock="bills"}', values: '0x20'}
+      - {series: 'tower_lock_job_runs_total{namespace="same",job="shop",instance="b",lock="mails",outcome="failed"}', values: '0x4 1x15'}
+    promql_expr_test:
+      - expr: count by (alertname, namespace, job) (ALERTS{alertname=~"TowerLockNoLeader|TowerLockJob.+",alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{alertname="TowerLockNoLeader",namespace="split",job="canary"}', value: 1}
+          - {labels: '{alertname="TowerLockJobOverdue",namespace="split",job="canary"}', value: 1}
+          - {labels: '{alertname="TowerLockJobFailing",namespace="split",job="canary"}', value: 1}
