@@ -142,8 +142,12 @@ impl Locker {
     /// true while [`run_as_leader`](Self::run_as_leader), called on this locker or a clone, holds
     /// the lock and is running its work.
     ///
-    /// Use this for status reporting, such as a health endpoint. Leadership can change at any
-    /// moment, so only work inside `run_as_leader` is protected by the lock.
+    /// Use this for status reporting. Leadership can change at any moment, so only work inside
+    /// `run_as_leader` is protected by the lock.
+    ///
+    /// **Never use this in a readiness or liveness probe,** because a standby is healthy too. In a
+    /// rolling update, the new instance would not become ready while the old one leads, and the old
+    /// one would not be stopped.
     pub fn is_leader(&self, key: &LockKey) -> bool {
         self.lock_of_leader(key).is_some()
     }

@@ -1,6 +1,6 @@
 //! The layers in the documentation of `KeyExtractor`, `HeaderKey` and `JoinedKey`.
 
-use axum::extract::Request;
+use axum::extract::{Path, Request};
 use axum::{Router, middleware::map_request, routing::post};
 use http::request::Parts;
 use test_support::eventually::{eventually, secs};
@@ -114,5 +114,24 @@ async fn each_layer_frees_its_key_after_a_panic_and_serves_a_retry_after_a_redis
         assert_eq!(request.end().await.status, 500);
         Work::end(End::Success);
         assert_eq!(server.retry(PATH).await.status, 200);
+    }
+}
+
+/// "The path" in `guide/keys.md` states this limit.
+#[tokio::test]
+async fn wildcard_locks_a_path_with_a_trailing_slash_separately_unless_a_key_function_normalises_it() {
+    let redis = RedisServer::start().await;
+    let locker = || tolerant_locker(&redis.url(), "shop:");
+    let normalised = async |Path(path): Path<String>| lock_key!("normalised", path.trim_end_matches('/'));
+    let by_route = LockLayer::new(locker(), RouteKey::new("package:{path}").unwrap());
+    let write = post(async || Work::run().await.unwrap()).get(async || ());
+    for (route, status) in [
+        (write.clone().route_layer(by_route), 200),
+        (write.route_layer(LockLayer::from_fn(locker(), normalised)), 409),
+    ] {
+        let server = Server::start(Router::new().route("/{*path}", route)).await;
+        let _running = server.begin("/q").await;
+        assert_eq!(server.http.get("/q").await.status, 409);
+        assert_eq!(server.http.get("/q/").await.status, status);
     }
 }

@@ -17,6 +17,7 @@ use test_support::service::{self, send};
 use tower::ServiceExt;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
 
+use super::semaphore::three_per_tenant;
 use super::{End, FastForward, Server, Service, Work, at};
 
 fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
@@ -195,4 +196,24 @@ async fn retries_after_a_panic_a_disconnect_and_a_redis_restart_charge_once() {
     Work::end(End::Success);
     assert_eq!(shop.retry(PAY).await.status, 200);
     assert_eq!((Work::started(), CHARGES.take().len()), (3, 1));
+}
+
+#[tokio::test]
+async fn redis_restart_stops_a_payment_inside_a_semaphore_unless_that_layer_has_notify_too() {
+    for (on_lost, status) in [(OnLost::Abort, 500), (OnLost::Notify, 200)] {
+        let mut redis = RedisServer::start().await;
+        let locker = tolerant_locker(&redis.url(), "shop:");
+        let settings = locker.settings().to_builder().on_lost(on_lost).build().unwrap();
+        let per_tenant = three_per_tenant(locker.clone()).unwrap().settings(settings);
+        let route = post(async || Work::run().await.unwrap()).route_layer(payments(locker.clone()).unwrap());
+        let shop = Server::start(Router::new().route("/{tenant}/{id}", route.route_layer(per_tenant))).await;
+        let payment = shop.begin("/7/42").await;
+        redis.restart().await;
+        eventually("the losses", secs(60), async || locker.inspect().held().is_empty()).await;
+        if on_lost == OnLost::Notify {
+            Work::end(End::Success);
+        }
+        assert_eq!(payment.end().await.status, status);
+        assert_eq!(Work::unfinished(), 0, "the charge is still running");
+    }
 }

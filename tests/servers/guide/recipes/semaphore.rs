@@ -5,7 +5,7 @@ use std::num::NonZeroU8;
 use axum::{Router, extract::Path, routing::post};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{ConfigError, LockLayer, Locker, OnDisconnect, RouteKey};
+use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, RouteKey};
 
 use super::{Server, Work};
 
@@ -40,4 +40,15 @@ async fn fourth_export_gets_429_after_the_first_three_clients_disconnected() {
         server.disconnect_during("/7").await;
     }
     assert_eq!(server.http.get("/7").await.status, 429);
+}
+
+/// "Lock single routes" in `guide/layers.md` states this limit.
+#[tokio::test]
+async fn held_lock_parameter_accepts_a_semaphores_lock_so_handlers_without_their_own_layer_overlap() {
+    let redis = RedisServer::start().await;
+    let locks = three_per_tenant(tolerant_locker(&redis.url(), "shop:")).unwrap();
+    let ship = post(async |_lock: HeldLock| Work::run().await.unwrap());
+    let server = Server::start(Router::new().route("/{tenant}/orders/{id}", ship).route_layer(locks)).await;
+    let _running = [server.begin("/7/orders/42").await, server.begin("/7/orders/42").await];
+    assert_eq!(Work::unfinished(), 2);
 }

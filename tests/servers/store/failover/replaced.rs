@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use test_support::cluster::{Cluster, KEYS};
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
+use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::instances::{acquire_when_available, instance_on_this_thread, take_turn};
 use test_support::proxy::Proxy;
@@ -16,6 +17,7 @@ use test_support::sentinels::Sentinel;
 use test_support::stalls::Stalls;
 use test_support::twemproxy::Twemproxy;
 use tokio::time::{Instant, sleep};
+use tower_redis_lock::telemetry::names::LOST;
 use tower_redis_lock::{LockGuard, Locker};
 
 const WARNING: &str = "lock store may have been replaced";
@@ -90,6 +92,27 @@ async fn request_cancelled_during_the_failover_delay_releases_its_lock() {
         }
         redis.until_no_key("p:k", secs(10)).await;
         Ok(())
+    })
+    .await;
+}
+
+/// The runbook of `TowerLockLost` describes this.
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn second_restart_during_the_failover_delay_counts_a_loss_although_the_work_then_succeeds() {
+    check_in_one_of_four_rounds(async || {
+        let recorded = Recorded::start();
+        let (mut redis, locker, _) = restarted_while_idle().await;
+        let (k, runs) = (key("k"), AtomicUsize::new(0));
+        let work = locker.with_lock(&k, async |_held| runs.fetch_add(1, Ordering::Relaxed));
+        let (result, ()) = tokio::join!(work, async {
+            redis.until_key("p:k").await;
+            redis.restart().await;
+        });
+        match (result, recorded.sum(LOST, &[])) {
+            (Ok(0), 1.0) => Ok(()),
+            other => Err(format!("the result and the losses: {other:?}")),
+        }
     })
     .await;
 }
