@@ -128,11 +128,14 @@ step_oldest_rust() {
   "$RUSTC" --version
   "$folder/cargo" check --locked --all-features --target-dir "$target/oldest-rust"
 
-  echo "the quick start, without a lock file, after the command in guide/troubleshooting.md"
+  echo "the quick start, without a lock file, after the commands in guide/troubleshooting.md"
   outside=$(mktemp -d "${work:?}/outside.XXXXXX")
   new_application oldest_rust
   rm "${app:?}/Cargo.lock"
   export PATH=$folder:$PATH
+  # Unlike the README's `tokio = "1"`, this requires the newest tokio, as many new projects do.
+  sed -i '/^tokio /d' "$app/Cargo.toml"
+  cargo add --quiet --manifest-path "$app/Cargo.toml" tokio --features full
   cargo add --quiet --manifest-path "$app/Cargo.toml" --path "$PWD" --features prometheus
   first_block guide/troubleshooting.md sh | (cd "$app" && sh -ex)
   cargo check --manifest-path "$app/Cargo.toml" --target-dir "$target/oldest-rust"
