@@ -28,7 +28,7 @@ def case(suffix: str) -> dict[str, object]:
 
 def main() -> None:
     rules = pathlib.Path(sys.argv[1]).read_text()
-    [matcher] = re.findall(r'^#.* (le=~?"[^"]+")', rules, re.M)
+    [matcher] = re.findall(r'^#.* (le=~?"[^"]+")', rules, re.MULTILINE)
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
         (folder / "rules.yml").write_text(rules.replace('le="0.25"', matcher))
