@@ -54,8 +54,9 @@ impl Locker {
     /// ```
     ///
     /// All instances must pass the same text for a day, such as `2026-12-31`, so use one format and
-    /// one time zone. **A rerun passes the day that failed, not today's.** Runs for different days
-    /// can overlap, so `send_invoices` must send only the invoices of its day.
+    /// one time zone. **A rerun passes the day that failed, not today's.** Take the day from the
+    /// run's scheduled time: by the clock, a retry after midnight would use up the next day's key.
+    /// Runs for different days can overlap, so `send_invoices` must send only the invoices of its day.
     ///
     /// A waiting instance takes over if the holder fails or dies. A job that keeps failing therefore
     /// runs once on each instance, so **make the work safe to repeat.** If the program must not wait,

@@ -126,7 +126,7 @@ catalogue! {
     STORE_DELAYED = "tower_lock_store_delayed_acquisitions_total", Counter(store),
         "Lock acquisitions delayed by up to 0.5 s as a precaution, because Redis may have restarted or failed over.";
     WATCH_UP = "tower_lock_watch_up", Gauge(store),
-        "1 while the store sends notifications of key changes, 0 while this process polls instead. NaN while the connection for notifications is closed and not needed, except that a failure reports 0 for a minute.";
+        "1 while the store sends notifications of key changes, 0 while this process polls instead. NaN while the connection for notifications is closed and not needed, except that a failure reports 0 for at least a minute.";
     BUILD_INFO = "tower_lock_build_info", Gauge(version),
         "Always 1; the label contains the version of the crate.";
 }
