@@ -107,8 +107,12 @@ impl LimitedBody {
     }
 
     fn unreadable(&self, error: &(dyn Error + 'static)) -> Rejection {
+        // An outer lock layer is streaming the body, and has logged which of its limits was exceeded.
+        if let Some(rejection @ (Rejection::BodyTooLarge | Rejection::BodyTimeout)) = find_cause(error) {
+            return rejection.clone();
+        }
         let log = self.metrics.log();
-        if successors(Some(error), |&error| error.source()).any(|error| error.is::<LengthLimitError>()) {
+        if find_cause::<LengthLimitError>(error).is_some() {
             let reason = "the body is over the limit of an outer layer, such as RequestBodyLimitLayer";
             log.refused(Event::BodyTooLarge, &reason);
             return Rejection::BodyTooLarge;
@@ -153,6 +157,11 @@ impl Body for LimitedBody {
         }
         with_more(&self.body.size_hint(), self.put_back.as_ref().map_or(0, Bytes::len))
     }
+}
+
+/// Returns the first error of type `E` among `error` and its sources.
+pub(super) fn find_cause<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
+    successors(Some(error), |&error| error.source()).find_map(|error| error.downcast_ref())
 }
 
 /// The size hint of a body that consists of `bytes` buffered bytes, followed by `rest`.

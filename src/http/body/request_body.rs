@@ -27,6 +27,9 @@ use crate::http::BoxBody;
 /// `body.map_err(std::io::Error::other).boxed()` from [`BodyExt`]. Without `boxed`, the compiler can
 /// fail to prove that the handler's future is `Send`.
 ///
+/// To recognise a cause such as `LengthLimitError`, test the error itself and each of its sources. The
+/// depth of the cause depends on the other layers.
+///
 /// The sections below add to the [guide](crate::guide::uploads), and apply to axum's body too.
 ///
 /// # Cut-off uploads
@@ -70,6 +73,10 @@ use crate::http::BoxBody;
 ///
 /// # Rare cases
 ///
+/// - axum's extractors miss the error of an outer `RequestBodyLimitLayer`, and answer 400 or 500
+///   instead of 413, if a layer inside `from_fn` wraps an unread body, as `RequestBodyTimeoutLayer`
+///   does. Make the limit the innermost of these layers. They also miss that error in a `RequestBody`
+///   if the feature `axum` is off.
 /// - The layer does not trigger `100 Continue` for a waiting request. After a refusal, it discards
 ///   what such a client sends anyway, and closes the connection.
 /// - The stream of a refused gRPC call is reset instead of discarded. After 1,024 such resets of
@@ -101,12 +108,45 @@ pub struct RequestBody {
 impl RequestBody {
     /// Wraps another body, for example to call a handler without the layer.
     pub fn new(body: impl Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static) -> Self {
+        #[cfg(feature = "axum")]
+        let body = expose_length_limit(body);
         Self { unread: Mutex::new(Some(body.map_err(Into::into).boxed_unsync())), ..Self::default() }
     }
 
     pub(crate) fn is_in_memory(&mut self) -> bool {
         self.unread.get_mut().is_none()
     }
+}
+
+/// Removes one `axum::Error` around a "body too large" error, if `body` is one of axum's.
+///
+/// axum passes its own bodies on unchanged, but wraps each error of a `RequestBody` in another
+/// `axum::Error`. Its extractors look for the limit at a fixed depth, and would answer 400 or 500
+/// instead of 413. Other errors keep their wrapper, because handlers may downcast to it.
+#[cfg(feature = "axum")]
+fn expose_length_limit<B>(body: B) -> impl Body<Data = Bytes, Error = BoxError>
+where
+    B: Body<Data = Bytes, Error: Into<BoxError>> + 'static,
+{
+    use std::any::TypeId;
+
+    use http_body_util::LengthLimitError;
+    use http_body_util::combinators::UnsyncBoxBody;
+
+    use super::limited_body::find_cause;
+
+    body.map_err(|error| {
+        let error: BoxError = error.into();
+        let axums_bodies =
+            [TypeId::of::<::axum::body::Body>(), TypeId::of::<UnsyncBoxBody<Bytes, ::axum::Error>>()];
+        if !axums_bodies.contains(&TypeId::of::<B>()) || find_cause::<LengthLimitError>(&*error).is_none() {
+            return error;
+        }
+        match error.downcast::<::axum::Error>() {
+            Ok(wrapper) => wrapper.into_inner(),
+            Err(error) => error,
+        }
+    })
 }
 
 impl Body for RequestBody {

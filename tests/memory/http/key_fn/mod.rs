@@ -3,6 +3,7 @@
 mod guide;
 #[cfg(target_os = "linux")]
 mod memory;
+mod outer_limit;
 mod several;
 mod streamed;
 mod uploads;
