@@ -11,6 +11,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use tower_redis_lock::{AcquireError, Leadership, Run, Schedule, lock_key};
 
 use super::advice::locker;
+use super::persistence::path_of;
 
 /// The old and the new server.
 async fn servers() -> (RedisServer, RedisServer) {
@@ -31,22 +32,19 @@ async fn replicate_and_fail_over(old: &RedisServer, new: &RedisServer) {
     until_info_shows(old, "state=online").await;
     old.command::<()>(&["FAILOVER", "TO", "127.0.0.1", &new.addr().port().to_string()]).await;
     until_info_shows(new, "role:master").await;
-    for redis in [old, new] {
-        redis.command::<()>(&["CONFIG", "REWRITE"]).await;
-    }
 }
 
-fn this_second() -> SystemTime {
+pub(super) fn this_second() -> SystemTime {
     UNIX_EPOCH + secs(UNIX_EPOCH.elapsed().unwrap().as_secs())
 }
 
-fn due_at<const N: usize>(ticks: [SystemTime; N]) -> Schedule {
+pub(super) fn due_at<const N: usize>(ticks: [SystemTime; N]) -> Schedule {
     let tomorrow = ticks[0] + secs(86_400);
     Schedule::from_fn(move |after| ticks.into_iter().chain([tomorrow]).find(|tick| *tick > after))
 }
 
 /// Starts an instance, and shuts it down after its first run. Returns the tick of that run.
-async fn first_tick_run_on(redis: &RedisServer, schedule: Schedule) -> SystemTime {
+pub(super) async fn first_tick_run_on(redis: &RedisServer, schedule: Schedule) -> SystemTime {
     let locker = locker(&redis.url());
     let (sender, mut ticks) = unbounded_channel();
     let work = move |run: Run| ready(sender.send(run.due()));
@@ -87,9 +85,16 @@ async fn after_failover_held_locks_and_finished_ticks_remain_and_only_new_instan
 }
 
 #[tokio::test]
-async fn old_server_grants_no_lock_if_it_restarts_after_the_failover() {
+async fn old_server_grants_a_held_lock_after_its_restart_unless_it_is_configured_as_a_replica() {
     let (mut old, new) = servers().await;
     replicate_and_fail_over(&old, &new).await;
+    old.restart().await;
+    let key = lock_key!("order", 42).unwrap();
+    let _held = locker(&new.url()).acquire(&key).await.unwrap();
+    locker(&old.url()).acquire(&key).await.unwrap().release().await.unwrap();
+
+    let replicaof = format!("replicaof 127.0.0.1 {}\n", new.addr().port());
+    std::fs::write(path_of(&old, "redis.conf").await, replicaof).unwrap();
     old.restart().await;
     let refusal = locker(&old.url()).acquire(&lock_key!("order", 1).unwrap()).await.unwrap_err();
     assert!(matches!(refusal, AcquireError::Store(_)), "{refusal}");

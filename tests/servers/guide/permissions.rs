@@ -1,5 +1,6 @@
 //! Checks what the guide says about Redis permissions.
 
+use std::fs;
 use std::num::NonZeroU8;
 
 use redis::Value;
@@ -8,7 +9,9 @@ use test_support::doubles::Tune;
 use test_support::eventually::{ms, secs};
 use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{LockKey, Locker};
+use tower_redis_lock::{LockKey, Locker, RedisStore};
+
+use super::persistence::path_of;
 
 fn locker(url: &str) -> Locker {
     // Renewed every 500 ms, and watched from the age of 250 ms.
@@ -52,6 +55,62 @@ async fn startup_check_fails_if_any_documented_redis_permission_is_missing() {
         let () = redis.command(&rules).await;
         let result = locker(&format!("redis://locks:PASSWORD@{}", redis.addr())).check().await;
         assert!(result.is_err(), "{missing}");
+    }
+}
+
+async fn create_documented_user(redis: &RedisServer) {
+    let command = GUIDE.lines().find(|line| line.starts_with("ACL SETUSER")).unwrap();
+    redis.command::<()>(&command.split(' ').collect::<Vec<_>>()).await;
+}
+
+async fn accepts(redis: &RedisServer, user: &str, password: &str) -> bool {
+    redis.try_command::<()>(&["AUTH", user, password]).await.is_ok()
+}
+
+#[tokio::test]
+async fn user_survives_a_restart_with_an_aclfile_only_after_acl_save() {
+    let mut redis = RedisServer::start_from_file("", &[]).await;
+    let users = path_of(&redis, "users.acl").await;
+    fs::write(&users, "").unwrap();
+    fs::write(path_of(&redis, "redis.conf").await, format!("aclfile {users:?}\n")).unwrap();
+    redis.restart().await;
+    for saves in [false, true] {
+        create_documented_user(&redis).await;
+        if saves {
+            redis.command::<()>(&["ACL", "SAVE"]).await;
+        }
+        redis.restart().await;
+        assert_eq!(accepts(&redis, "locks", "PASSWORD").await, saves);
+    }
+}
+
+#[tokio::test]
+async fn users_line_in_the_configuration_survives_a_restart_and_leaves_requirepass_in_effect() {
+    let mut redis = RedisServer::start_from_file("", &[]).await;
+    create_documented_user(&redis).await;
+    let users: Vec<String> = redis.command(&["ACL", "LIST"]).await;
+    let line = users.iter().find(|line| line.starts_with("user locks ")).unwrap();
+    fs::write(path_of(&redis, "redis.conf").await, format!("{line}\nrequirepass new\n")).unwrap();
+    redis.restart_with_data(&[]).await;
+    let store = RedisStore::new(&format!("redis://locks:PASSWORD@{}", redis.addr())).unwrap();
+    store.probe("shop:prod:").await.unwrap();
+    assert!(accepts(&redis, "default", "new").await && !accepts(&redis, "default", "other").await);
+}
+
+/// The entry of 0.1.14 in the changelog gives this advice.
+#[tokio::test]
+async fn requirepass_is_ignored_after_config_rewrite_until_the_default_users_line_is_removed() {
+    let mut redis = RedisServer::start_from_file("", &[]).await;
+    create_documented_user(&redis).await;
+    redis.command::<()>(&["CONFIG", "REWRITE"]).await;
+    let file = path_of(&redis, "redis.conf").await;
+    let rewritten = fs::read_to_string(&file).unwrap() + "\nrequirepass new\n";
+    let corrected: Vec<_> = rewritten.lines().filter(|line| !line.starts_with("user default ")).collect();
+    for (configuration, is_open) in [(&rewritten, true), (&corrected.join("\n"), false)] {
+        fs::write(&file, configuration).unwrap();
+        redis.restart_with_data(&[]).await;
+        assert_eq!(redis.try_command::<()>(&["GET", "cart:1"]).await.is_ok(), is_open);
+        assert!(accepts(&redis, "locks", "PASSWORD").await);
     }
 }
 

@@ -1,14 +1,17 @@
-//! AOF and snapshots in "Server settings" of `guide/redis.md`, on a server that also stores carts.
+//! "Persistence" in `guide/redis.md`, and the changelog's upgrade steps for it. Carts are other data.
 
 use std::convert::Infallible;
 use std::fs;
 use std::path::PathBuf;
 
+use redis::AsyncCommands;
 use test_support::eventually::{eventually, secs};
-use test_support::redis_server::RedisServer;
+use test_support::lockers::{redis_locker, ttl_and_wait};
+use test_support::redis_server::{RedisServer, connect};
 use tower_redis_lock::lock_key;
 
 use super::advice::locker;
+use super::moving::{due_at, first_tick_run_on, this_second};
 
 const CARTS: usize = 100;
 const SNAPSHOTS: [&str; 3] = ["--save", "3600", "1"];
@@ -32,50 +35,21 @@ async fn add_cart(redis: &RedisServer) {
     redis.command::<()>(&["SET", "cart:new", "tea"]).await;
 }
 
-async fn path_of(redis: &RedisServer, file: &str) -> PathBuf {
+pub(super) async fn path_of(redis: &RedisServer, file: &str) -> PathBuf {
     let [_, folder]: [String; 2] = redis.command(&["CONFIG", "GET", "dir"]).await;
     PathBuf::from(folder).join(file)
 }
 
-async fn until_info_shows(redis: &RedisServer, fields: &[&str]) {
-    let are_shown = async || {
-        let info = redis.try_command::<String>(&["INFO", "persistence"]).await.unwrap_or_default();
-        fields.iter().all(|field| info.lines().any(|line| line == *field))
-    };
-    eventually(&fields.join(" "), secs(60), are_shown).await;
+async fn until_loaded(url: &str) {
+    let ping = async || connect(url.to_owned()).await?.ping::<String>().await;
+    eventually("Redis to load its data", secs(60), async || ping().await.is_ok()).await;
 }
 
 /// `shutdown` is the command that ends the server, and `options` are added to its command line.
 async fn restart(redis: &mut RedisServer, shutdown: &[&str], options: &[&str]) {
     let _connection_closed = redis.try_command::<()>(shutdown).await;
     redis.restart_with_data(options).await;
-    until_info_shows(redis, &["loading:0"]).await;
-}
-
-/// The pieces of inline code in a step of "Turning on AOF".
-fn code_in_step(number: usize) -> Vec<&'static str> {
-    let guide = include_str!("../../../guide/redis.md");
-    let (_, section) = guide.split_once("### Turning on AOF").expect("the guide has the steps");
-    let (_, step) = section.split_once(&format!("\n{number}. ")).unwrap();
-    let step = step.split(&format!("\n{}. ", number + 1)).next().unwrap().split("\n\n").next().unwrap();
-    step.split('`').skip(1).step_by(2).collect()
-}
-
-fn words_in_step(number: usize, beginning: &str) -> Vec<&'static str> {
-    let code = code_in_step(number).into_iter().find(|code| code.starts_with(beginning));
-    code.unwrap_or_else(|| panic!("step {number} lacks `{beginning}`")).split(' ').collect()
-}
-
-/// Follows steps 1 and 2 on a slow disk, and while a snapshot is being written, which postpones the
-/// rewrite. A wait for too few fields would therefore end before the AOF exists.
-async fn turn_on_aof(redis: &RedisServer) {
-    redis.config_set("rdb-key-save-delay", "10000").await;
-    redis.command::<()>(&["BGSAVE"]).await;
-    redis.command::<()>(&words_in_step(1, "CONFIG SET")).await;
-    let mut fields = code_in_step(2);
-    assert_eq!(fields.remove(0), "INFO persistence");
-    until_info_shows(redis, &fields).await;
-    redis.config_set("rdb-key-save-delay", "0").await;
+    until_loaded(&redis.url()).await;
 }
 
 /// Whether a nightly job runs, or is skipped because Redis remembers its success.
@@ -95,63 +69,113 @@ async fn appendonly_in_the_configuration_of_a_server_with_snapshots_erases_all_k
     assert_eq!(carts(&redis).await, 0);
 }
 
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Restored {
+    Nothing,
+    Snapshot,
+    Everything,
+}
+
 #[tokio::test]
-async fn steps_to_aof_keep_other_data_held_locks_and_finished_jobs_with_and_without_a_configuration_file() {
-    for has_file in [true, false] {
-        let redis = match has_file {
-            true => RedisServer::start_from_file("", &SNAPSHOTS).await,
-            false => RedisServer::start_with(&SNAPSHOTS).await,
-        };
-        let (mut redis, order) = (with_carts(redis).await, lock_key!("order", 42).unwrap());
-        let guard = locker(&redis.url()).acquire(&order).await.unwrap();
-
-        turn_on_aof(&redis).await;
-        if has_file {
-            fs::write(path_of(&redis, "redis.conf").await, words_in_step(3, "appendonly").join(" ")).unwrap();
+async fn restart_keeps_locks_and_job_records_with_aof_or_after_a_clean_shutdown_with_snapshots() {
+    let (clean, crash): (&[_], &[_]) = (&["SHUTDOWN"], &["PING"]); // `restart` kills a server that still runs
+    let cases: [(&[_], _, _); 5] = [
+        (&[], clean, Restored::Nothing),
+        (&SNAPSHOTS, clean, Restored::Everything),
+        (&SNAPSHOTS, crash, Restored::Snapshot),
+        (&["--appendonly", "yes"], clean, Restored::Everything),
+        (&["--appendonly", "yes"], crash, Restored::Everything),
+    ];
+    for (options, end, restored) in cases {
+        let mut redis = RedisServer::start_with(options).await;
+        let holder = locker(&redis.url());
+        let released = holder.acquire(&lock_key!("released").unwrap()).await.unwrap();
+        if options == SNAPSHOTS {
+            redis.command::<()>(&["SAVE"]).await;
         }
-        let options = if has_file { Vec::new() } else { words_in_step(3, "--") };
-
-        // No snapshot has these writes, so they survive only in the AOF.
-        add_cart(&redis).await;
+        released.release().await.unwrap();
+        let guard = holder.acquire(&lock_key!("held").unwrap()).await.unwrap();
         assert!(job_runs(&redis).await);
-        restart(&mut redis, &["SHUTDOWN", "NOSAVE"], &options).await;
+        let finished = first_tick_run_on(&redis, due_at([this_second()])).await;
 
-        assert_eq!(carts(&redis).await, CARTS + 1);
-        assert!(!job_runs(&redis).await);
-        assert!(locker(&redis.url()).acquire(&order).await.unwrap_err().is_busy());
-        assert!(guard.held().is_held());
+        restart(&mut redis, end, &[]).await;
+
+        let (case, is_kept) = (format!("{options:?} {end:?}"), restored == Restored::Everything);
+        assert_eq!(redis.get("p:released").await.is_some(), restored == Restored::Snapshot, "{case}");
+        assert_eq!(redis.get("p:held").await.is_some(), is_kept, "{case}");
+        assert_eq!(guard.held().fencing_token().await.is_ok(), is_kept, "{case}");
+        assert_eq!(job_runs(&redis).await, !is_kept, "{case}");
+        // If the finished tick is skipped, the first run is the next one.
+        let next = this_second() + if is_kept { secs(2) } else { secs(3600) };
+        let first = first_tick_run_on(&redis, due_at([finished, next])).await;
+        assert_eq!(first, if is_kept { next } else { finished }, "{case}");
+    }
+}
+
+/// What a server with AOF still has after a clean restart.
+struct Replayed {
+    has_transaction: bool,
+    /// Whether a lock that went to a waiting instance still belongs to that instance.
+    has_new_holder: bool,
+    server_info: String,
+}
+
+async fn restart_with_aof_and(default_user: &str) -> Replayed {
+    let configuration = format!("appendonly yes\n{default_user}\nuser admin on >secret ~* &* +@all\n");
+    let mut redis = RedisServer::start_from_file(&configuration, &[]).await;
+    let url = format!("redis://admin:secret@{}/", redis.addr());
+    until_loaded(&url).await;
+    let mut admin = connect(url.clone()).await.unwrap();
+    redis::pipe().atomic().set("cart:1", "milk").set("cart:2", "tea").exec_async(&mut admin).await.unwrap();
+
+    // With a waiter, the release and the acquisition each write the lock and its queue.
+    let instance = || redis_locker(&url, "p:", ttl_and_wait(secs(600), secs(60)).command_timeout(secs(60)));
+    let (first, second, order) = (instance(), instance(), lock_key!("order").unwrap());
+    let guard = first.acquire(&order).await.unwrap();
+    let (next, ()) = tokio::join!(second.acquire(&order), async {
+        eventually("a waiter", secs(60), async || admin.exists("p:queue:{p:order}").await.unwrap()).await;
+        guard.release().await.unwrap();
+    });
+    let _next = next.unwrap();
+    let holder: String = admin.get("p:order").await.unwrap();
+
+    let _connection_closed = redis::cmd("SHUTDOWN").exec_async(&mut admin).await;
+    redis.restart_with_data(&[]).await;
+    until_loaded(&url).await;
+
+    assert_eq!(redis.try_command::<()>(&["GET", "cart:1"]).await.unwrap_err().code(), Some("NOAUTH"));
+    assert_eq!(
+        redis.try_command::<()>(&["AUTH", "default", ""]).await.unwrap_err().code(),
+        Some("WRONGPASS")
+    );
+    let mut admin = connect(url).await.unwrap();
+    Replayed {
+        has_transaction: admin.exists("cart:1").await.unwrap(),
+        has_new_holder: admin.get::<_, Option<String>>("p:order").await.unwrap() == Some(holder),
+        server_info: redis::cmd("INFO").arg("server").query_async(&mut admin).await.unwrap(),
     }
 }
 
 #[tokio::test]
-async fn writes_after_a_start_without_aof_are_lost_unless_the_steps_to_aof_begin_again() {
-    for (begins_again, expected) in [(false, CARTS), (true, CARTS + 1)] {
-        let mut redis = with_carts(RedisServer::start_with(&SNAPSHOTS).await).await;
-        turn_on_aof(&redis).await;
-        restart(&mut redis, &["SHUTDOWN"], &[]).await;
-        add_cart(&redis).await;
-        if begins_again {
-            turn_on_aof(&redis).await;
+async fn documented_default_user_refuses_anonymous_clients_and_keeps_the_writes_that_aof_otherwise_loses() {
+    let guide = include_str!("../../../guide/redis.md");
+    let line =
+        guide.split('`').rfind(|code| code.starts_with("user default")).expect("the guide has the line");
+    let documented = restart_with_aof_and(line).await;
+    assert!(documented.has_transaction && documented.has_new_holder);
+
+    let plain = restart_with_aof_and("user default off").await;
+    // The guide says nothing about other versions.
+    for (version, loses_writes) in
+        [("redis_version:7.0.", true), ("valkey_version:9.1.0", true), ("redis_version:8.8.", false)]
+    {
+        if plain.server_info.contains(version) {
+            assert_eq!(plain.has_transaction, !loses_writes, "{version}");
         }
-        restart(&mut redis, &["SHUTDOWN"], &words_in_step(3, "--")).await;
-        assert_eq!(carts(&redis).await, expected);
     }
 }
 
-#[tokio::test]
-async fn turning_off_snapshots_loses_later_writes_and_still_loads_the_last_snapshot_until_it_is_deleted() {
-    let mut redis = with_carts(RedisServer::start_with(&SNAPSHOTS).await).await;
-    add_cart(&redis).await;
-    redis.config_set("save", "").await;
-    restart(&mut redis, &["SHUTDOWN"], &[]).await;
-    assert_eq!(carts(&redis).await, CARTS);
-
-    redis.config_set("save", "").await;
-    fs::remove_file(path_of(&redis, "dump.rdb").await).unwrap();
-    restart(&mut redis, &["SHUTDOWN"], &[]).await;
-    assert_eq!(carts(&redis).await, 0);
-}
-
+/// The entry of 0.1.13 in the changelog gives this advice.
 #[tokio::test]
 async fn copy_of_the_snapshot_restores_a_server_that_started_empty_only_with_aof_turned_off() {
     for (appendonly, expected) in [("yes", 0), ("no", CARTS)] {
@@ -163,12 +187,7 @@ async fn copy_of_the_snapshot_restores_a_server_that_started_empty_only_with_aof
         assert_ne!(fs::read(&snapshot).unwrap(), copy, "the shutdown overwrites the snapshot");
         fs::write(&snapshot, copy).unwrap();
         redis.restart_with_data(&["--appendonly", appendonly]).await;
-        until_info_shows(&redis, &["loading:0"]).await;
-        assert_eq!(carts(&redis).await, expected);
-
-        // The empty AOF is still in the folder.
-        turn_on_aof(&redis).await;
-        restart(&mut redis, &["SHUTDOWN"], &words_in_step(3, "--")).await;
+        until_loaded(&redis.url()).await;
         assert_eq!(carts(&redis).await, expected);
     }
 }
