@@ -29,7 +29,8 @@ pub(crate) async fn release(
     if !yes {
         let held = holder.is_some_and(|holder| holder.token() == Some(&token));
         let answer = format!(
-            "{key} is {}held under this token. Nothing was changed: add --yes",
+            "{key} is {}held under this token. Nothing was changed: --yes deletes the key if the token \
+             matches, even if the key holds another program's data",
             if held { "" } else { "not " }
         );
         println!("{}", if held { answer } else { prefix.qualify(&answer) });

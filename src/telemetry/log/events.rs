@@ -81,13 +81,13 @@ events! {
          concurrent holders (at_most)";
     QueueFull: INFO, OneInAMinute, "lock queue full: the request was rejected without waiting";
     NoExpiry: WARN, OneIn10s,
-        "lock key has no expiry: another program set it without a TTL, so the lock cannot be acquired \
-         until that key is deleted";
+        "lock key has no expiry: another program set it without a TTL, so the lock cannot be acquired. \
+         The key may be that program's data: delete it only if it is a lock whose work has finished";
 
     // Mistakes in the application.
     ReleasedDuringWork: ERROR, FiveIn10s,
-        "lock released before its work has ended: the work is now unprotected. If it runs in a spawned \
-         task, call HeldLock::keep before tokio::spawn";
+        "lock released before its work has ended: the work is now unprotected. Call HeldLock::keep before \
+         tokio::spawn in a request or a job with a max_hold, but never in a leader";
     AcquiredTwice: ERROR, FiveIn10s,
         "lock requested by the work that already holds it: the second acquisition failed. Acquire the key \
          only once, and use a single Locker";
@@ -153,8 +153,8 @@ events! {
         "job succeeded for a tick in the future: the store records a success for a scheduled time that has \
          not come yet, so runs until then are skipped. Check the system clocks of all instances";
     RecordUnusable: ERROR, OneIn10s,
-        "job's record cannot be read: the job's saved state is unusable, so the job does not run. Delete \
-         the job's key that ends in `:record` from the store";
+        "job's record cannot be read: the job does not run. Its key that ends in `:record` may be another \
+         program's data: delete that key only if no program needs it";
     TicksMissed: WARN, FiveInAMinute, "job missed a tick (a scheduled run)";
     ClockSet: WARN, FiveInAMinute,
         "job's clock was set: the system clock jumped, so scheduled runs may be missed, but none runs twice";

@@ -750,7 +750,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: A Redis key without a TTL is blocking a lock.
-              description: Another program wrote a Redis key without a TTL, and lock orders in shop needs that key. Requests for the key fail until it is deleted. Run `locks list` and look for 'no expiry'. Delete that key when the other program no longer needs it.
+              description: Another program wrote a Redis key without a TTL, and lock orders in shop needs that key. Requests for the key fail. Run `locks list` and look for 'no expiry'. The key may be that program's data, so delete it only if it is a lock whose work has finished.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       - eval_time: 28m
         alertname: TowerLockKeyWithoutExpiry
@@ -758,7 +758,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: A Redis key without a TTL is blocking a lock.
-              description: Another program wrote a Redis key without a TTL, and lock orders in shop needs that key. Requests for the key fail until it is deleted. Run `locks list` and look for 'no expiry'. Delete that key when the other program no longer needs it.
+              description: Another program wrote a Redis key without a TTL, and lock orders in shop needs that key. Requests for the key fail. Run `locks list` and look for 'no expiry'. The key may be that program's data, so delete it only if it is a lock whose work has finished.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockkeywithoutexpiry
       - {eval_time: 32m, alertname: TowerLockKeyWithoutExpiry}
   # hanging: it does not come back. restarted: its counters begin again. long ago: restarted before. removed: it is no target any more.

@@ -81,6 +81,18 @@ async fn release_command_frees_a_lock_with_the_token_printed_by_the_show_command
 }
 
 #[tokio::test]
+async fn release_command_without_yes_keeps_the_key_and_warns_that_yes_deletes_any_data() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["SET", "shop:order:42", "paid"]).await;
+    for (token, state) in [("paid", "order:42 is held"), ("other", "order:42 is not held")] {
+        let answer = output(&mut locks(&redis, &["release", "order:42", token])).await.concat();
+        assert!(answer.contains(&format!("{state} under this token. Nothing was changed: ")), "{answer}");
+        assert!(answer.contains("--yes deletes the key") && answer.contains("program's data"), "{answer}");
+        assert_eq!(redis.get("shop:order:42").await.as_deref(), Some("paid"));
+    }
+}
+
+#[tokio::test]
 async fn release_command_fails_with_the_wrong_token() {
     let redis = RedisServer::start().await;
     let () = redis.command(&["SET", "shop:order:42", "token"]).await;

@@ -4,6 +4,7 @@ mod advice;
 mod changing_keys;
 mod health_checks;
 mod jobs;
+mod messages;
 mod moving;
 mod permissions;
 mod persistence;
