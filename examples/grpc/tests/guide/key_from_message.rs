@@ -13,7 +13,7 @@ pub fn router(locker: Locker, bank: impl Accounts) -> Router {
     let locks = LockLayer::from_body_fn(locker, async |head, body| {
         keys(head.uri.path(), &body).map_err(Status::into_http::<Body>)
     })
-    .body_limit(4 * 1024 * 1024 + 5) // tonic's largest message
+    .body_limit(4 * 1024 * 1024 + 5) // tonic's default limit, plus the message's header
     .on_disconnect(OnDisconnect::RunToEnd);
     let accounts = locks.named_layer(AccountsServer::new(bank));
     Server::builder().add_service(InterceptedService::new(accounts, authenticate))
