@@ -30,6 +30,8 @@ async fn until_info_shows(redis: &RedisServer, text: &str) {
 async fn replicate_and_fail_over(old: &RedisServer, new: &RedisServer) {
     new.command::<()>(&["REPLICAOF", "127.0.0.1", &old.addr().port().to_string()]).await;
     until_info_shows(old, "state=online").await;
+    // Valkey reports `online` before the replica has loaded the data, and would abort the failover.
+    until_info_shows(new, "master_link_status:up").await;
     old.command::<()>(&["FAILOVER", "TO", "127.0.0.1", &new.addr().port().to_string()]).await;
     until_info_shows(new, "role:master").await;
 }
