@@ -86,8 +86,9 @@ events! {
 
     // Mistakes in the application.
     ReleasedDuringWork: ERROR, FiveIn10s,
-        "lock released before its work has ended: the work is now unprotected. Call HeldLock::keep before \
-         tokio::spawn in a request or a job with a max_hold, but never in a leader";
+        "lock released before its work has ended: the work is now unprotected. In a request, or a job with \
+         a max_hold, move the result of HeldLock::keep into the task, but never in a leader: stop its \
+         task instead";
     AcquiredTwice: ERROR, FiveIn10s,
         "lock requested by the work that already holds it: the second acquisition failed. Acquire the key \
          only once, and use a single Locker";
