@@ -73,10 +73,10 @@ use crate::http::BoxBody;
 ///
 /// # Rare cases
 ///
-/// - axum's extractors miss the error of an outer `RequestBodyLimitLayer`, and answer 400 or 500
-///   instead of 413, if a layer inside `from_fn` wraps an unread body, as `RequestBodyTimeoutLayer`
-///   does. Make the limit the innermost of these layers. They also miss that error in a `RequestBody`
-///   if the feature `axum` is off.
+/// - An oversized, unread body gets 400 or 500 instead of 413 from axum's extractors if one
+///   `ServiceBuilder` has a `RequestBodyLimitLayer`, then `LockLayer::from_fn`, and then another layer
+///   that wraps the body, such as `RequestBodyTimeoutLayer`. Put the smallest limit last.
+/// - axum's extractors recognise an outer limit through a `RequestBody` only with the feature `axum`.
 /// - The layer does not trigger `100 Continue` for a waiting request. After a refusal, it discards
 ///   what such a client sends anyway, and closes the connection.
 /// - The stream of a refused gRPC call is reset instead of discarded. After 1,024 such resets of
