@@ -84,7 +84,7 @@ catalogue! {
     RENEWAL_MARGIN = "tower_lock_renewal_margin_ratio", Histogram(lock),
         "Fraction of the TTL (0 to 1) that was left when a lock was renewed. Near 0, the lock almost expired.";
     LOST = "tower_lock_lost_total", Counter(lock, reason: CountedLoss),
-        "Locks lost while they were held.";
+        "Locks lost while they were held. A loss that only the release finds also counts as a release with outcome=\"not_owned\", so do not add the two metrics.";
     HANDLERS_ABORTED = "tower_lock_handlers_aborted_total", Counter(lock),
         "Handlers stopped because their lock was lost.";
     HANDLERS_CANCELLED = "tower_lock_handlers_cancelled_total", Counter(lock),

@@ -85,7 +85,7 @@ impl Hold {
     pub(super) fn end_without_release(&self, now: Moment) {
         self.lease.release();
         self.stop_renewing();
-        self.count(ReleaseOutcome::Skipped, now, || None);
+        self.count(ReleaseOutcome::Skipped, self.lease.lost_reason(), now, || None);
         self.claim.leave_to_expire(now);
     }
 }

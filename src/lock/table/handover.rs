@@ -23,6 +23,8 @@ pub(crate) struct Recipient {
     pub(crate) id: ClaimId,
     pub(crate) token: OwnerToken,
     pub(crate) options: AcquireOptions,
+    /// When the request stops waiting for the handover's result, and treats it as unanswered.
+    pub(crate) waits_until: Moment,
 }
 
 /// The result of a handover.
@@ -76,7 +78,8 @@ impl<H> KeyQueue<H> {
         claim.token_state.begin_hand_over(giver_token_state, now + longest + options.ttl);
         wait.overdue_at = now + longest;
         let id = ClaimId { key: giver.key.clone(), number: claim.number };
-        Some(Box::new(Recipient { id, token: claim.token_state.token.clone(), options }))
+        let token = claim.token_state.token.clone();
+        Some(Box::new(Recipient { id, token, options, waits_until: wait.overdue_at }))
     }
 
     /// Delivers the result of a handover to the receiving request. If the handover failed, the

@@ -240,7 +240,8 @@ impl LockMetrics {
         held_for: Duration,
         ttl: Duration,
     ) -> LogLine {
-        counter(LOST, &[("lock", self.name()), ("reason", CountedLoss::of(reason).as_str())]).increment(1);
+        let labels = [("lock", self.name()), ("reason", CountedLoss::of(reason).as_str())];
+        contain_panic(|| counter(LOST, &labels).increment(1));
         let (metrics, key, token) = (self.clone(), key.clone(), token.clone());
         Box::new(move || {
             let details = Details { held_for: Some(held_for), ttl: Some(ttl), ..Details::of(&key) };

@@ -73,6 +73,15 @@ def restarted(service):
     service.restart_redis(after=1)
 
 
+@cause("TowerLockLost", 3, ("panel", "Locks lost", {}), shows_too=("log", "lock lost", "deleted"), also={"TowerLockReleasesFailing"},
+       service=Recipe, quick=True)
+def flushed(service: Recipe) -> None:
+    """Redis is flushed once, under a handler of 50 ms."""
+    flush_if_locked = "return redis.call('DBSIZE') > 0 and redis.call('FLUSHDB')"
+    while not service.redis_command("EVAL", flush_if_locked, 0):
+        time.sleep(0.02)
+
+
 def hang_and_crash(service: Service) -> None:
     service.hold("paused", 6, 7800)  # longer than the ttl
     service.pause_redis(8)

@@ -124,7 +124,7 @@ def problems_of_page(prometheus: Prometheus, service: Service, alert: str, begin
 
 def series_of(prometheus: Prometheus, job: str, title: str, begin: float, end: float) -> Iterator[tuple[dict[str, str], float]]:
     """The labels and the greatest value of each series that a panel of the overview draws."""
-    panel = next(panel for panel in panels(OVERVIEW) if panel["title"] == title)
+    panel = next(panel for panel in panels(OVERVIEW) if panel["title"] in (title, f"{title}, whole range"))
     for target in panel["targets"]:
         expr = target["expr"].replace("$__rate_interval", "5s").replace("$__interval", f"{60 // FACTOR}s").replace("$__range", "60s")
         expr = expr.replace("$job", job).replace("$instance", ".+").replace("$lock", ".+")

@@ -509,7 +509,10 @@ async fn counters_and_histograms_are_consistent_after_a_random_run() {
     for (counter, histogram) in [(ACQUISITIONS, ACQUIRE_DURATION), (RELEASES, HOLD_DURATION)] {
         assert_eq!(metrics.sum(counter, &[]), metrics.sum(&format!("{histogram}_count"), &[]), "{histogram}");
     }
-    assert_eq!(metrics.sum(LOST, &[]), recorded.releases("skipped"));
+    // No reply to a release is late in this run, so each `not_owned` is a loss.
+    let [noticed, found_by_release] = ["skipped", "not_owned"].map(|outcome| recorded.releases(outcome));
+    assert!(noticed > 0.0 && found_by_release > 0.0);
+    assert_eq!(metrics.sum(LOST, &[]), noticed + found_by_release);
     assert!(metrics.sum(CONTENTION, &[]) <= metrics.sum(ACQUISITIONS, &[]));
     assert_eq!(
         metrics.sum(RENEWALS, &[("outcome", "renewed")]),

@@ -3,6 +3,7 @@
 mod buckets;
 mod calls;
 mod install;
+mod losses;
 mod metrics;
 mod panicking_recorder;
 mod panicking_subscriber;

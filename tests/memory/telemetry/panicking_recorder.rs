@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{ms, secs};
@@ -54,6 +55,25 @@ async fn lock_loss_is_still_noticed_promptly_after_any_metrics_recorder_call_pan
         assert!(start.elapsed() < secs(5), "call {number}: {:?}", start.elapsed());
         if !recorder.has_panicked() {
             assert!(number > 20, "the recorder was called");
+            return;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn release_that_finds_a_loss_logs_both_lines_even_if_any_metrics_recorder_call_panics() {
+    for number in 1.. {
+        let (store, logged) = (ScriptedStore::new(), Logged::start());
+        let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+        store.delete(&key("k"));
+        let recorder = PanickingRecorder::once_at(number);
+        let _recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder.clone())));
+        // A panic while the command is timed cancels the release, which then finds nothing.
+        if tokio::spawn(guard.release()).await.is_ok() {
+            let lines = ["lock lost", "lock release failed"].map(|text| logged.lines_with(text).len());
+            assert_eq!(lines, [1, 1], "call {number}");
+        }
+        if !recorder.has_panicked() {
             return;
         }
     }

@@ -160,6 +160,24 @@ async fn loss_noticed_in_the_background_is_logged_in_the_span_of_the_request() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn loss_found_by_a_background_release_is_logged_in_the_span_of_the_request() {
+    let (traced, store) = (Traced::start(LevelFilter::DEBUG), ScriptedStore::new());
+    let guard = orders(&store).acquire(&key("k")).instrument(request_span()).await.unwrap();
+    store.delete(&key("k"));
+    sleep(ms(5)).await;
+    drop(guard);
+    sleep(secs(1)).await;
+    let event = traced.only(LOST);
+    check_names_the_lock(&event);
+    assert_eq!((event.level, &event.context[..]), (Level::WARN, &["request", "lock.hold"][..]));
+    let fields = ["reason", "owner", "held_for", "ttl"].map(|name| event.field(name));
+    assert_eq!(fields, ["deleted", "us-1", "5ms", "3s"]);
+    assert_eq!(traced.only("lock release failed").context, event.context);
+    let hold = traced.only("lock.hold");
+    assert_eq!((hold.field("outcome"), hold.field("reason")), ("not_owned", "deleted"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn loss_is_logged_in_the_span_of_the_request_if_the_span_of_the_lock_is_filtered_out() {
     let traced = Traced::start(LevelFilter::INFO);
     lose_a_lock(&traced).await;

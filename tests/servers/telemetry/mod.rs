@@ -1,4 +1,5 @@
 //! Metrics, spans and log events.
 
+mod losses;
 mod panicking_recorder;
 mod quiet_service;
