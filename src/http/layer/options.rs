@@ -122,6 +122,9 @@ impl<K: Clone> LockLayer<K> {
     /// them, and stores the rejection in the response extensions. gRPC clients receive your
     /// response too. For non-gRPC requests, returning HTTP status 200 logs a warning.
     ///
+    /// Headers from inner layers are kept unless your response sets the same header. Cookies are
+    /// always kept: yours are sent last, so they win if both set the same cookie.
+    ///
     /// A key function's own errors and the rejections of its extractors are sent unchanged.
     /// [`on_rejection`](Self::on_rejection) is less flexible, but does not copy the head of each
     /// request.

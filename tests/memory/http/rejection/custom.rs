@@ -1,5 +1,7 @@
 //! Rejections in the format of the application, and how clients learn whether the handler ran.
 
+use axum::middleware::map_response;
+use axum::response::AppendHeaders;
 use axum::{Json, Router, routing};
 use http::{Response, StatusCode};
 use test_support::doubles::logged::Logged;
@@ -45,6 +47,30 @@ async fn reject_with_customises_rejections_from_the_layer_the_handler_and_the_ex
         assert_eq!(answer.headers["cache-control"], "no-store");
         assert_eq!(answer.headers.contains_key("retry-after"), may_retry);
         assert!(answer.rejection.is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reject_with_puts_its_cookies_after_those_of_an_inner_layer_and_replaces_other_headers() {
+    let cases: [(_, &[_], &[_], &[_]); 6] = [
+        ("set-cookie", &["id=1", "csrf=2"], &["flash=3"], &["id=1", "csrf=2", "flash=3"]),
+        ("set-cookie", &["id=1", "csrf=2"], &["id=3", "id=4"], &["id=1", "csrf=2", "id=3", "id=4"]),
+        ("set-cookie", &["id=1", "csrf=2"], &[], &["id=1", "csrf=2"]),
+        ("set-cookie", &[], &["id=3", "flash=4"], &["id=3", "flash=4"]),
+        ("vary", &["origin", "accept"], &["cookie"], &["cookie"]),
+        ("vary", &["origin", "accept"], &[], &["origin", "accept"]),
+    ];
+    for (name, inner, own, expected) in cases {
+        let headers = move |values: &'static [&'static str]| {
+            AppendHeaders(Vec::from_iter(values.iter().map(|value| (name, *value))))
+        };
+        let inner =
+            map_response(move |response: axum::response::Response| async move { (headers(inner), response) });
+        let locks = failing_at(Op::Fence).reject_with(move |_, _| (StatusCode::LOCKED, headers(own)));
+        let route = routing::post(async || Rejection::ShuttingDown).route_layer((locks, inner));
+        let answer = send(&Router::new().route("/", route), post("/")).await;
+        assert_eq!(answer.status, StatusCode::LOCKED);
+        assert_eq!(Vec::from_iter(answer.headers.get_all(name)), expected);
     }
 }
 
