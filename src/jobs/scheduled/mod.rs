@@ -147,9 +147,9 @@ impl Locker {
     /// therefore logs two lines for one run.
     ///
     /// A run that hangs prevents all later ones. To limit the duration of a run, set
-    /// [`max_hold`](crate::LockSettingsBuilder::max_hold). Exceeding that limit counts as a
-    /// failure. Choose a limit well above your slowest run, and at most a third of the window, so
-    /// that a stopped run can be retried.
+    /// [`max_hold`](crate::LockSettingsBuilder::max_hold). A run that is stopped at that limit
+    /// counts as a failure. A run that finishes anyway keeps its result. Choose a limit well above
+    /// your slowest run, and at most a third of the window, so that a stopped run can be retried.
     ///
     /// # When a tick can run twice
     ///

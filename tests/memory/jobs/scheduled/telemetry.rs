@@ -1,6 +1,7 @@
 //! What the log and the metrics show about a job.
 
-use tower_redis_lock::telemetry::names::{ACQUISITIONS, JOB_LAST_SUCCESS};
+use tower_redis_lock::OnLost;
+use tower_redis_lock::telemetry::names::{ACQUISITIONS, JOB_LAST_SUCCESS, JOB_RUNS};
 
 use super::*;
 
@@ -102,4 +103,24 @@ async fn job_is_overdue_at_startup_if_a_tick_passed_while_no_instance_ran() {
     let _new = service.start(&nightly(), succeeds);
     sleep(secs(1)).await;
     assert_eq!(service.time_in(JOB_DEADLINE), DAY + 3 * HOUR);
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_exceeds_max_hold_fails_only_if_it_is_stopped() {
+    for (on_lost, outcome) in [(OnLost::Abort, "failed"), (OnLost::Notify, "succeeded")] {
+        let service = Service::at(HOUR);
+        let settings = LockSettings::builder().max_hold(MINUTE).on_lost(on_lost).build().unwrap();
+        let slow = async |run| {
+            sleep(MINUTE + secs(1)).await;
+            succeeds(run).await
+        };
+        let _job = Running::start(service.locker().with_settings(settings).run_on_schedule(
+            "bills",
+            nightly(),
+            slow,
+        ));
+        service.until(2 * HOUR + MINUTE + secs(2)).await;
+        assert_eq!(service.recorded.sum(JOB_RUNS, &[("outcome", outcome)]), 1.0);
+        assert_eq!(service.recorded.sum(JOB_RUNS, &[]), 1.0);
+    }
 }
