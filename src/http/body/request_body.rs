@@ -28,7 +28,8 @@ use crate::http::BoxBody;
 /// fail to prove that the handler's future is `Send`.
 ///
 /// To recognise a cause such as `LengthLimitError`, test the error itself and each of its sources. The
-/// depth of the cause depends on the other layers.
+/// depth of the cause depends on the other layers. Test the error *before* converting it:
+/// `anyhow::Error::from_boxed` and `io::Error::other` hide the outermost error from that search.
 ///
 /// The sections below add to the [guide](crate::guide::uploads), and apply to axum's body too.
 ///

@@ -279,3 +279,18 @@ async fn handler_that_downcasts_the_error_of_a_limit_finds_it_at_the_same_depth_
     check(|| Body::new(limited()).boxed_unsync()).await;
     check(|| Body::new(limited())).await;
 }
+
+/// The page of `RequestBody` gives this advice.
+#[tokio::test(start_paused = true)]
+async fn error_of_a_limit_is_found_before_its_conversion_but_not_afterwards() {
+    let read = async || {
+        let limited = Body::new(Limited::new(Upload::OverTheLimit.body(), LIMIT));
+        RequestBody::new(limited).collect().await.unwrap_err()
+    };
+    let has_limit = |error: &(dyn Error + 'static)| {
+        successors(Some(error), |&error| error.source()).any(|error| error.is::<LengthLimitError>())
+    };
+    assert!(has_limit(&*read().await));
+    assert!(!has_limit(&*anyhow::Error::from_boxed(read().await)));
+    assert!(!has_limit(&io::Error::other(read().await)));
+}
