@@ -81,10 +81,11 @@ pub enum Rejection {
     ShuttingDown,
     /// There is no key to lock: 400, 404 or 500, see [`KeyError`].
     NoKey(KeyError),
-    /// The lock was lost and the handler stopped: 500.
+    /// The lock's loss was [noticed](crate::guide::guarantees#when-a-loss-is-noticed) while the
+    /// handler ran, and the handler was stopped: 500.
     ///
     /// After a pause of the process, the lock is checked before the handler resumes from an `.await`.
-    /// A handler can still return after its lock was lost, for example if it blocked its thread. A
+    /// A handler can still return after a noticed loss, for example if it blocked its thread. A
     /// successful response with a body of known size is then replaced with this rejection. These
     /// responses keep their status, and have the [`LostReason`] in their extensions:
     ///
