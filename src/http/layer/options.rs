@@ -117,13 +117,12 @@ impl<K: Clone> LockLayer<K> {
     ///
     /// The callback also formats a [`Rejection`] from further inside: from the handler, the
     /// [`HeldLock`](crate::HeldLock) extractor, or an inner lock layer with no custom responses.
+    /// Cookies that inner layers added to such a rejection are kept. Yours are sent last, so they win
+    /// if both set the same cookie. Any other header that you set replaces theirs.
     ///
     /// The layer adds the default `Retry-After` and `Cache-Control` headers if your response lacks
     /// them, and stores the rejection in the response extensions. gRPC clients receive your
     /// response too. For non-gRPC requests, returning HTTP status 200 logs a warning.
-    ///
-    /// Headers from inner layers are kept unless your response sets the same header. Cookies are
-    /// always kept: yours are sent last, so they win if both set the same cookie.
     ///
     /// A key function's own errors and the rejections of its extractors are sent unchanged.
     /// [`on_rejection`](Self::on_rejection) is less flexible, but does not copy the head of each
