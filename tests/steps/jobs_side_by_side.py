@@ -20,12 +20,15 @@ class Worker:
         self.period = period
         # The tick of each run in seconds, and its fencing token.
         self.runs: list[tuple[int, int]] = []
+        self.is_scheduled = False
         self.reader = Thread(target=self.read)
         self.reader.start()
 
     def read(self) -> None:
         for line in self.process.stdout or []:
-            if "started" in line:
+            if "job scheduled" in line:
+                self.is_scheduled = True
+            if line.startswith("period") and "started" in line:
                 words = line.replace(":", "").split()
                 self.runs.append((int(words[1]) * self.period, int(words[-1])))
 
@@ -38,7 +41,7 @@ class Worker:
 @contextmanager
 def worker(store: int, program: str, period: int) -> Iterator[Worker]:
     command = [program, "--redis-url", f"redis://{HOST}:{store}/", "--every", f"{period}s", "--work", "50ms"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         running = Worker(process, period)
         try:
             yield running
@@ -87,6 +90,8 @@ def check_changed_schedule(old_program: str, new_program: str) -> None:
         old = stack.enter_context(worker(store, old_program, 3600))
         until("the old run", lambda: bool(old.runs))
         upgraded = stack.enter_context(worker(store, new_program, 3600))
+        # SIGTERM kills a worker that is still starting, and the old one may write the record itself.
+        until("the start of the new instance", lambda: upgraded.is_scheduled)
         until("the record of the old run", lambda: has_recorded_success(store))
         old.terminate()
         upgraded.terminate()
