@@ -19,6 +19,7 @@ releases=(
   544e9a50b8eacf1f529125125bf5e2713e76d7c5 # 0.1.12
   cfe444306d23a64e468be98a7d963f44553daf81 # 0.1.13
   a3a7c99a7ab61368b34b54e0e1df63e9ba2aea65 # 0.1.14
+  5d5e8d4226ce3268b9531dd905ef7d835a3aeeec # 0.1.15
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
