@@ -93,6 +93,7 @@ fetch "http://127.0.0.1:$job_port/metrics" | grep tower_lock_job_ >>"$work/cold.
 check "names" python3 "$tools/names.py" "$root" "$work/cold.txt"
 check "dashboard lint" python3 "$tools/lint.py" "$prometheus" "$work/cold.txt" "${boards[@]}"
 check "each event counts once" python3 "$tools/counts.py" "$work/cold.txt" "${boards[@]}"
+check "each event is marked" python3 "$tools/marks.py" "${boards[@]}"
 check "length and cost" python3 "$tools/limits.py" "$work/cold.txt" "$dashboards"
 
 if [ -n "${MUTANTS:-}" ]; then

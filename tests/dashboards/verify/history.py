@@ -21,17 +21,23 @@ DEFAULT_INTERVAL = 15  # of a data source in Grafana
 Series = tuple[str, Iterable[tuple[float, float]]]
 
 
+def seconds(duration: str) -> int:
+    return int(duration[:-1]) * {"s": 1, "m": 60}[duration[-1]]
+
+
 @dataclass(frozen=True)
 class View:
     """`interval` is the time range divided by the panel's width. `source_interval` is the data source's scrape interval."""
     interval: int
     source_interval: int = DEFAULT_INTERVAL
+    sent_interval: int | None = None  # the interval in the browser's request, if that is not the step
 
     def request(self, target: dict, job: str = ".+") -> dict[str, object]:
         """The query and step for a target of a panel. Follows pkg/promlib/models/query.go in Grafana."""
-        min_step = int(target["interval"].removesuffix("m")) * 60 if "interval" in target else self.source_interval
+        min_step = seconds(target["interval"]) if "interval" in target else self.source_interval
         step = max(self.interval, min_step)
-        values = {"__interval": f"{step}s", "__rate_interval": f"{max(step + min_step, 4 * min_step)}s", "job": job}
+        window = max((self.sent_interval or step) + min_step, 4 * min_step)
+        values = {"__interval": f"{step}s", "__rate_interval": f"{window}s", "job": job}
         return {"query": re.sub(r"\$(\w+)", lambda match: values.get(match[1], ".*"), target["expr"]), "step": step}
 
 

@@ -57,6 +57,8 @@ def check_variables(board, say):
     sources = [v for v in variables.values() if v["type"] == "datasource"]
     if [(v["name"], v["label"], v["query"]) for v in sources] != [("datasource", "Data source", "prometheus")]:
         say("template-datasource-rule")
+    if any(v.get("current", {}).get("value") != "default" for v in sources):
+        say("the dashboard would open on the first data source instead of the default one")
     # The linter wants ".+" for jobs too. But then, panels with `up` would show services without locks.
     for name, all_value in (("cluster", ".*"), ("namespace", ".*"), ("job", None), ("instance", ".+")):
         v = variables.get(name)
@@ -78,14 +80,26 @@ def check_template(template: str, say: Callable[[str], None]) -> None:
         say(f"{template!r} prints {sorted(optional)}, which a series can lack")
 
 
+def check_annotation_windows(expr: str, say: Callable[[str], None]) -> None:
+    """Grafana widens the step with the time range. An event between two steps is marked only if a window spans them.
+
+    A range with `offset $__interval` only finds a counter's value at the previous step, so it may have a fixed length.
+    """
+    ranges = re.findall(r"\w\{[^{}]*\}(?:\[([^\]]*)\])?( offset \$__interval\b)?", expr)
+    windows = {window or "none" for window, offset in ranges if not offset}
+    if windows - {"$__interval"} != {"$__rate_interval"}:
+        say(f"does not follow the step: it needs the window $__rate_interval, and no fixed one, but has {sorted(windows)}")
+
+
 def check_annotations(board: dict, say: Callable[[str], None]) -> None:
     """Grafana prints the name of a label that is missing. Of the labels of alerts, only two are always there."""
     for annotation in board["annotations"]["list"]:
         if expr := annotation.get("expr"):
             if error := syntax_error(expr):
                 say(f"annotation {annotation['name']}: {error}")
+            check_annotation_windows(expr, lambda text, name=annotation["name"]: say(f"annotation {name} {text}"))
             present = {"alertname", "severity"} if "ALERTS" in expr else set(re.search(r"by \((.*?)\)", expr)[1].split(", "))
-            present |= set(re.findall(r'^label_join\(.*\}, "(\w+)"', expr))
+            present |= set(re.findall(r'^label_join\(.*[})], "(\w+)"', expr))
             if missing := set(re.findall(r"\{\{(\w+)\}\}", annotation["titleFormat"] + annotation["textFormat"])) - present:
                 say(f"annotation {annotation['name']} prints {sorted(missing)}, which a series can lack")
 
