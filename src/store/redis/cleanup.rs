@@ -99,8 +99,9 @@ async fn release_after_attempt(
         match reply.and_then(|reply| reply.released()) {
             Ok(release) => Ok(Some(release)),
             // Redis rejected the release. Commands on one connection run in order, so the earlier
-            // acquire attempt has already been processed and cannot arrive late.
-            Err(error) if error.kind().is_refusal() => Ok(None),
+            // acquire attempt has already been processed and cannot arrive late. A TLS alert
+            // instead of the reply proves no such thing, so its error is unresolved.
+            Err(error) if error.kind().is_refusal() && !error.is_unresolved() => Ok(None),
             Err(error) => Err(order_is_lost(&error.to_string())),
         }
     };

@@ -20,6 +20,7 @@ mod sentinels;
 pub(crate) mod setups;
 mod stalls;
 mod tls;
+mod tls_alerts;
 mod trust;
 mod versions;
 mod writable_replica;

@@ -15,6 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
 
 use crate::servers::tls::Certificates;
 
@@ -49,6 +50,43 @@ pub async fn connect(server: SocketAddr) -> std::io::Result<TcpStream> {
 
 /// A `rediss://` URL for the server of a `redis://` URL. So a proxy behind it can read the commands.
 pub fn with_tls(url: &str) -> String {
+    accept_tls(url, |mut client, mut server| async move {
+        if copy_bidirectional(&mut client, &mut server).await.is_err() {
+            // What the server has said before it closed the connection.
+            server.shutdown().await.ok();
+            tokio::io::copy(&mut server, &mut client).await?;
+        }
+        Ok(())
+    })
+}
+
+/// Like [`with_tls`], but the client gets a fatal alert when the server closes the connection.
+pub fn with_tls_alerts(url: &str) -> String {
+    accept_tls(url, |mut client, mut server| async move {
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+            (tokio::io::split(&mut client), server.split());
+        tokio::select! {
+            _closed = tokio::io::copy(&mut from_client, &mut to_server) => return Ok(()),
+            _closed = tokio::io::copy(&mut from_server, &mut to_client) => {}
+        }
+        // rustls has no method to send an alert, but answers a record that it cannot decrypt with one.
+        let record = [&[23, 3, 3, 0, 32][..], &[0; 32]].concat();
+        let (mut socket, mut tls) = client.into_inner();
+        tls.read_tls(&mut &record[..])?;
+        tls.process_new_packets().unwrap_err();
+        let mut alert = Vec::new();
+        tls.write_tls(&mut alert)?;
+        socket.write_all(&alert).await?;
+        // Closing a socket with unread data resets it, and the client could then miss the alert.
+        tokio::io::copy(&mut socket, &mut tokio::io::sink()).await.map(drop)
+    })
+}
+
+/// The `rediss://` URL of a new port, which calls `forward` with each client and its connection to `url`.
+fn accept_tls<F>(url: &str, forward: fn(TlsStream<TcpStream>, TcpStream) -> F) -> String
+where
+    F: Future<Output = std::io::Result<()>> + Send + 'static,
+{
     let mut url = url::Url::parse(url).unwrap();
     let server = SocketAddr::from(([127, 0, 0, 1], url.port().unwrap()));
     let certificate = CertificateDer::from_pem_slice(&Certificates::shared().read("server.pem")).unwrap();
@@ -59,16 +97,7 @@ pub fn with_tls(url: &str) -> String {
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let port = listen(move |client| {
         let accepting = acceptor.accept(client);
-        async move {
-            let mut client = accepting.await?;
-            let mut server = connect(server).await?;
-            if copy_bidirectional(&mut client, &mut server).await.is_err() {
-                // What the server has said before it closed the connection.
-                server.shutdown().await.ok();
-                tokio::io::copy(&mut server, &mut client).await?;
-            }
-            Ok(())
-        }
+        async move { forward(accepting.await?, connect(server).await?).await }
     });
     url.set_scheme("rediss").unwrap();
     url.set_host(Some("localhost")).unwrap();
