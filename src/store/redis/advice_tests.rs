@@ -186,6 +186,54 @@ async fn password_is_redacted_from_auth_errors_except_from_standard_redis_messag
     }
 }
 
+/// The error of a login with `password`, which the server answers with `reply`.
+async fn login_error(password: &str, reply: &str) -> String {
+    let probe = async |store: RedisStore| store.probe("shop:").await.unwrap_err();
+    let error = with_store(&format!("redis://:{password}@HOST"), &[("AUTH", reply)], probe).await;
+    format!("{error} {error:?} {:?}", std::error::Error::source(&error))
+}
+
+#[tokio::test]
+async fn fixed_reply_to_auth_stays_whole_if_the_password_shares_letters_with_it() {
+    let rest_of_denied = "because no password is set. Redis accepts only connections from the loopback \
+        interface, and needs a change to start accepting connections from the outside.";
+    for reply in [
+        DENIED,
+        &format!("{DENIED} {rest_of_denied}"),
+        &format!("-DENIED Running in protected mode {rest_of_denied}"),
+        "-WRONGPASS invalid username-password pair",
+        "-ERR invalid password",
+        "-ERR Client sent AUTH, but no password is set",
+        "-ERR wrong number of arguments for 'auth' command",
+        "-ERR unknown command `AUTH`",
+        "-ERR max number of clients + cluster connections reached",
+        "-NOAUTH Authentication required.",
+    ] {
+        let (_code, text) = reply.split_once(' ').unwrap();
+        for password in ["redis123", "password", "command-required", "ResponseError", "e"] {
+            let error = login_error(password, reply).await;
+            assert!(error.contains(text) && !error.contains('…'), "{password}: {error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn reply_to_auth_that_echoes_the_password_is_cut_even_after_a_fixed_text() {
+    for text in [
+        DENIED,
+        "-DENIED",
+        "-ERR invalid password",
+        "-WRONGPASS invalid username-password pair or user is disabled.",
+        "-ERR fatal alert",
+    ] {
+        for echo in ["'hunter22'", "hunt...", "hunter22, or user is disabled."] {
+            let error = login_error("hunter22", &format!("{text} {echo}")).await;
+            let last_word = text.rsplit([' ', '-']).next().unwrap();
+            assert!(error.contains(last_word) && !error.contains("hunt"), "{error}");
+        }
+    }
+}
+
 #[test]
 fn evalsha_is_disabled_reply_is_classified_as_a_forbidden_command() {
     assert!(is_refused(&error_reply("ERR EVALSHA is disabled")));

@@ -3,8 +3,10 @@
 use redis::IntoConnectionInfo;
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
+use test_support::front::{Verdict, front};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
+use test_support::twemproxy::Twemproxy;
 use tower_redis_lock::RedisStore;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::store::custom::{Acquire, Attempt, ChangeSink, Owned, Unanswered};
@@ -38,6 +40,35 @@ async fn error_of_a_refused_connection_names_the_cause() {
     check(&redis.url(), StoreErrorKind::Auth, "NOAUTH").await;
     check(&format!("redis://:wrong@{addr}/"), StoreErrorKind::Auth, "WRONGPASS").await;
     lock_once(&RedisStore::new(&format!("redis://:secret@{addr}/")).unwrap(), &key("k")).await.unwrap();
+}
+
+/// A message that is cut where it matches the password hides the cause, and reveals that match.
+#[tokio::test]
+async fn error_of_a_login_is_the_same_if_the_password_shares_letters_with_it() {
+    let open = RedisServer::start().await;
+    let with_password = RedisServer::start_with(&["--requirepass", "secret"]).await;
+    let without_auth = RedisServer::start_with(&["--rename-command", "AUTH", ""]).await;
+    let twemproxy = Twemproxy::start(true).await;
+    let twemproxy_with_password = Twemproxy::start_with("  redis_auth: secret\n").await;
+    for (url, length, cause) in [
+        (open.url(), 0, "without any password configured"),
+        (with_password.url(), 0, "WRONGPASS"),
+        (with_password.url(), 17_000, "unauthenticated bulk length"),
+        (without_auth.url(), 0, "unknown command"),
+        (twemproxy.url.clone(), 0, "no password is set"),
+        (twemproxy_with_password.url.clone(), 0, "invalid password"),
+        (front(&open, |_, _| Verdict::Close), 0, "Redis has closed the connection"),
+    ] {
+        let error_with = async |password: &str| {
+            let url = url.replace("//", &format!("//:{password:7<length$}@"));
+            lock_once(&RedisStore::new(&url).unwrap(), &key("k")).await.unwrap_err().to_string()
+        };
+        let expected = error_with("777777").await;
+        assert!(expected.contains(cause), "{expected}");
+        for password in ["redis123", "password", "default", "command", "Protocol"] {
+            assert_eq!(error_with(password).await, expected, "{password}");
+        }
+    }
 }
 
 /// The `redis` crate sends the password. Behind a proxy, the refusal arrives as the reply.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use redis::{RedisConnectionInfo, Value, from_redis_value};
 
+use super::auth_reply::refusal_without_password;
 use crate::clock::Clock;
 use crate::store::redis::connection::link::Transport;
 use crate::store::redis::protocol::classify::refusal;
@@ -60,25 +61,10 @@ pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     let accepted = |reply: Value| refusal(&reply).map_or(Ok(()), Err);
     if let Some(password) = login.password() {
         let words: Vec<_> = ["AUTH"].into_iter().chain(login.username()).chain([password]).collect();
-        send(transport, &words).await.and_then(accepted).map_err(|error| {
-            // Keep the password out of the error. A server may echo it, so `without` cuts the
-            // message off at the first text that matches part of the password.
-            //
-            // Leave the well-known messages below intact. They never echo the password, and cutting
-            // them could leak it: a message that stops just before "disabled" would reveal that the
-            // password contains "disa".
-            let usual = [
-                "or user is disabled",
-                "without any password configured",
-                "max number of clients",
-                "fatal alert",
-            ];
-            if usual.iter().any(|words| error.to_string().contains(words)) {
-                error
-            } else {
-                error.without(password)
-            }
-        })?;
+        let reply = send(transport, &words).await?;
+        if let Some(error) = refusal_without_password(&reply, password) {
+            return Err(error);
+        }
     }
     if login.db() != 0 {
         let reply = send(transport, &["SELECT", &login.db().to_string()]).await;

@@ -5,11 +5,13 @@
 //! | `connector` | how to reach one server, and the open connections to it |
 //! | `handshake` | the steps from the socket to the login |
 //! | `hello` | the login and `HELLO` |
+//! | `auth_reply` | keeps the password out of the error of a refused login |
 //! | `tcp` | DNS and TCP |
 //! | `stage` | how far the handshake got, for error messages |
 
 pub(crate) mod connector;
 pub(crate) mod handshake;
 pub(crate) mod hello;
+mod auth_reply;
 pub(crate) mod tcp;
 pub(crate) mod stage;
