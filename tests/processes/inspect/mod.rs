@@ -3,3 +3,4 @@
 mod endpoint;
 mod on_redis;
 mod runbook;
+mod runbook_losses;

@@ -10,9 +10,20 @@ use test_support::redis_server::RedisServer;
 use test_support::settled::check_no_orphans;
 
 /// The blocks of a Markdown text in a language.
-fn blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
+pub(super) fn blocks<'a>(text: &'a str, language: &str) -> Vec<&'a str> {
     let start = format!("```{language}\n");
     text.split(&start).skip(1).map(|rest| rest.split("```").next().unwrap()).collect()
+}
+
+/// A shell that runs `script`, stops at the first error, and finds the `locks` tool.
+pub(super) fn shell_with_locks(script: &str) -> Command {
+    let programs = example("locks").parent().unwrap().to_owned();
+    let path = std::env::join_paths(
+        std::iter::once(programs).chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())),
+    );
+    let mut shell = Command::new("bash");
+    shell.args(["-euo", "pipefail", "-c", script]).env("PATH", path.unwrap());
+    shell
 }
 
 #[tokio::test]
@@ -25,18 +36,13 @@ async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     let as_service = redis.url().replace("redis://", "redis://locks:secret@");
     let orders = Orders::at(&as_service).instance("orders-1").start().await;
 
-    let programs = example("locks").parent().unwrap().to_owned();
-    let path = std::env::join_paths(
-        std::iter::once(programs).chain(std::env::split_paths(&std::env::var_os("PATH").unwrap())),
-    );
     let runbook = blocks(include_str!("../../../dashboards/RUNBOOK.md"), "sh");
     assert!(runbook.len() > 10, "{runbook:?}");
     for block in runbook {
         let shipping = orders.start_to_ship("42", 60_000);
         eventually("the lock", secs(20), async || orders.inspection().await["held"][0]["state"] == "held")
             .await;
-        let mut shell = Command::new("bash");
-        shell.args(["-euo", "pipefail", "-c", block]).env("PATH", path.as_ref().unwrap());
+        let mut shell = shell_with_locks(block);
         shell.env("REDIS_URL", &as_service).env("ADMIN_URL", redis.url());
         shell.env("LOCK_PREFIX", "orders:").env("INSTANCE", orders.addr.to_string());
         let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
