@@ -202,6 +202,9 @@ async fn fixed_reply_to_auth_stays_whole_if_the_password_shares_letters_with_it(
         &format!("{DENIED} {rest_of_denied}"),
         &format!("-DENIED Running in protected mode {rest_of_denied}"),
         "-WRONGPASS invalid username-password pair",
+        "-WRONGPASS invalid username-password pair or user is disabled",
+        "-ERR AUTH <password> called without any password configured for admin port. Are you sure your \
+         configuration is correct?",
         "-ERR invalid password",
         "-ERR Client sent AUTH, but no password is set",
         "-ERR wrong number of arguments for 'auth' command",
@@ -210,7 +213,7 @@ async fn fixed_reply_to_auth_stays_whole_if_the_password_shares_letters_with_it(
         "-NOAUTH Authentication required.",
     ] {
         let (_code, text) = reply.split_once(' ').unwrap();
-        for password in ["redis123", "password", "command-required", "ResponseError", "e"] {
+        for password in ["redis123", "password", "command-required", "admin-user", "ResponseError", "e"] {
             let error = login_error(password, reply).await;
             assert!(error.contains(text) && !error.contains('…'), "{password}: {error}");
         }
@@ -231,6 +234,13 @@ async fn reply_to_auth_that_echoes_the_password_is_cut_even_after_a_fixed_text()
             let last_word = text.rsplit([' ', '-']).next().unwrap();
             assert!(error.contains(last_word) && !error.contains("hunt"), "{error}");
         }
+    }
+    for reply in [
+        "-hunter22 invalid password",
+        "-ERR invalid password hunter22, not accepting connections from the outside.",
+    ] {
+        let error = login_error("hunter22", reply).await;
+        assert!(!error.contains("hunt"), "{error}");
     }
 }
 

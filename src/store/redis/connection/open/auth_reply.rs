@@ -9,37 +9,42 @@ use redis::Value;
 use crate::store::StoreError;
 use crate::store::redis::protocol::classify::refusal;
 
-/// The fixed texts with which Redis, Valkey and twemproxy begin a reply to `AUTH`, after the code.
+/// The fixed texts with which Redis, Valkey and twemproxy begin a reply to `AUTH`.
 const FIXED: &[&str] = &[
-    "invalid username-password pair",
-    "invalid username-password pair or user is disabled.",
-    "invalid password",
-    "Authentication required.",
-    "AUTH <password> called without any password configured",
-    "AUTH <password> called without any password configured for the default user. Are you sure your \
-     configuration is correct?",
-    "Client sent AUTH, but no password is set",
-    "wrong number of arguments for 'auth' command",
-    "unknown command 'AUTH'",
-    "unknown command `AUTH`",
-    "Protocol error: unauthenticated bulk length",
-    "max number of clients reached",
-    "max number of clients + cluster connections reached",
-    "Redis is running in protected mode",
-    "Running in protected mode",
+    "WRONGPASS invalid username-password pair",
+    "WRONGPASS invalid username-password pair or user is disabled",
+    "NOAUTH Authentication required",
+    "ERR invalid password",
+    "ERR AUTH <password> called without any password configured",
+    "ERR Client sent AUTH, but no password is set",
+    "ERR wrong number of arguments for 'auth' command",
+    "ERR unknown command 'AUTH'",
+    "ERR unknown command `AUTH`",
+    "ERR Protocol error: unauthenticated bulk length",
+    "ERR max number of clients reached",
+    "ERR max number of clients + cluster connections reached",
+    "DENIED Redis is running in protected mode",
+    "DENIED Running in protected mode",
 ];
-/// The reply in protected mode continues with long advice. Its wording depends on the server's
-/// version, but always ends like this.
-const END_OF_PROTECTED_MODE: &str = "accepting connections from the outside.";
+/// Two of those replies continue with advice, whose wording depends on the server and its version.
+/// Each pair has words of the fixed text, and the words with which its advice always ends.
+const ADVICE: &[(&str, &str)] = &[
+    ("without any password configured", "Are you sure your configuration is correct?"),
+    ("protected mode", "accepting connections from the outside."),
+];
 
 /// Converts an error reply to `AUTH` into a `StoreError`. `None` for any other reply.
 pub(super) fn refusal_without_password(reply: &Value, password: &str) -> Option<StoreError> {
     let Value::ServerError(server_error) = reply else { return None };
-    let (error, text) = (refusal(reply)?, server_error.details().unwrap_or_default());
-    let fixed = FIXED.iter().filter(|fixed| text.starts_with(**fixed)).max_by_key(|fixed| fixed.len());
-    Some(match fixed {
-        Some(fixed) if text == *fixed || text.ends_with(END_OF_PROTECTED_MODE) => error,
-        Some(fixed) => error.without(password, fixed),
-        None => error.without(password, ""),
-    })
+    let (error, code) = (refusal(reply)?, server_error.code());
+    let line = format!("{code} {}", server_error.details().unwrap_or_default());
+    let longest = FIXED.iter().filter(|fixed| line.starts_with(**fixed)).max_by_key(|fixed| fixed.len());
+    let Some(fixed) = longest else { return Some(error.without(password, "")) };
+    let rest = &line[fixed.len()..];
+    let is_advice = ADVICE.iter().any(|(words, end)| fixed.ends_with(words) && rest.ends_with(end));
+    if matches!(rest, "" | ".") || is_advice {
+        return Some(error);
+    }
+    // The error's message spells the code differently, so look only for the text after the code.
+    Some(error.without(password, fixed.trim_start_matches(code)))
 }
