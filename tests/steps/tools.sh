@@ -20,6 +20,7 @@ releases=(
   cfe444306d23a64e468be98a7d963f44553daf81 # 0.1.13
   a3a7c99a7ab61368b34b54e0e1df63e9ba2aea65 # 0.1.14
   5d5e8d4226ce3268b9531dd905ef7d835a3aeeec # 0.1.15
+  abf99830c04f3485fb86cde24491d54acdeb65b7 # 0.1.16
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
