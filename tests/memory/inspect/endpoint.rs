@@ -228,3 +228,24 @@ async fn service_can_be_mounted_in_an_axum_router() {
     assert_eq!(head.headers()["content-length"], bytes.len().to_string());
     assert_eq!(ask(Method::DELETE).await.unwrap().status(), StatusCode::METHOD_NOT_ALLOWED);
 }
+
+/// A page with this many entries takes several milliseconds to build, in which the wall clock moves.
+#[tokio::test(start_paused = true)]
+async fn timestamps_of_2000_entries_agree_with_their_durations() {
+    let (first, second) = (orders(&ScriptedStore::new()), orders(&ScriptedStore::new()));
+    let mut guards_and_waiters = Vec::new();
+    for number in 0..500 {
+        let key = key(&number.to_string());
+        for locker in [&first, &second] {
+            guards_and_waiters.push((locker.acquire(&key).await.unwrap(), wait_for(locker, &key)));
+        }
+    }
+    sleep(ms(100)).await;
+    let mut page = get(&InspectService::new(first).and(second)).await;
+    for (list, duration) in [("held", "held_ms"), ("waiting", "waited_ms")] {
+        for index in 0..1000 {
+            assert_eq!(page[list][index][duration], 100, "{list} {index}");
+            assert_eq!(ago(&mut page, list, index), 100, "{list} {index}");
+        }
+    }
+}
