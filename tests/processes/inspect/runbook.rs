@@ -63,3 +63,26 @@ async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     }
     check_no_orphans(&redis, secs(30)).await;
 }
+
+/// `redis-cli` writes an error reply to its standard output, where a filter can hide it.
+#[tokio::test]
+async fn each_redis_cli_command_of_the_runbook_prints_a_refusal() {
+    let redis = RedisServer::start().await;
+    redis.command::<()>(&["ACL", "SETUSER", "limited", "on", ">secret", "~*", "+@all", "-@dangerous"]).await;
+    redis.command::<()>(&["ACL", "SETUSER", "limited", "-get", "-scan", "-time"]).await;
+    redis.config_set("requirepass", "unknown").await;
+    let limited = redis.url().replace("redis://", "redis://limited:secret@");
+
+    let script = blocks(include_str!("../../../dashboards/RUNBOOK.md"), "sh").concat();
+    let commands: Vec<_> = script.lines().filter(|line| line.contains("redis-cli")).collect();
+    assert!(commands.len() > 5, "{commands:?}");
+    for (url, refusal) in [(limited, "NOPERM "), (redis.url(), "NOAUTH ")] {
+        for command in &commands {
+            let mut shell = shell_with_locks(command);
+            shell.env("ADMIN_URL", &url).env("LOCK_PREFIX", "orders:");
+            let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
+            let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            assert!(text.contains(refusal) && !text.contains("bash:"), "{command}\n{text}");
+        }
+    }
+}
