@@ -201,7 +201,9 @@ events! {
 pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
     match reason {
         LostReason::Expired => "The TTL ran out before a renewal: check whether the process was paused",
-        LostReason::Deleted => "The key vanished from the store: check for a restart, eviction or deletion",
+        LostReason::Deleted => {
+            "The key vanished from the store: check for a restart, eviction or deletion, including a flush"
+        }
         LostReason::TakenOver => "Another holder has the lock now: check for duplicate work",
         LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
         LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise the limit",

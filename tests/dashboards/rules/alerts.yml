@@ -168,7 +168,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Lock releases are failing.
-              description: 1.1% of the releases of lock orders in shop fail, or find the lock already lost. An unreleased lock blocks requests until it expires. Check the panel 'Failed releases'.
+              description: 1.1% of the releases of lock orders in shop fail, are answered after the TTL, or find the key gone or with another owner. Only a store error can leave the key locked until it expires. Check the outcomes in the panel 'Failed releases'.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockreleasesfailing
   - name: failed releases are forgotten ten minutes later
     interval: 1m

@@ -3,6 +3,7 @@
 use std::pin::pin;
 
 use futures_util::FutureExt;
+use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
@@ -94,4 +95,13 @@ async fn loss_counts_once_whether_the_watch_or_the_release_is_answered_first() {
         assert_eq!(recorded.sum(LOST, &[]), earlier_losses as f64 + 1.0, "work of {work} ms");
     }
     assert!(recorded.releases("not_owned") > 0.0 && recorded.releases("skipped") > 0.0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_of_a_deleted_lock_names_a_flush() {
+    let (store, logged) = (ScriptedStore::new(), Logged::start());
+    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    store.delete(&key("k"));
+    guard.release().await.unwrap_err();
+    assert!(logged.lines_with("lock lost").concat().contains("flush"), "{}", logged.text());
 }
