@@ -45,7 +45,8 @@ pub(crate) trait Network {
 
 /// Runs 9 clients for `span`, with a fault about every 20 ms. Returns all lockers of the run.
 pub(crate) async fn check<N: Network>(seed: u64, span: Duration, network: &N) -> Vec<Locker> {
-    // The crate takes its random pauses from the generator of the thread.
+    // The seed fixes the workload, but not the history: tokens stay random, and the pauses between
+    // retries derive from them. Only the crate's other pauses use the generator of the thread.
     fastrand::seed(seed);
     let (recorded, ledger) = (Recorded::start(), Ledger::new(network.direct(), seed));
     let new_locker =

@@ -1,7 +1,8 @@
 //! Three processes use one Redis while random faults are injected one after the other. Afterwards, the test checks
 //! that holders did not overlap, and that the process that was never killed has no leak.
 //!
-//! `CHAOS_SECONDS` is the length (default 20), and `CHAOS_SEED` repeats the faults of an earlier run.
+//! `CHAOS_SECONDS` is the length (default 20), and `CHAOS_SEED` selects the faults. Two runs of one
+//! seed still differ in their tokens, jitter and timing.
 #![cfg(target_os = "linux")]
 
 use std::collections::BTreeMap;

@@ -57,7 +57,8 @@ enum Caller {
 ///
 /// The key is free most of the time. With a busy key, any refusal would have a reason.
 pub(crate) async fn check(seed: u64, bursts: usize, faults: &impl Faults) -> usize {
-    // The crate takes its random pauses from the generator of the thread.
+    // The seed fixes the workload, but not the history: tokens stay random, and the pauses between
+    // retries derive from them. Only the crate's other pauses use the generator of the thread.
     fastrand::seed(seed);
     let (mut random, journal) = (Rng::with_seed(seed), Journal::new());
     let prefix = format!("{PREFIX}{seed}:");
