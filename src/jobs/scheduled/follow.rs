@@ -62,6 +62,7 @@ impl Job {
             was_at_limit: false,
             polled_key: None,
             waited_for_store: Mutex::default(),
+            inherited_delay: self.ticker.delay_past(tick.due),
             waited_for_key: Duration::ZERO,
         };
         // If `max_concurrent` permits are scarce, read the job's record first to check that its

@@ -30,6 +30,10 @@ pub(super) struct Followed {
     pub(super) waited_for_key: Duration,
     /// The total time that the job has waited for permits to send store commands.
     pub(super) waited_for_store: Mutex<Duration>,
+    /// How late a slow store made the job reach this tick, minus the time that its work has run
+    /// since then. Without the subtraction, long runs would keep the job late and pass the delay
+    /// from tick to tick, so the log would blame the store long after an overload.
+    pub(super) inherited_delay: Duration,
 }
 
 #[derive(PartialEq, Eq)]
@@ -70,9 +74,10 @@ impl Followed {
         permit
     }
 
-    /// Whether the waits for store permits took at least half of the tick's window.
+    /// Whether the store cost the job at least half of the tick's window, by a late start and by
+    /// waits for permits. The result only selects the reason that is logged for a missed tick.
     pub(super) fn was_delayed_by_store(&self) -> bool {
-        *self.waited_for_store.lock() >= self.tick.window / 2
+        self.inherited_delay + *self.waited_for_store.lock() >= self.tick.window / 2
     }
 
     pub(super) fn standing_by(&self) -> AcquireOptions {

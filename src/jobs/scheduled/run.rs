@@ -228,6 +228,7 @@ impl Job {
         counted.ended(outcome);
         self.has_failed = matches!(outcome, RunOutcome::Failed | RunOutcome::Panicked);
         let (now, time_left) = (engine.clock.now(), self.time_left(&tick));
+        followed.inherited_delay = followed.inherited_delay.saturating_sub(now.since(began));
         let details = Details {
             try_number: Some(number),
             duration: Some(now.since(began)),

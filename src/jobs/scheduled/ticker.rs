@@ -50,7 +50,7 @@ pub(super) struct Ticker {
     started: WallTime,
     /// The previous wall-clock and monotonic readings, used to detect wall-clock adjustments.
     read: (WallTime, Moment),
-    /// When the job last finished with a tick in which it mostly waited to send store commands.
+    /// When the job last finished with a tick that lost half of its window or more to a slow store.
     delayed_until: Option<WallTime>,
 }
 
@@ -133,7 +133,12 @@ impl Ticker {
 
     /// Whether a slow store still kept the job on an earlier tick at `due`.
     pub(super) fn was_delayed_past(&self, due: WallTime) -> bool {
-        self.delayed_until.is_some_and(|until| due < until)
+        !self.delay_past(due).is_zero()
+    }
+
+    /// How long after `due` a slow store still kept the job on an earlier tick.
+    pub(super) fn delay_past(&self, due: WallTime) -> Duration {
+        self.delayed_until.and_then(|until| until.duration_since(due).ok()).unwrap_or_default()
     }
 
     /// Reports unhandled ticks before `end` as missed. A long run, a slow store, a paused process

@@ -64,6 +64,18 @@ async fn no_job_is_starved_if_the_store_is_too_slow_to_run_every_job_each_period
 
 #[tokio::test(start_paused = true)]
 async fn log_blames_the_slow_store_for_the_scheduled_runs_missed_because_of_it() {
+    check_each_miss_blames_the_store().await;
+}
+
+/// With this seed, a job starts a tick late because of the store. The job waits for less than half
+/// of that tick's window, but still reaches the next tick late, and misses it.
+#[tokio::test(start_paused = true)]
+async fn log_blames_the_slow_store_for_a_delay_that_spans_three_ticks() {
+    fastrand::seed(6);
+    check_each_miss_blames_the_store().await;
+}
+
+async fn check_each_miss_blames_the_store() {
     let (logged, mut fleet) = (Logged::start(), overloaded().start());
     fleet.until(4 * fleet.scenario.period).await;
     // With less load, even the jobs that have waited for several ticks get to report them.
@@ -73,4 +85,33 @@ async fn log_blames_the_slow_store_for_the_scheduled_runs_missed_because_of_it()
     let others: Vec<_> = lines.iter().filter(|line| !line.contains("the store is too slow")).collect();
     assert!(!lines.is_empty());
     assert!(others.is_empty(), "{} of {} lines, such as {:?}", others.len(), lines.len(), others.last());
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_does_not_blame_a_past_overload_for_ticks_missed_by_failing_work() {
+    let outage = 3 * overloaded().period..DAY;
+    check_no_late_miss_blames_the_store(Scenario { database_outage: outage, ..overloaded() }).await;
+}
+
+/// A run and its commands take about two periods, so a job that is late once stays equally late.
+#[tokio::test(start_paused = true)]
+async fn log_does_not_blame_a_past_overload_for_ticks_missed_by_long_runs() {
+    let work = 2 * overloaded().period - ms(450);
+    check_no_late_miss_blames_the_store(Scenario { work, per_command: ms(4), ..overloaded() }).await;
+}
+
+/// Ends the overload by stopping most jobs. The others keep missing ticks for a reason of their own.
+async fn check_no_late_miss_blames_the_store(scenario: Scenario) {
+    let (logged, mut fleet) = (Logged::start(), scenario.start());
+    fleet.until(4 * fleet.scenario.period).await;
+    fleet.tasks.truncate(15);
+    fleet.until(12 * fleet.scenario.period).await;
+    let count = || ["job missed a tick", "the store is too slow"].map(|text| logged.lines_with(text).len());
+    let [missed_before, blamed_before] = count();
+    assert!(blamed_before > 0, "the store was not overloaded");
+    // The rate limit of the log admits more lines after a minute.
+    sleep(MINUTE).await;
+    let [missed, blamed] = count();
+    assert!(missed > missed_before, "no tick was missed after the overload");
+    assert_eq!(blamed - blamed_before, 0, "of {} lines", missed - missed_before);
 }
