@@ -37,6 +37,9 @@ impl Locker {
     ///    [`LostReason::Drained`](crate::LostReason::Drained), and then its locks are released.
     ///    That takes at most 0.5 s and two `command_timeout`s.
     ///
+    /// As an exception to step 2, an acquire command that reaches the store more than about 5 s
+    /// after its connection closed can leave its key locked for the TTL, if the process exits.
+    ///
     /// The drain logs the locks that it is waiting for, and its outcome.
     ///
     /// The work that may acquire more locks is a handler behind a lock layer (including its

@@ -67,9 +67,10 @@ async fn random_workload_on_a_failing_store_keeps_locks_exclusive_and_leaks_none
     for seed in 0..12 {
         let store = ScriptedStore::distant(ms(seed % 3));
         for locker in check(seed, secs(3), &store).await {
-            // The cleanup of an attempt on a closed connection can last for the TTL.
+            // A shutdown waits only about 5 s for an attempt on a closed connection, so `check` has
+            // already waited for the tokens of such attempts to be removed.
             assert_eq!(locker.shutdown(secs(35)).await.unfinished(), 0, "seed {seed}");
         }
-        assert!(store.memory().is_empty(), "seed {seed}");
+        assert!(store.memory().is_empty(), "seed {seed}: {:?} are left", store.held_keys());
     }
 }

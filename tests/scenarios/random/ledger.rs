@@ -56,6 +56,12 @@ fn places() -> Vec<LockKey> {
     names.map(key).to_vec()
 }
 
+/// The locks that a call holds while it collects several places of a semaphore. No work runs on a
+/// gate, but a late attempt can store its token there, as in a place.
+fn gates() -> [LockKey; 2] {
+    ["p:place:0:{p:a}", "p:place:0:{p:b}"].map(key)
+}
+
 /// The call that has made the token.
 pub(crate) fn call_of(token: &OwnerToken) -> String {
     token.label().and_then(|label| label.rsplit('/').next()).expect("the label of a call").to_owned()
@@ -129,7 +135,7 @@ impl<D: LockStore + Clone> Ledger<D> {
     }
 
     async fn any_token(&self) -> Option<(LockKey, OwnerToken)> {
-        for place in places() {
+        for place in places().into_iter().chain(gates()) {
             if let Some(token) = self.token_in(&place).await {
                 return Some((place, token));
             }

@@ -236,7 +236,11 @@ impl ScriptedStore {
     /// Executes the oldest acquisition that was held back, and returns its token.
     pub fn deliver_held_back(&self) -> Option<OwnerToken> {
         let (key, token, ttl) = self.shared.lock().held_back.pop_front()?;
-        ready(self.memory.acquire_place(Attempt::new(&key, &token, ttl, LIMIT, &Unanswered::new()))).unwrap();
+        let answer =
+            ready(self.memory.acquire_place(Attempt::new(&key, &token, ttl, LIMIT, &Unanswered::new())));
+        if let AcquirePlace::Acquired(place) = answer.unwrap() {
+            self.shared.lock().holders.insert(place, token.clone());
+        }
         Some(token)
     }
 
@@ -272,6 +276,12 @@ impl ScriptedStore {
 
     pub fn memory(&self) -> &MemoryStore {
         &self.memory
+    }
+
+    /// The keys that a locker has acquired at some time, and that are held now.
+    pub fn held_keys(&self) -> Vec<LockKey> {
+        let is_held = |key: &&LockKey| ready(self.memory.holder(key, LIMIT)).unwrap().is_some();
+        self.shared.lock().holders.keys().filter(is_held).cloned().collect()
     }
 
     pub fn is_free(&self, key: &LockKey) -> bool {
