@@ -139,10 +139,11 @@ pub fn label_names(metric: &str) -> Vec<&'static str> {
 }
 
 /// Bucket edges of [`ACQUIRE_DURATION`]. 0.25 is the edge of the latency objective. Other edges are
-/// just above usual time limits, so that a wait of 1.002 s is not shown as 2.5 s.
+/// just above usual time limits, so that a wait of 1.002 s is not shown as 2.5 s. A percentile
+/// above the last edge is shown as 66 s.
 pub const ACQUIRE_BUCKETS: &[f64] = &[
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 0.55, 0.75, 1.0, 1.1, 1.5, 2.5, 3.5,
-    5.0, 5.5, 10.0,
+    5.0, 5.5, 10.0, 11.0, 22.0, 33.0, 66.0,
 ];
 /// Bucket edges of [`HOLD_DURATION`].
 pub const HOLD_BUCKETS: &[f64] =

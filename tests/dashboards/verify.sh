@@ -94,6 +94,7 @@ check "names" python3 "$tools/names.py" "$root" "$work/cold.txt"
 check "dashboard lint" python3 "$tools/lint.py" "$prometheus" "$work/cold.txt" "${boards[@]}"
 check "each event counts once" python3 "$tools/counts.py" "$work/cold.txt" "${boards[@]}"
 check "each event is marked" python3 "$tools/marks.py" "${boards[@]}"
+check "instances that do not answer" python3 "$tools/silent.py" "${boards[0]}"
 check "length and cost" python3 "$tools/limits.py" "$work/cold.txt" "$dashboards"
 
 if [ -n "${MUTANTS:-}" ]; then

@@ -17,3 +17,4 @@ mod hangs;
 mod instances;
 mod jobs;
 mod layers;
+mod long_waits;

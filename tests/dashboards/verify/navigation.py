@@ -9,6 +9,8 @@ import re
 import sys
 from collections.abc import Iterator
 
+from prometheus import panels
+
 
 def variables(board: dict) -> dict[str, dict]:
     return {variable["name"]: variable for variable in board["templating"]["list"]}
@@ -47,6 +49,15 @@ def problems_of_links(boards: list[dict]) -> Iterator[str]:
             yield from (f"the link from {source['uid']} to {target['uid']} {problem}" for problem in lost_selections(source, target))
 
 
+def problems_of_data_links(boards: list[dict]) -> Iterator[str]:
+    """Grafana inserts a label's value into a URL as it is, so `tax+fees` would arrive as `tax fees`."""
+    labels = [(panel["title"], label) for board in boards for panel in panels(board)
+              for link in panel["fieldConfig"]["defaults"].get("links", [])
+              for label in re.findall(r"\$\{(__field\.[^}]*)\}", link["url"])]
+    assert labels, "no link passes a label"
+    yield from (f"the link of '{title}' does not encode {label}" for title, label in labels if not label.endswith(":percentencode"))
+
+
 def problems_of_runbook(runbook: str, boards: list[dict]) -> Iterator[str]:
     """A collapsed row hides its panels, so each mention has the form `*Panel* (row *Row*)`."""
     row_of = {panel["title"]: row["title"] for board in boards for row in board["panels"] if row.get("collapsed")
@@ -67,7 +78,8 @@ def main() -> None:
     folder = pathlib.Path(sys.argv[1])
     boards = [json.loads(path.read_text()) for path in sorted(folder.glob("tower-lock-*.json"))]
     assert boards, f"{folder} has no dashboards"
-    problems = [*problems_of_links(boards), *problems_of_runbook((folder / "RUNBOOK.md").read_text(), boards)]
+    problems = [*problems_of_links(boards), *problems_of_data_links(boards),
+                *problems_of_runbook((folder / "RUNBOOK.md").read_text(), boards)]
     print("\n".join(problems))
     print(f"{len(boards)} dashboards, {len(problems)} problems")
     sys.exit(bool(problems))
