@@ -96,14 +96,15 @@ async fn log_does_not_blame_a_past_overload_for_ticks_missed_by_failing_work() {
 /// A run and its commands take about two periods, so a job that is late once stays equally late.
 #[tokio::test(start_paused = true)]
 async fn log_does_not_blame_a_past_overload_for_ticks_missed_by_long_runs() {
-    let work = 2 * overloaded().period - ms(450);
+    let work = 2 * overloaded().period - ms(520);
     check_no_late_miss_blames_the_store(Scenario { work, per_command: ms(4), ..overloaded() }).await;
 }
 
 /// Ends the overload by stopping most jobs. The others keep missing ticks for a reason of their own.
 async fn check_no_late_miss_blames_the_store(scenario: Scenario) {
     let (logged, mut fleet) = (Logged::start(), scenario.start());
-    fleet.until(4 * fleet.scenario.period).await;
+    // The waiting jobs get their turn in the second half of a window.
+    fleet.until(fleet.scenario.period * 47 / 10).await;
     fleet.tasks.truncate(15);
     fleet.until(12 * fleet.scenario.period).await;
     let count = || ["job missed a tick", "the store is too slow"].map(|text| logged.lines_with(text).len());
