@@ -90,23 +90,24 @@ async fn check_each_miss_blames_the_store() {
 #[tokio::test(start_paused = true)]
 async fn log_does_not_blame_a_past_overload_for_ticks_missed_by_failing_work() {
     let outage = 3 * overloaded().period..DAY;
-    check_no_late_miss_blames_the_store(Scenario { database_outage: outage, ..overloaded() }).await;
+    check_no_late_miss_blames_the_store(Scenario { database_outage: outage, ..overloaded() }, 4).await;
 }
 
-/// A run and its commands take about two periods, so a job that is late once stays equally late.
+/// With its commands, a run takes just over two periods, so a job that is late once stays late.
 #[tokio::test(start_paused = true)]
 async fn log_does_not_blame_a_past_overload_for_ticks_missed_by_long_runs() {
-    let work = 2 * overloaded().period - ms(520);
-    check_no_late_miss_blames_the_store(Scenario { work, per_command: ms(4), ..overloaded() }).await;
+    let (period, round_trip) = (secs(5), ms(400));
+    let work = 2 * period - ms(2500);
+    let scenario = Scenario { healthy: 1500, period, window: period, work, round_trip, ..distant() };
+    check_no_late_miss_blames_the_store(scenario, 1).await;
 }
 
 /// Ends the overload by stopping most jobs. The others keep missing ticks for a reason of their own.
-async fn check_no_late_miss_blames_the_store(scenario: Scenario) {
+async fn check_no_late_miss_blames_the_store(scenario: Scenario, overloaded_ticks: u32) {
     let (logged, mut fleet) = (Logged::start(), scenario.start());
-    // The waiting jobs get their turn in the second half of a window.
-    fleet.until(fleet.scenario.period * 47 / 10).await;
-    fleet.tasks.truncate(15);
-    fleet.until(12 * fleet.scenario.period).await;
+    fleet.until(overloaded_ticks * fleet.scenario.period).await;
+    fleet.tasks = fleet.tasks.into_iter().step_by(fleet.scenario.healthy / 15).collect();
+    fleet.until((overloaded_ticks + 6) * fleet.scenario.period).await;
     let count = || ["job missed a tick", "the store is too slow"].map(|text| logged.lines_with(text).len());
     let [missed_before, blamed_before] = count();
     assert!(blamed_before > 0, "the store was not overloaded");
