@@ -117,7 +117,14 @@ async fn transfer_keeps_its_lock_after_a_disconnect_and_the_shutdown_waits_for_i
     let (mut server, address) = start(command("hyper").env("REDIS_URL", redis.url())).await;
     let began = Instant::now();
     let request = RawRequest::send(address, "POST", TRANSFER).await;
-    redis.until_key(KEY).await;
+    // Redis has the key before the server has read the reply. Until then, a disconnect cancels the
+    // request. The server counts the call in the same poll that starts the handler.
+    let client = HttpClient::new(address, Version::H1);
+    eventually("the transfer to start", secs(20), async || {
+        let metrics = Metrics::parse(client.get("/metrics").await.text());
+        metrics.sum("tower_lock_calls_total", &[("outcome", "acquired")]) == 1.0
+    })
+    .await;
     request.hang_up();
     server.signal(rustix::process::Signal::INT);
     redis.until_no_key(KEY, secs(20)).await;

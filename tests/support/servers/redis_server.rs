@@ -210,7 +210,7 @@ impl RedisServer {
         self.command(&["PTTL", key]).await
     }
 
-    /// Waits until a key exists.
+    /// Waits until a key exists. Its owner may not have read the reply or started its work yet.
     pub async fn until_key(&self, key: &str) {
         eventually(&format!("key {key} to exist"), secs(20), async || self.pttl(key).await != -2).await;
     }
