@@ -34,16 +34,28 @@ struct Seen {
 }
 
 impl Service {
-    async fn start(group: &Sentinels) -> Self {
+    /// Also returns a running request for each order in `kept`, whose lock the replicas have.
+    async fn start(group: &Sentinels, kept: &[String]) -> (Self, Vec<Running<(u64, Answer)>>) {
         let url = format!("redis+sentinel://{}/m", group.hosts());
         let start = || Orders::at(&url).ttl("10s").max_wait("2s").default_timeout().start();
         let instances = tokio::join!(start(), start()).into();
-        let stop = Arc::new(AtomicBool::new(false));
-        let last_sent = Arc::<[AtomicU64; 2 * ORDERS]>::default();
+        let mut service =
+            Self { instances, stop: Arc::default(), last_sent: Arc::default(), clients: Vec::new() };
+        let keeping = service.ship(kept);
+        // A handler that still waits for its fencing token answers 503 when the master fails. The
+        // clients start afterwards, because their tokens would be counted too.
+        for instance in &service.instances {
+            instance.until_handlers_have_their_tokens(kept.len() / 2).await;
+        }
+        service.start_clients();
+        until_replicated(group, kept).await;
+        (service, keeping)
+    }
+
+    fn start_clients(&mut self) {
         let client = |number: usize| {
-            let last_sent = Arc::clone(&last_sent);
-            let orders: &[RunningOrders; 2] = &instances;
-            let (http, stop) = (orders[number % 2].http.clone(), Arc::clone(&stop));
+            let last_sent = Arc::clone(&self.last_sent);
+            let (http, stop) = (self.instances[number % 2].http.clone(), Arc::clone(&self.stop));
             Running::start(async move {
                 let mut answers = Vec::new();
                 while !stop.load(Ordering::Relaxed) {
@@ -55,8 +67,7 @@ impl Service {
                 answers
             })
         };
-        let clients = (0..2 * ORDERS).map(client).collect();
-        Self { instances, stop, last_sent, clients }
+        self.clients = (0..2 * ORDERS).map(client).collect();
     }
 
     /// Starts a request for each of these orders, half of them on each instance.
@@ -127,10 +138,8 @@ async fn until_replicated(group: &Sentinels, orders: &[String]) {
 }
 
 async fn check_planned(what: &str, group: Sentinels) {
-    let mut service = Service::start(&group).await;
     let kept = names("kept");
-    let keeping = service.ship(&kept);
-    until_replicated(&group, &kept).await;
+    let (mut service, keeping) = Service::start(&group, &kept).await;
     let requested = now_us();
     group.fail_over().await;
     let master = group.promoted().await;
@@ -195,10 +204,8 @@ async fn requests_are_served_soon_after_a_planned_failover_of_servers_that_need_
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_are_served_soon_after_the_master_was_killed_and_replicated_locks_are_kept() {
     let mut group = Sentinels::start().await;
-    let mut service = Service::start(&group).await;
     let kept = names("kept");
-    let keeping = service.ship(&kept);
-    until_replicated(&group, &kept).await;
+    let (mut service, keeping) = Service::start(&group, &kept).await;
     group.kill_master().await;
     let killed = now_us();
     group.announced().await;

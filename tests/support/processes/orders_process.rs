@@ -270,9 +270,14 @@ impl RunningOrders {
 
     /// Waits until a handler has received its fencing token. Before that, it answers 503 if Redis is cut off.
     pub async fn until_handler_has_its_token(&self) {
+        self.until_handlers_have_their_tokens(1).await;
+    }
+
+    /// Waits until the process has received `count` fencing tokens since its start.
+    pub async fn until_handlers_have_their_tokens(&self, count: usize) {
         let name = format!("{STORE_OPERATION_DURATION}_count");
         eventually("the answer to a request for a fencing token", secs(20), async || {
-            self.metrics().await.sum(&name, &[("operation", "fence"), ("outcome", "ok")]) > 0.0
+            self.metrics().await.sum(&name, &[("operation", "fence"), ("outcome", "ok")]) >= count as f64
         })
         .await;
     }
