@@ -110,7 +110,8 @@ async fn calls_whose_timeout_outlasts_a_stall_of_600_ms_get_no_store_error() {
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_whose_timeout_outlasts_700_ms_of_clusterdown_do_not_run_unlocked() {
     let cluster = Cluster::without_replicas().await;
-    let service = proceeding(warm_locker(&cluster.url(), LockSettings::builder()).await, ms(50));
+    let locker = warm_locker(&cluster.url(), LockSettings::builder()).await;
+    let service = proceeding(locker.clone(), ms(50));
     // A node refuses all keys while any slot has no master. The first node has the prefix `{b}`.
     let slot = "0";
     for node in &cluster.nodes {
@@ -120,14 +121,19 @@ async fn requests_whose_timeout_outlasts_700_ms_of_clusterdown_do_not_run_unlock
     let recovery = async {
         sleep(ms(700)).await;
         let () = cluster.nodes[0].command(&["CLUSTER", "ADDSLOTS", slot]).await;
+        // For the locker, the outage ends with the first reply. The requests retry every 100 ms,
+        // and after a stall they do so together, so their first reply can come that much later.
+        drop(locker.try_acquire(&key("other")).await.unwrap());
         Instant::now()
     };
     let (answers, recovered) = tokio::join!(calls_20_ms_apart(request), recovery);
     assert_eq!(answers[0].1.text, "unlocked", "the first request meets only CLUSTERDOWN");
+    assert!(answers.iter().any(|(_, answer)| answer.text == "locked"), "{answers:?}");
     let late = with_time_left(answers, recovered);
-    // The last retry of a call can come before the recovery, so a few calls get 503.
-    let count = |text: &str| late.iter().filter(|answer| answer.text == text).count();
-    assert!(count("unlocked") == 0 && count("locked") > 0, "{late:?}");
+    assert!(late.iter().all(|answer| answer.text != "unlocked"), "{late:?}");
+    // The last retry of a call can come before the recovery, so a few calls get 503. The others
+    // compete for the lock, which an earlier call can win.
+    assert!(late.iter().any(|answer| answer.text == "locked" || answer.status == 409), "{late:?}");
 }
 
 #[tokio::test]
