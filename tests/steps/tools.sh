@@ -21,6 +21,7 @@ releases=(
   a3a7c99a7ab61368b34b54e0e1df63e9ba2aea65 # 0.1.14
   5d5e8d4226ce3268b9531dd905ef7d835a3aeeec # 0.1.15
   abf99830c04f3485fb86cde24491d54acdeb65b7 # 0.1.16
+  4a906e4ad264cb734c82343c5e73fbd27ba969c9 # 0.1.17
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
