@@ -95,6 +95,7 @@ check "dashboard lint" python3 "$tools/lint.py" "$prometheus" "$work/cold.txt" "
 check "each event counts once" python3 "$tools/counts.py" "$work/cold.txt" "${boards[@]}"
 check "each event is marked" python3 "$tools/marks.py" "${boards[@]}"
 check "instances that do not answer" python3 "$tools/silent.py" "${boards[0]}"
+check "tiles" python3 "$tools/tiles.py" "${boards[@]}"
 check "length and cost" python3 "$tools/limits.py" "$work/cold.txt" "$dashboards"
 
 if [ -n "${MUTANTS:-}" ]; then
