@@ -15,7 +15,7 @@ from collections.abc import Callable
 from prometheus import panels
 
 url, metrics, *files = sys.argv[1:]
-UNITS = {"none", "short", "percentunit", "s", "ops", "reqps", "bool_on_off"}
+UNITS = {"none", "short", "percentunit", "s", "ops", "reqps", "bool_on_off", "string"}
 SELECTOR = re.compile(r"([a-zA-Z_:][a-zA-Z0-9_:]*)\{([^{}]*)\}")
 TYPES = dict(re.findall(r"^# TYPE (\S+) (\S+)$", open(metrics).read(), re.M))
 KNOWN = {name + suffix for name, kind in TYPES.items()
@@ -139,6 +139,9 @@ def check_panel(panel, variables, say):
     unit = panel["fieldConfig"]["defaults"].get("unit") or panel["options"].get("yAxis", {}).get("unit")
     if unit not in UNITS:
         say(f"panel-units-rule: {unit}")
+    # With any other unit, Grafana formats each text that it can parse as a number.
+    if panel["type"] == "table" and unit != "string":
+        say(f"the unit {unit} would show a label such as 2024 or 007 as a number")
     if len({t["refId"] for t in panel["targets"]}) != len(panel["targets"]):
         say("refId used twice")
     if panel["type"] == "stat":
