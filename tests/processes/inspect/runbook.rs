@@ -1,12 +1,13 @@
 //! Every command of `dashboards/RUNBOOK.md` works, with the permissions that `guide/redis.md` recommends.
 
 use std::process::Command;
+use std::time::Instant;
 
 use test_support::eventually::{eventually, secs};
 use test_support::examples::example;
 use test_support::orders_process::{Orders, key_of};
 use test_support::process::output_of;
-use test_support::redis_server::RedisServer;
+use test_support::redis_server::{RedisServer, free_port};
 use test_support::settled::check_no_orphans;
 
 /// The blocks of a Markdown text in a language.
@@ -72,17 +73,42 @@ async fn each_redis_cli_command_of_the_runbook_prints_a_refusal() {
     redis.command::<()>(&["ACL", "SETUSER", "limited", "-get", "-scan", "-time"]).await;
     redis.config_set("requirepass", "unknown").await;
     let limited = redis.url().replace("redis://", "redis://limited:secret@");
+    let closed = format!("redis://127.0.0.1:{}", free_port());
 
     let script = blocks(include_str!("../../../dashboards/RUNBOOK.md"), "sh").concat();
     let commands: Vec<_> = script.lines().filter(|line| line.contains("redis-cli")).collect();
     assert!(commands.len() > 5, "{commands:?}");
-    for (url, refusal) in [(limited, "NOPERM "), (redis.url(), "NOAUTH ")] {
+    for (url, refusal) in [(limited, "NOPERM "), (redis.url(), "NOAUTH "), (closed, "Connection refused")] {
         for command in &commands {
             let mut shell = shell_with_locks(command);
             shell.env("ADMIN_URL", &url).env("LOCK_PREFIX", "orders:");
             let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             assert!(text.contains(refusal) && !text.contains("bash:"), "{command}\n{text}");
+            assert!(!text.contains("clock_ahead_seconds"), "{command}\n{text}");
         }
+    }
+}
+
+/// libfaketime does not work with the allocator of `redis-server`, so the reader's `date` is wrong instead.
+#[tokio::test]
+async fn stall_of_redis_does_not_count_as_a_clock_that_is_ahead() {
+    let mut redis = RedisServer::start().await;
+    let script = blocks(include_str!("../../../dashboards/RUNBOOK.md"), "sh").concat();
+    let command = script.lines().find(|line| line.contains("clock_ahead_seconds")).unwrap();
+    for (stall, ahead) in [(0, 0), (3, 0), (3, 60)] {
+        let date = format!("date() {{ echo $(($(command date +%s) - {ahead})); }}");
+        let mut shell = shell_with_locks(&format!("{date}\n{command}"));
+        shell.env("ADMIN_URL", redis.url());
+        redis.pause().await;
+        let output = tokio::task::spawn_blocking(move || output_of(&mut shell));
+        tokio::time::sleep(secs(stall)).await;
+        let resumed = Instant::now();
+        redis.resume();
+        let text = String::from_utf8(output.await.unwrap().stdout).unwrap();
+        let shown: i64 = text.trim_end().strip_prefix("clock_ahead_seconds:").expect(&text).parse().unwrap();
+        // On a busy machine, `date` can run long after the reply, which only lowers the result.
+        let delay = i64::try_from(resumed.elapsed().as_secs()).unwrap() + 1;
+        assert!((ahead - delay..=ahead).contains(&shown), "stall of {stall} s, {ahead} s ahead: {text}");
     }
 }
