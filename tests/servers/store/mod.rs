@@ -18,6 +18,7 @@ mod proxies;
 mod replies;
 mod sentinels;
 pub(crate) mod setups;
+mod slow_handshakes;
 mod stalls;
 mod tls;
 mod tls_alerts;

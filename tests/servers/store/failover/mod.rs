@@ -5,6 +5,7 @@
 //! | `delay` | each sign of a failover delays new work |
 //! | `delay_without_sign` | so does a grant that comes before any sign |
 //! | `long_holders` | a process whose only handler runs for long |
+//! | `slow_master` | a new master that needs long for a handshake |
 //! | `seeds` | a process that knows a cluster only from its URL |
 //! | `evidence` | weak or misleading signs |
 //! | `replaced` | held locks on a server that was replaced |
@@ -13,6 +14,7 @@
 mod delay;
 mod delay_without_sign;
 mod long_holders;
+mod slow_master;
 mod seeds;
 mod evidence;
 mod replaced;

@@ -29,9 +29,9 @@ use crate::store::redis::protocol::topology::Address;
 /// server and tokio runtime. Without a limit, every timeout could open another connection to a
 /// stalled server.
 ///
-/// This bounds the total at 12 connections. A locker has four regular ones (for requests, renewals,
-/// watching keys and background work). Each may run two handshakes concurrently while reconnecting,
-/// which makes eight, plus these four.
+/// This bounds the total at 24 connections. A locker has four regular ones (for requests, renewals,
+/// watching keys and background work). Each may run five handshakes concurrently while
+/// reconnecting, which makes 20, plus these four.
 const MAX_SPARE: usize = 4;
 /// The timeout for asking a server whether it is still a master. It is generous, because the query
 /// runs in the background and no request waits for it.

@@ -1,17 +1,16 @@
 //! Opens one connection: the socket, TLS, the login and the greeting.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::FutureExt;
-use futures_util::future::{Fuse, FusedFuture};
+use futures_util::TryFutureExt;
 use redis::{ConnectionAddr, ConnectionInfo, ProtocolVersion, RedisResult};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::connector::{Connector, ON_REPLICA, Source};
 use super::hello::{Greeting, greet, log_in};
+use super::race::{is_full, race};
 use super::stage::{Progress, Stage};
 use super::tcp;
 use crate::clock::Clock;
@@ -28,18 +27,6 @@ use crate::store::{Evidence, StoreError, StoreErrorKind};
 
 /// Users filter logs by this target, so it stays fixed instead of following the module path.
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
-
-/// How long `open` waits for a handshake before it starts a second one in parallel. The second
-/// handshake is then restarted at this interval.
-///
-/// The goal is to reconnect quickly after Redis restarts, so that holders notice lost locks before
-/// other processes start work under them. A single handshake could be too slow, because TCP
-/// retransmits with exponential backoff.
-///
-/// If the store has never connected, the interval doubles each time, up to `LAST_PAUSE`. Once it
-/// has connected, the interval is at least twice the duration of its fastest handshake.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LAST_PAUSE: Duration = Duration::from_secs(1);
 
 impl Connector {
     /// Fails if the sentinels announced this server as the master, but the server reports that it
@@ -61,49 +48,32 @@ impl Connector {
         Ok(())
     }
 
-    /// Opens a connection within `limit`. If the handshake is slow, a second one runs concurrently,
-    /// and the first of them to succeed or fail decides the result.
+    /// Opens a connection within `limit`. If the handshake is slow, others run concurrently: see
+    /// [`race`].
     pub(crate) async fn open(&self, limit: Duration, progress: &Progress) -> Result<Arc<Link>, StoreError> {
         let started = Clock::system().now();
-        let (first, extra) = self.greetings();
-        let race = async {
-            let mut first_handshake = pin!(self.negotiate(first, progress).fuse());
-            let mut extra_handshake = pin!(Fuse::terminated());
-            let mut greeting = first;
-            let mut pause = FIRST_PAUSE;
-            let mut has_room = true;
-            loop {
-                let result = tokio::select! {
-                    biased;
-                    result = &mut first_handshake => result,
-                    result = &mut extra_handshake => result,
-                    () = sleep(pause.max(self.usual_handshake())), if has_room => {
-                        if self.usual_handshake().is_zero() {
-                            pause = (pause * 2).min(LAST_PAUSE);
-                        }
-                        extra_handshake.set(self.negotiate(greeting, progress).fuse());
-                        greeting = extra;
-                        continue;
-                    }
-                };
-                let has_other = !first_handshake.is_terminated() || !extra_handshake.is_terminated();
-                match result {
-                    // The server is at its connection limit, perhaps because our other handshake
-                    // took the last free connection. Wait for that handshake, and start no more.
-                    Err(error) if is_full(&error) && has_other => has_room = false,
-                    result => return result,
-                }
-            }
+        let (preferred, fallback) = self.greetings();
+        let start = |number| {
+            let greeting = if number < 2 { preferred } else { fallback };
+            self.negotiate(greeting, progress).inspect_err(|error| self.note_failure(error))
         };
         let timed_out =
             |_| Err(StoreError::new(StoreErrorKind::Timeout, format!("no connection within {limit:?}")));
-        let link = timeout(limit, race).await.unwrap_or_else(timed_out);
-        // A refused or closed connection suggests that the server is restarting and may lose its
-        // locks. Record that, so that the store delays new work after it has reconnected. A
-        // timeout, a connection limit and a refused login do not count, because they also occur
-        // while the same server keeps running.
-        if let Err(error) = &link
-            && error.kind() == StoreErrorKind::Connect
+        let link = timeout(limit, race(start, || self.usual_handshake())).await.unwrap_or_else(timed_out);
+        let link = link.map_err(|error| self.explain(error, progress.stage()).never_sent());
+        let link = Arc::new(link.inspect_err(|error| self.server().failed_to_connect(error))?);
+        let took = Clock::system().now().since(started);
+        let mut fastest = self.shared.fastest_handshake.lock();
+        *fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
+        Ok(link)
+    }
+
+    /// A refused or closed connection suggests that the server is restarting and may lose its
+    /// locks. Records that, so that the store delays new work after it has reconnected. A timeout,
+    /// a connection limit and a refused login do not count, because they also occur while the same
+    /// server keeps running.
+    fn note_failure(&self, error: &StoreError) {
+        if error.kind() == StoreErrorKind::Connect
             && error.evidence() == Evidence::StoreFailed
             && !is_full(error)
             && !HomeRuntime::current().has_ended()
@@ -114,12 +84,6 @@ impl Connector {
         {
             self.server().suspect_from_now(FailoverSign::RefusedConnection);
         }
-        let link = link.map_err(|error| self.explain(error, progress.stage()).never_sent());
-        let link = Arc::new(link.inspect_err(|error| self.server().failed_to_connect(error))?);
-        let took = Clock::system().now().since(started);
-        let mut fastest = self.shared.fastest_handshake.lock();
-        *fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
-        Ok(link)
     }
 
     /// Adds the server's name and advice on the likely cause to an error that occurred while a
@@ -299,8 +263,4 @@ impl Connector {
         progress.reach(stage);
         Ok(transport)
     }
-}
-
-fn is_full(error: &StoreError) -> bool {
-    error.to_string().contains("max number of clients")
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `connector` | how to reach one server, and the open connections to it |
 //! | `handshake` | the steps from the socket to the login |
+//! | `race` | starts more handshakes while the first one is slow |
 //! | `hello` | the login and `HELLO` |
 //! | `auth_reply` | keeps the password out of the error of a refused login |
 //! | `tcp` | DNS and TCP |
@@ -11,6 +12,7 @@
 
 pub(crate) mod connector;
 pub(crate) mod handshake;
+mod race;
 pub(crate) mod hello;
 mod auth_reply;
 pub(crate) mod tcp;

@@ -1,0 +1,86 @@
+//! One address for a changing server, whose handshakes can be slow. The endpoint forwards bytes, so
+//! it also works for TLS.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::tunnel::{connect, listen};
+
+pub struct Endpoint {
+    port: u16,
+    state: Arc<Mutex<State>>,
+}
+
+struct State {
+    server: SocketAddr,
+    handshake: Duration,
+    counts: Counts,
+}
+
+/// The connections of the endpoint's clients.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Counts {
+    pub accepted: usize,
+    pub open: usize,
+}
+
+impl Endpoint {
+    pub fn to(server: SocketAddr) -> Self {
+        let state = State { server, handshake: Duration::ZERO, counts: Counts::default() };
+        let state = Arc::new(Mutex::new(state));
+        let shared = Arc::clone(&state);
+        let port = listen(move |client| {
+            let mut state = shared.lock();
+            state.counts.accepted += 1;
+            state.counts.open += 1;
+            let (forwarding, shared) = (forward(client, state.server, state.handshake), Arc::clone(&shared));
+            async move {
+                let result = forwarding.await;
+                shared.lock().counts.open -= 1;
+                result
+            }
+        });
+        Self { port, state }
+    }
+
+    pub fn url(&self, tls: bool) -> String {
+        format!("{}:{}/", if tls { "rediss://localhost" } else { "redis://127.0.0.1" }, self.port)
+    }
+
+    /// Sends new connections to `server`. Each waits for `handshake` before its first byte is passed on.
+    pub fn switch(&self, server: SocketAddr, handshake: Duration) {
+        let mut state = self.state.lock();
+        (state.server, state.handshake) = (server, handshake);
+    }
+
+    pub fn counts(&self) -> Counts {
+        self.state.lock().counts
+    }
+}
+
+/// Ends as soon as either side closes, even during the wait.
+async fn forward(mut client: TcpStream, server: SocketAddr, wait: Duration) -> std::io::Result<()> {
+    let mut server = connect(server).await?;
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+        (client.split(), server.split());
+    let commands = async {
+        let mut early = Vec::new();
+        let until_closed = async { while let Ok(1..) = from_client.read_buf(&mut early).await {} };
+        if timeout(wait, until_closed).await.is_ok() {
+            return Ok(0);
+        }
+        to_server.write_all(&early).await?;
+        copy(&mut from_client, &mut to_server).await
+    };
+    tokio::select! {
+        biased;
+        ended = copy(&mut from_server, &mut to_client) => ended.map(drop),
+        ended = commands => ended.map(drop),
+    }
+}
