@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use futures_util::future::join_all;
-use test_support::eventually::{eventually, secs};
+use test_support::eventually::{eventually, eventually_some, secs};
 use test_support::orders_process::{Orders, RunningOrders, key_of};
 use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
@@ -72,6 +72,8 @@ impl Output {
     /// The causes for which the table finds evidence, if the commands printed `earlier` before the loss.
     fn causes_since(&self, earlier: &Self) -> Vec<&'static str> {
         let rows = [
+            // Not the log line `lock store may have been replaced`, which a stall causes too.
+            ("restart", self.get("uptime_in_seconds") < earlier.get("uptime_in_seconds")),
             ("flush", self.flushes() > earlier.flushes()),
             ("eviction", self.get("evicted_keys") > earlier.get("evicted_keys")),
             ("clock", self.get("clock_ahead_seconds") > HALF_TTL),
@@ -112,11 +114,12 @@ async fn commands_show_a_flush_an_eviction_or_neither() {
         [(FLUSHDB, &["flush"][..]), (FLUSHALL, &["flush"]), (FILL, &["eviction"]), (DELETE, &[])]
     {
         let (redis, orders) = start().await;
-        let before = Output::of(&redis).await;
+        // A restart could not lower an uptime of 0.
+        let has_uptime = async || Some(Output::of(&redis).await).filter(|it| it.get("uptime_in_seconds") > 0);
+        let before = eventually_some("an uptime of 1 s", secs(60), has_uptime).await;
         assert_eq!((before.flushes(), before.get("evicted_keys")), (0, 0));
         lose_a_lock(&redis, &orders, fault).await;
         assert_eq!(Output::of(&redis).await.causes_since(&before), expected, "{fault}");
-        assert!(orders.log().find(quoted("lock store may have been replaced")).is_none());
     }
 }
 
