@@ -37,6 +37,11 @@ fn slot(number: u32) -> usize {
     (number.trailing_zeros() as usize).min(SLOTS - 1)
 }
 
+/// Whether this handshake is the first in an additional slot, and so needs one more socket.
+fn adds_slot(number: u32) -> bool {
+    number.is_power_of_two() && (1..SLOTS).contains(&(number.ilog2() as usize))
+}
+
 /// Calls `start` with 0, 1, 2 and so on, until one of these handshakes succeeds or fails, and then
 /// cancels the others. Handshake 0 is not replaced, so it can be as slow as the caller's timeout
 /// allows. `usual` returns `Connector::usual_handshake`.
@@ -44,19 +49,23 @@ pub(super) async fn race<T, F: Future<Output = Result<T, StoreError>>>(
     start: impl Fn(u32) -> F,
     usual: impl Fn() -> Duration,
 ) -> Result<T, StoreError> {
-    let mut first = pin!(start(0).fuse());
-    let mut extras = [(); SLOTS].map(|()| Box::pin(Fuse::<F>::terminated()));
-    let mut number = 0;
+    let start = |number| start(number).map(move |result| (number, result)).fuse();
+    let empty_slots = || [(); SLOTS].map(|()| Box::pin(Fuse::terminated()));
+    let mut first = pin!(start(0));
+    let mut extras = empty_slots();
+    let mut has_room_for_slots = true;
+    let mut started = 0;
     let mut pause = FIRST_PAUSE;
     let mut next_start = pin!(sleep(pause.max(usual())));
     loop {
-        let result = tokio::select! {
+        let (number, result) = tokio::select! {
             biased;
-            result = &mut first => result,
-            result = select_all(&mut extras).map(|(result, ..)| result) => result,
+            ended = &mut first => ended,
+            ended = select_all(&mut extras).map(|(ended, ..)| ended) => ended,
             () = &mut next_start => {
-                number += 1;
-                extras[slot(number)].set(start(number).fuse());
+                started += 1;
+                let slot = if has_room_for_slots { slot(started) } else { 0 };
+                extras[slot].set(start(started));
                 if usual().is_zero() {
                     pause = (pause * 2).min(LAST_PAUSE);
                 }
@@ -66,16 +75,26 @@ pub(super) async fn race<T, F: Future<Output = Result<T, StoreError>>>(
         };
         let has_first = !first.is_terminated();
         let has_extra = extras.iter().any(|extra| !extra.is_terminated());
+        // A full TLS server or proxy closes the connection without a message, so any refusal of an
+        // extra handshake may be due to the other extra ones.
+        let may_be_crowded = has_first
+            && has_extra
+            && result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Connect);
         match result {
+            // There is no room for more slots. Free the connections that they use, because those
+            // may count against the limit of a proxy in front of a fast new master.
+            Err(_) if may_be_crowded && adds_slot(number) => {
+                has_room_for_slots = false;
+                extras = empty_slots();
+            }
             // One of our other handshakes may have taken the server's last free connection, so wait
             // for them. Do not wait forever: they may all hang on the old master.
             Err(error) if is_full(&error) && (has_first || has_extra) => {
                 next_start.set(sleep(PAUSE_WHEN_FULL.max(usual())));
             }
-            // A full TLS server or proxy closes the connection without a message. Our other extra
-            // handshakes may have filled it, and giving up would cancel the first one each time. If
-            // the server refuses every connection, the slots empty, and the last refusal is returned.
-            Err(error) if error.kind() == StoreErrorKind::Connect && has_first && has_extra => {}
+            // Giving up would cancel a slow handshake that can still succeed. If the server refuses
+            // every connection, the slots empty, and the last refusal is returned.
+            Err(_) if may_be_crowded => {}
             result => return result,
         }
     }

@@ -8,6 +8,8 @@ use tokio::time::{Instant, timeout};
 
 use super::*;
 
+const FULL: &str = "ERR max number of clients reached";
+
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
@@ -33,7 +35,7 @@ async fn after_silence(
         None => pending().await,
     };
     let result = timeout(ms(60_000), race(handshake, nearby)).await.expect("the race ends");
-    (result, switch.elapsed())
+    (result, Instant::now() - switch)
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,6 +74,36 @@ async fn server_that_refuses_every_connection_is_reported_within_2_25_s() {
     }
 }
 
+/// The proxy's limit also counts the handshakes that hang on the old master.
+#[tokio::test(start_paused = true)]
+async fn fast_new_master_is_found_within_250_ms_behind_a_proxy_with_room_for_two_to_four() {
+    for (room, message) in [(2, FULL), (3, FULL), (4, FULL), (2, "closed"), (4, "closed")] {
+        for silent_for in (2001..4300).step_by(50).map(ms) {
+            let (switch, connections) = (Instant::now() + silent_for, Rc::new(()));
+            let handshake = async |_| {
+                if Rc::strong_count(&connections) > room {
+                    return Err(refused(message));
+                }
+                let _connection = Rc::clone(&connections);
+                if Instant::now() < switch { pending().await } else { Ok(()) }
+            };
+            timeout(ms(60_000), race(handshake, nearby)).await.expect("the race ends").unwrap();
+            let after = Instant::now() - switch;
+            assert!(after <= ms(250), "{after:?}, room {room}, silent {silent_for:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_refused_extra_handshake_does_not_cancel_a_slow_first_one() {
+    for refused_number in 2..20 {
+        let handshake = async |number| {
+            if number == refused_number { Err(refused("closed")) } else { sleep(ms(5000)).map(Ok).await }
+        };
+        race(handshake, nearby).await.unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn refused_login_on_a_new_master_is_reported_with_the_next_handshake() {
     let server = async |_| Err(StoreError::new(StoreErrorKind::Auth, "WRONGPASS"));
@@ -84,7 +116,7 @@ async fn full_new_master_is_asked_every_2_s_until_it_has_room() {
     let asked = Cell::new(0);
     let server = async |since| {
         asked.set(asked.get() + 1);
-        if since < ms(5000) { Err(refused("ERR max number of clients reached")) } else { Ok(()) }
+        if since < ms(5000) { Err(refused(FULL)) } else { Ok(()) }
     };
     let (result, after) = after_silence(ms(3000), server).await;
     result.unwrap();
@@ -93,11 +125,11 @@ async fn full_new_master_is_asked_every_2_s_until_it_has_room() {
 
 #[tokio::test(start_paused = true)]
 async fn handshake_that_has_the_last_free_connection_is_not_cancelled() {
-    for silent_for in (1..2300).step_by(250).map(ms) {
+    for silent_for in (2001..4300).step_by(250).map(ms) {
         let connections = Rc::new(());
         let server = async |_| {
             if Rc::strong_count(&connections) > 1 {
-                return Err(refused("ERR max number of clients reached"));
+                return Err(refused(FULL));
             }
             let _connection = Rc::clone(&connections);
             sleep(ms(1900)).map(Ok).await
