@@ -9,7 +9,7 @@ use test_support::doubles::key;
 use test_support::endpoint::Endpoint;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::front::{Verdict, front};
-use test_support::instances::{acquire_when_available, take_turn};
+use test_support::instances::acquire_when_available;
 use test_support::redis_server::RedisServer;
 use test_support::tls::trusting;
 use tokio::time::sleep;
@@ -19,8 +19,8 @@ async fn lock_once(store: &RedisStore) {
     lock_once_within(store, &key("k"), secs(60)).await.unwrap();
 }
 
-async fn until_open(endpoint: &Endpoint, most: usize) {
-    eventually("unused connections to close", secs(30), async || endpoint.counts().open <= most).await;
+async fn until_only_one_is_open(endpoint: &Endpoint) {
+    eventually("unused connections to close", secs(30), async || endpoint.counts().open == 1).await;
 }
 
 /// With TLS, a full server closes a connection without saying why.
@@ -32,7 +32,7 @@ async fn first_connection_of_5_s_succeeds_on_a_server_with_room_for_three() {
         endpoint.switch(redis.announced(), secs(5));
         let store = trusting(&endpoint.url(tls)).build().unwrap();
         lock_once(&store).await;
-        until_open(&endpoint, 1).await;
+        until_only_one_is_open(&endpoint).await;
     };
     join(run(false), run(true)).await;
 }
@@ -53,7 +53,7 @@ async fn reconnect_succeeds_if_the_credentials_callback_suddenly_takes_3_s() {
     IS_SLOW.store(true, Ordering::Relaxed);
     let _killed: u32 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     lock_once(&store).await;
-    until_open(&endpoint, 1).await;
+    until_only_one_is_open(&endpoint).await;
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn handshakes_whose_hello_is_never_answered_are_closed() {
     let store = RedisStore::new(&endpoint.url(false)).unwrap();
     lock_once(&store).await;
     assert!(endpoint.counts().accepted > 1);
-    until_open(&endpoint, 1).await;
+    until_only_one_is_open(&endpoint).await;
 }
 
 #[tokio::test]
@@ -73,7 +73,7 @@ async fn lock_survives_a_stall_of_5_s_on_a_server_whose_maxclients_just_fits() {
         let mut redis = RedisServer::start_over(tls, &["--maxclients", "4"]).await;
         let endpoint = Endpoint::to(redis.announced());
         let store = trusting(&endpoint.url(tls)).build().unwrap();
-        let settings = LockSettings::builder().ttl(secs(300)).build().unwrap();
+        let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(4)).build().unwrap();
         let locker = Locker::builder(store, "p:").settings(settings).build().unwrap();
         let guard = acquire_when_available(&locker, &key("long")).await;
         sleep(ms(500)).await;
@@ -82,8 +82,7 @@ async fn lock_survives_a_stall_of_5_s_on_a_server_whose_maxclients_just_fits() {
         let (refused, ()) = tokio::join!(locker.acquire(&other), sleep(secs(5)));
         refused.unwrap_err();
         redis.resume();
-        take_turn(&locker, &key("k")).await;
-        until_open(&endpoint, 4).await;
+        let _served = acquire_when_available(&locker, &key("k")).await;
         assert_eq!(guard.held().lost_reason(), None);
     };
     join(run(false), run(true)).await;

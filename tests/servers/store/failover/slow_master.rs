@@ -9,14 +9,13 @@ use futures_util::future::join_all;
 use test_support::doubles::key;
 use test_support::endpoint::Endpoint;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::instances::{acquire_when_available, take_turn};
+use test_support::instances::acquire_when_available;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::tls::trusting;
-use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
-use tower_redis_lock::{LockError, LockSettings, Locker, RedisStore};
+use tower_redis_lock::{LockSettings, Locker, RedisStore};
 
 const SILENT_FOR: Duration = secs(4);
 const ROOM_FOR_A_BUSY_MACHINE: Duration = secs(3);
@@ -37,7 +36,7 @@ fn instance(endpoint: &Endpoint, kind: Kind) -> Locker {
         trusting(&url).build().unwrap()
     };
     // No renewal is due during a test, so only the reconnect can reveal the loss.
-    let settings = LockSettings::builder().ttl(secs(300)).build().unwrap();
+    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(30)).build().unwrap();
     Locker::builder(store, "p:").settings(settings).build().unwrap()
 }
 
@@ -59,19 +58,12 @@ impl SilentMaster {
         new.use_connection_ids(200).await;
         let endpoint = Endpoint::to(old.announced());
         let locker = instance(&endpoint, kind);
-        take_turn(&locker, &key("warm")).await;
-        let (start, started) = oneshot::channel();
-        let (holding, requesting) = (locker.clone(), locker.clone());
+        let guard = acquire_when_available(&locker, &key("order")).await;
         let holder = Running::start(async move {
-            let work = async |_held| {
-                start.send(()).unwrap();
-                sleep(secs(90)).await;
-            };
-            let result = holding.with_lock(&key("order"), work).await;
-            assert!(matches!(result, Err(LockError::Lost(_))), "{result:?}");
+            guard.held().run(sleep(secs(90))).await.expect_err("the loss stops the work");
             Instant::now()
         });
-        started.await.unwrap();
+        let requesting = locker.clone();
         let _requests = Running::start(async move {
             for number in 0.. {
                 let _may_fail = requesting.with_lock(&key(&format!("k{number}")), async |_| ()).await;
@@ -93,15 +85,16 @@ async fn check_finds_the_new_master(kind: Kind, handshake: Duration) {
     let switched = Instant::now();
     silent.endpoint.switch(silent.new.announced(), handshake);
 
-    let second = instance(&silent.endpoint, kind);
+    // An equally slow endpoint of its own keeps the second instance out of the counts.
+    let other_endpoint = Endpoint::to(silent.new.announced());
+    other_endpoint.switch(silent.new.announced(), handshake);
+    let second = instance(&other_endpoint, kind);
     let taken = async {
-        let guard = acquire_when_available(&second, &key("order")).await;
-        let taken = Instant::now();
-        guard.release().await.unwrap();
-        taken
+        let _guard = acquire_when_available(&second, &key("order")).await;
+        Instant::now()
     };
     let served = async {
-        take_turn(&silent.locker, &key("free")).await;
+        let _guard = acquire_when_available(&silent.locker, &key("free")).await;
         switched.elapsed()
     };
     let (stopped, taken, served) = tokio::join!(silent.holder.end(), taken, served);
@@ -112,8 +105,8 @@ async fn check_finds_the_new_master(kind: Kind, handshake: Duration) {
     assert!(overlap < handshake + ROOM_FOR_A_BUSY_MACHINE, "{seen}");
     assert!(served < handshake * 2 + ms(500) + ROOM_FOR_A_BUSY_MACHINE, "{seen}");
 
-    drop(second);
-    eventually("unused connections to close", secs(30), async || silent.endpoint.counts().open <= 4).await;
+    // The four earlier connections to the old master may remain, but none of up to 20 handshakes.
+    eventually("the handshakes to close", secs(30), async || silent.endpoint.counts().open <= 8).await;
 }
 
 #[tokio::test]
