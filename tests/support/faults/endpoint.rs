@@ -8,12 +8,15 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::TcpStream;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::tunnel::{connect, listen};
+use super::tunnel::{connect, listen_until};
 
+/// Dropping the endpoint closes its port and its connections.
 pub struct Endpoint {
     port: u16,
+    _open: oneshot::Sender<()>,
     state: Arc<Mutex<State>>,
 }
 
@@ -35,7 +38,8 @@ impl Endpoint {
         let state = State { server, handshake: Duration::ZERO, counts: Counts::default() };
         let state = Arc::new(Mutex::new(state));
         let shared = Arc::clone(&state);
-        let port = listen(move |client| {
+        let (_open, closed) = oneshot::channel();
+        let port = listen_until(closed, move |client| {
             let mut state = shared.lock();
             state.counts.accepted += 1;
             state.counts.open += 1;
@@ -46,7 +50,7 @@ impl Endpoint {
                 result
             }
         });
-        Self { port, state }
+        Self { port, _open, state }
     }
 
     pub fn url(&self, tls: bool) -> String {

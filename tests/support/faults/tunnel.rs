@@ -27,6 +27,17 @@ pub fn listen<F>(forward: impl Fn(TcpStream) -> F + Send + 'static) -> u16
 where
     F: Future<Output = std::io::Result<()>> + Send + 'static,
 {
+    listen_until(std::future::pending::<()>(), forward)
+}
+
+/// Like [`listen`], but frees the port, its connections and its thread when `end` completes.
+pub fn listen_until<F>(
+    end: impl Future + Send + 'static,
+    forward: impl Fn(TcpStream) -> F + Send + 'static,
+) -> u16
+where
+    F: Future<Output = std::io::Result<()>> + Send + 'static,
+{
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     listener.set_nonblocking(true).unwrap();
@@ -38,7 +49,11 @@ where
         }
     };
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
-    std::thread::spawn(move || runtime.block_on(accept));
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            tokio::select! { () = accept => {}, _ = end => {} }
+        })
+    });
     port
 }
 

@@ -13,12 +13,15 @@ use test_support::instances::acquire_when_available;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::tls::trusting;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::{LockSettings, Locker, RedisStore};
 
 const SILENT_FOR: Duration = secs(4);
 const ROOM_FOR_A_BUSY_MACHINE: Duration = secs(3);
+/// A silent master needs about 100 file descriptors, and all tests together may have only 1,024.
+static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -49,10 +52,12 @@ struct SilentMaster {
     /// Returns when the work under `order` was stopped.
     holder: Running<Instant>,
     _requests: Running<()>,
+    _turn: SemaphorePermit<'static>,
 }
 
 impl SilentMaster {
     async fn start(kind: Kind, silent_for: Duration) -> Self {
+        let _turn = ONE_AT_A_TIME.acquire().await.unwrap();
         let server = || RedisServer::start_over(kind == Kind::Tls, &[]);
         let (mut old, new) = tokio::join!(server(), server());
         new.use_connection_ids(200).await;
@@ -74,7 +79,7 @@ impl SilentMaster {
         sleep(secs(1)).await;
         old.pause().await;
         sleep(silent_for).await;
-        Self { _old: old, new, endpoint, locker, holder, _requests }
+        Self { _old: old, new, endpoint, locker, holder, _requests, _turn }
     }
 }
 
