@@ -22,6 +22,7 @@ releases=(
   5d5e8d4226ce3268b9531dd905ef7d835a3aeeec # 0.1.15
   abf99830c04f3485fb86cde24491d54acdeb65b7 # 0.1.16
   4a906e4ad264cb734c82343c5e73fbd27ba969c9 # 0.1.17
+  abf5abf507169d90a58a37ada35f8e4604174193 # 0.1.18
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
