@@ -24,6 +24,8 @@ struct State {
     server: SocketAddr,
     handshake: Duration,
     counts: Counts,
+    /// The value of `counts.accepted` at which a connection is closed immediately.
+    refused: Option<usize>,
 }
 
 /// The connections of the endpoint's clients.
@@ -35,7 +37,7 @@ pub struct Counts {
 
 impl Endpoint {
     pub fn to(server: SocketAddr) -> Self {
-        let state = State { server, handshake: Duration::ZERO, counts: Counts::default() };
+        let state = State { server, handshake: Duration::ZERO, counts: Counts::default(), refused: None };
         let state = Arc::new(Mutex::new(state));
         let shared = Arc::clone(&state);
         let (_open, closed) = oneshot::channel();
@@ -44,8 +46,9 @@ impl Endpoint {
             state.counts.accepted += 1;
             state.counts.open += 1;
             let (forwarding, shared) = (forward(client, state.server, state.handshake), Arc::clone(&shared));
+            let is_refused = state.refused == Some(state.counts.accepted);
             async move {
-                let result = forwarding.await;
+                let result = if is_refused { Ok(()) } else { forwarding.await };
                 shared.lock().counts.open -= 1;
                 result
             }
@@ -61,6 +64,12 @@ impl Endpoint {
     pub fn switch(&self, server: SocketAddr, handshake: Duration) {
         let mut state = self.state.lock();
         (state.server, state.handshake) = (server, handshake);
+    }
+
+    /// Closes the `nth` connection from now immediately. The next one is the first.
+    pub fn refuse(&self, nth: usize) {
+        let mut state = self.state.lock();
+        state.refused = Some(state.counts.accepted + nth);
     }
 
     pub fn counts(&self) -> Counts {

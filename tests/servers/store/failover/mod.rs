@@ -6,6 +6,8 @@
 //! | `delay_without_sign` | so does a grant that comes before any sign |
 //! | `long_holders` | a process whose only handler runs for long |
 //! | `slow_master` | a new master that needs long for a handshake |
+//! | `handshake_rate` | how many handshakes an instance starts while it looks for a new master |
+//! | `silent_master` | the setup of those two |
 //! | `seeds` | a process that knows a cluster only from its URL |
 //! | `evidence` | weak or misleading signs |
 //! | `replaced` | held locks on a server that was replaced |
@@ -15,6 +17,8 @@ mod delay;
 mod delay_without_sign;
 mod long_holders;
 mod slow_master;
+mod handshake_rate;
+mod silent_master;
 mod seeds;
 mod evidence;
 mod replaced;

@@ -6,82 +6,18 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use test_support::attempts::lock_once_within;
 use test_support::doubles::key;
 use test_support::endpoint::Endpoint;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::instances::acquire_when_available;
 use test_support::redis_server::RedisServer;
-use test_support::running::Running;
-use test_support::tls::trusting;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
-use tower_redis_lock::{LockSettings, Locker, RedisStore};
+use tower_redis_lock::RedisStore;
+
+use super::silent_master::{Kind, ROOM_FOR_A_BUSY_MACHINE, SilentMaster, instance};
 
 const SILENT_FOR: Duration = secs(4);
-const ROOM_FOR_A_BUSY_MACHINE: Duration = secs(3);
-/// A silent master needs about 100 file descriptors, and all tests together may have only 1,024.
-static ONE_AT_A_TIME: Semaphore = Semaphore::const_new(1);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    Tcp,
-    Tls,
-    Pool,
-}
-
-fn instance(endpoint: &Endpoint, kind: Kind) -> Locker {
-    let url = endpoint.url(kind == Kind::Tls);
-    let store = if kind == Kind::Pool {
-        let manager = RedisConnectionManager::new(url).unwrap();
-        RedisStore::from_pool(bb8::Pool::builder().build_unchecked(manager))
-    } else {
-        trusting(&url).build().unwrap()
-    };
-    // No renewal is due during a test, so only the reconnect can reveal the loss.
-    let settings = LockSettings::builder().ttl(secs(300)).max_wait(secs(30)).build().unwrap();
-    Locker::builder(store, "p:").settings(settings).build().unwrap()
-}
-
-/// An instance that holds `order` and gets requests for other keys, while its master is silent.
-struct SilentMaster {
-    _old: RedisServer,
-    new: RedisServer,
-    endpoint: Endpoint,
-    locker: Locker,
-    /// Returns when the work under `order` was stopped.
-    holder: Running<Instant>,
-    _requests: Running<()>,
-    _turn: SemaphorePermit<'static>,
-}
-
-impl SilentMaster {
-    async fn start(kind: Kind, silent_for: Duration) -> Self {
-        let _turn = ONE_AT_A_TIME.acquire().await.unwrap();
-        let server = || RedisServer::start_over(kind == Kind::Tls, &[]);
-        let (mut old, new) = tokio::join!(server(), server());
-        new.use_connection_ids(200).await;
-        let endpoint = Endpoint::to(old.announced());
-        let locker = instance(&endpoint, kind);
-        let guard = acquire_when_available(&locker, &key("order")).await;
-        let holder = Running::start(async move {
-            guard.held().run(sleep(secs(90))).await.expect_err("the loss stops the work");
-            Instant::now()
-        });
-        let requesting = locker.clone();
-        let _requests = Running::start(async move {
-            for number in 0.. {
-                let _may_fail = requesting.with_lock(&key(&format!("k{number}")), async |_| ()).await;
-                sleep(ms(100)).await;
-            }
-        });
-        // The locker opens its other connections when it has held a lock for 250 ms.
-        sleep(secs(1)).await;
-        old.pause().await;
-        sleep(silent_for).await;
-        Self { _old: old, new, endpoint, locker, holder, _requests, _turn }
-    }
-}
 
 async fn check_finds_the_new_master(kind: Kind, handshake: Duration) {
     let silent = SilentMaster::start(kind, SILENT_FOR).await;
@@ -145,4 +81,35 @@ async fn holder_stops_soon_after_a_new_master_that_was_full_has_room_again() {
     let has_room = Instant::now();
     let stopped = silent.holder.end().await - has_room;
     assert!(stopped < secs(3) + ROOM_FOR_A_BUSY_MACHINE, "{stopped:?}");
+}
+
+/// The first connection after the pause is the reconnect's first handshake, so the third is its
+/// second extra one.
+#[tokio::test]
+async fn slow_new_master_is_found_although_one_extra_handshake_was_refused() {
+    let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let endpoint = Endpoint::to(old.addr());
+    let (store, key) = (RedisStore::new(&endpoint.url(false)).unwrap(), key("k"));
+    lock_once_within(&store, &key, secs(30)).await.unwrap();
+    old.pause().await;
+    let before = endpoint.counts().accepted;
+    endpoint.refuse(3);
+    lock_once_within(&store, &key, secs(1)).await.unwrap_err();
+    eventually("the refusal", secs(10), async || endpoint.counts().accepted > before + 3).await;
+
+    endpoint.switch(new.addr(), ms(400));
+    let is_found = async || lock_once_within(&store, &key, secs(1)).await.is_ok();
+    eventually("the new master", secs(2) + ROOM_FOR_A_BUSY_MACHINE, is_found).await;
+}
+
+/// The application's runtime has a reconnect that is waiting for its turn.
+#[tokio::test]
+async fn loss_is_noticed_while_the_runtime_of_the_application_is_blocked() {
+    let silent = SilentMaster::start(Kind::Tcp, secs(2)).await;
+    silent.endpoint.switch(silent.new.announced(), ms(400));
+    let switched = Instant::now();
+    while silent.held.is_held() {
+        assert!(switched.elapsed() < secs(1) + ROOM_FOR_A_BUSY_MACHINE);
+        std::thread::sleep(ms(10));
+    }
 }

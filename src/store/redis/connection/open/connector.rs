@@ -5,6 +5,7 @@
 //!
 //! `handshake.rs` opens these connections.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -15,7 +16,9 @@ use tokio::runtime::Id;
 use tokio::time::timeout;
 
 use super::hello::Hello;
+use super::pace::Pace;
 use super::stage::Stage;
+use crate::clock::Clock;
 use crate::store::ChangeSink;
 use crate::store::redis::connection::capability::Capability;
 use crate::store::redis::connection::config::settings::{self, Settings};
@@ -29,9 +32,9 @@ use crate::store::redis::protocol::topology::Address;
 /// server and tokio runtime. Without a limit, every timeout could open another connection to a
 /// stalled server.
 ///
-/// This bounds the total at 24 connections. A locker has four regular ones (for requests, renewals,
-/// watching keys and background work). Each may run five handshakes concurrently while
-/// reconnecting, which makes 20, plus these four.
+/// This keeps a locker within the 24 connections that `RedisStore` states. A locker has up to five
+/// regular ones, and each may run two handshakes of its own while reconnecting. `Pace` adds five
+/// handshakes, and the application's runtime and the background thread each add these four.
 const MAX_SPARE: usize = 4;
 /// The timeout for asking a server whether it is still a master. It is generous, because the query
 /// runs in the background and no request waits for it.
@@ -65,6 +68,9 @@ pub(crate) struct Shared {
     links: Mutex<Vec<(String, Weak<Link>)>>,
     spares: Mutex<Vec<Spare>>,
     replacements: Replacements,
+    /// The pace of reconnects to each server, by its name. Entries are never removed, because a store
+    /// uses only a few servers in its lifetime.
+    paces: Arc<Mutex<HashMap<String, Arc<Pace>>>>,
     pub(crate) fastest_handshake: Mutex<Option<Duration>>,
     pub(crate) hello: Arc<Capability>,
     /// Whether the server in the URL identified itself as a replica in the last handshake.
@@ -109,8 +115,9 @@ impl Connector {
     /// borrows none, and lends none.
     pub(crate) fn apart(&self) -> Self {
         let (hello, is_replica) = (Arc::clone(&self.shared.hello), Arc::clone(&self.shared.is_replica));
+        let paces = Arc::clone(&self.shared.paces);
         Self {
-            shared: Arc::new(Shared { hello, is_replica, ..Shared::default() }),
+            shared: Arc::new(Shared { hello, is_replica, paces, ..Shared::default() }),
             changes: None,
             ..self.clone()
         }
@@ -147,6 +154,11 @@ impl Connector {
     /// duration of the fastest handshake so far, or zero before the first one.
     pub(crate) fn usual_handshake(&self) -> Duration {
         self.shared.fastest_handshake.lock().unwrap_or_default() * 2
+    }
+
+    pub(super) fn pace(&self) -> Arc<Pace> {
+        let mut paces = self.shared.paces.lock();
+        Arc::clone(paces.entry(self.name(Stage::Greeting)).or_insert_with(|| Pace::new(Clock::system())))
     }
 
     /// All open connections that the store has to this server, including those used for renewing

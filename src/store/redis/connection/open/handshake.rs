@@ -1,7 +1,7 @@
 //! Opens one connection: the socket, TLS, the login and the greeting.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
@@ -10,6 +10,7 @@ use tokio::time::timeout;
 
 use super::connector::{Connector, ON_REPLICA, Source};
 use super::hello::{Greeting, greet, log_in};
+use super::pace::Conditions;
 use super::race::{is_full, race};
 use super::stage::{Progress, Stage};
 use super::tcp;
@@ -49,17 +50,27 @@ impl Connector {
     }
 
     /// Opens a connection within `limit`. If the handshake is slow, others run concurrently: see
-    /// [`race`].
-    pub(crate) async fn open(&self, limit: Duration, progress: &Progress) -> Result<Arc<Link>, StoreError> {
+    /// [`race`]. While `checks_held_locks` is set, this connection gets them before any other.
+    pub(crate) async fn open(
+        &self,
+        limit: Duration,
+        progress: &Progress,
+        checks_held_locks: &AtomicBool,
+    ) -> Result<Arc<Link>, StoreError> {
         let started = Clock::system().now();
         let (preferred, fallback) = self.greetings();
-        let start = |number| {
-            let greeting = if number < 2 { preferred } else { fallback };
+        let start = |turns| {
+            let greeting = if turns < 2 { preferred } else { fallback };
             self.negotiate(greeting, progress).inspect_err(|error| self.note_failure(error))
+        };
+        let conditions = || Conditions {
+            usual_handshake: self.usual_handshake(),
+            late_reply_at: self.links().iter().filter_map(|link| link.transport.late_reply_at()).max(),
+            checks_held_locks: checks_held_locks.load(Ordering::Relaxed),
         };
         let timed_out =
             |_| Err(StoreError::new(StoreErrorKind::Timeout, format!("no connection within {limit:?}")));
-        let link = timeout(limit, race(start, || self.usual_handshake())).await.unwrap_or_else(timed_out);
+        let link = timeout(limit, race(start, &self.pace(), conditions)).await.unwrap_or_else(timed_out);
         let link = link.map_err(|error| self.explain(error, progress.stage()).never_sent());
         let link = Arc::new(link.inspect_err(|error| self.server().failed_to_connect(error))?);
         let took = Clock::system().now().since(started);
@@ -100,8 +111,8 @@ impl Connector {
 
     /// Returns two choices for the first commands on a connection: the preferred greeting, and a
     /// fallback without `HELLO`, which some proxies never answer. `open` switches to the fallback
-    /// after two unanswered handshakes. Connections that watch keys need `HELLO 3`, so for them
-    /// both choices are the same.
+    /// from the second turn on. Connections that watch keys need `HELLO 3`, so for them both
+    /// choices are the same.
     fn greetings(&self) -> (Greeting, Greeting) {
         let first = match self.settings().map(|settings| settings.info.redis_settings().protocol()) {
             _ if self.is_watching() => return (Greeting::Tracking, Greeting::Tracking),

@@ -5,6 +5,7 @@
 //! | `connector` | how to reach one server, and the open connections to it |
 //! | `handshake` | the steps from the socket to the login |
 //! | `race` | starts more handshakes while the first one is slow |
+//! | `pace` | when those handshakes start, for all of a store's connections to one server |
 //! | `hello` | the login and `HELLO` |
 //! | `auth_reply` | keeps the password out of the error of a refused login |
 //! | `tcp` | DNS and TCP |
@@ -13,6 +14,7 @@
 pub(crate) mod connector;
 pub(crate) mod handshake;
 mod race;
+mod pace;
 pub(crate) mod hello;
 mod auth_reply;
 pub(crate) mod tcp;

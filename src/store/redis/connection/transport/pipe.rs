@@ -30,6 +30,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::reply_counter::{ReplyCount, ReplySnapshot};
 use super::task::spawn;
 use super::tracking::Tracking;
+use crate::clock::{Clock, Moment};
 use crate::store::redis::protocol::parser::Parser;
 
 /// The initial size of the read buffer, in bytes: enough to receive the replies to a few hundred
@@ -66,6 +67,7 @@ struct Shared {
     /// The driver has a task of its own, so its waker never changes.
     driver: OnceLock<Waker>,
     answered: ReplyCount,
+    late_reply_at: Mutex<Option<Moment>>,
 }
 
 #[derive(Default)]
@@ -140,6 +142,11 @@ impl Pipe {
         let sent = self.shared.queue.lock().sent;
         let answered = self.shared.answered.get();
         (answered < sent).then(|| ReplySnapshot::new(&self.shared.answered, answered))
+    }
+
+    /// When the last reply arrived for which its caller had stopped waiting, usually after a timeout.
+    pub(crate) fn late_reply_at(&self) -> Option<Moment> {
+        *self.shared.late_reply_at.lock()
     }
 
     /// Sends the commands of one request together. `write` appends them to the buffer, and returns
@@ -421,10 +428,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             }
             if let Some(PendingReply { first, answer, .. }) = self.waiting.pop_front() {
                 self.shared.answered.add_one();
-                let _ = answer.send(Ok(match first {
+                let delivered = answer.send(Ok(match first {
                     Some(first) => Value::Array(vec![first, reply]),
                     None => reply,
                 }));
+                if delivered.is_err() {
+                    *self.shared.late_reply_at.lock() = Some(Clock::system().now());
+                }
             }
         }
         Ok(())

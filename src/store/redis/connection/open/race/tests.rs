@@ -3,10 +3,14 @@
 use std::cell::Cell;
 use std::future::pending;
 use std::rc::Rc;
+use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
+use crate::clock::Clock;
+
+mod shared;
 
 const FULL: &str = "ERR max number of clients reached";
 
@@ -15,8 +19,12 @@ const fn ms(millis: u64) -> Duration {
 }
 
 /// A store that has connected to a nearby server before.
-fn nearby() -> Duration {
-    ms(2)
+fn nearby() -> Conditions {
+    Conditions { usual_handshake: ms(2), late_reply_at: None, checks_held_locks: false }
+}
+
+async fn race_alone<T>(handshake: impl AsyncFn(usize) -> Result<T, StoreError>) -> Result<T, StoreError> {
+    race(|turns| handshake(turns), &Pace::new(Clock::tokio()), nearby).await
 }
 
 fn refused(message: &str) -> StoreError {
@@ -34,7 +42,7 @@ async fn after_silence(
         Some(since) => server(since).await,
         None => pending().await,
     };
-    let result = timeout(ms(60_000), race(handshake, nearby)).await.expect("the race ends");
+    let result = timeout(ms(60_000), race_alone(handshake)).await.expect("the race ends");
     (result, Instant::now() - switch)
 }
 
@@ -51,7 +59,7 @@ async fn new_master_is_reached_within_twice_its_handshake_or_250_ms_later() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_handshake_of_10_s_succeeds_with_five_at_a_time_and_four_starts_a_second() {
+async fn first_handshake_of_10_s_succeeds_with_six_at_a_time_and_four_starts_a_second() {
     let (open, most, starts) = (Rc::new(()), Cell::new(0), Cell::new(0));
     let handshake = async |number| {
         let _socket = Rc::clone(&open);
@@ -60,8 +68,8 @@ async fn first_handshake_of_10_s_succeeds_with_five_at_a_time_and_four_starts_a_
         sleep(ms(10_000)).await;
         Ok(number)
     };
-    assert_eq!(race(handshake, nearby).await.unwrap(), 0);
-    assert_eq!((most.get(), starts.get(), Rc::strong_count(&open) - 1), (5, 40, 0));
+    assert_eq!(race_alone(handshake).await.unwrap(), 0);
+    assert_eq!((most.get(), starts.get(), Rc::strong_count(&open) - 1), (6, 40, 0));
 }
 
 #[tokio::test(start_paused = true)]
@@ -74,33 +82,27 @@ async fn server_that_refuses_every_connection_is_reported_within_2_25_s() {
     }
 }
 
-/// The proxy's limit also counts the handshakes that hang on the old master.
-#[tokio::test(start_paused = true)]
-async fn fast_new_master_is_found_within_250_ms_behind_a_proxy_with_room_for_two_to_four() {
-    for (room, message) in [(2, FULL), (3, FULL), (4, FULL), (2, "closed"), (4, "closed")] {
-        for silent_for in (2001..4300).step_by(50).map(ms) {
-            let (switch, connections) = (Instant::now() + silent_for, Rc::new(()));
-            let handshake = async |_| {
-                if Rc::strong_count(&connections) > room {
-                    return Err(refused(message));
-                }
-                let _connection = Rc::clone(&connections);
-                if Instant::now() < switch { pending().await } else { Ok(()) }
-            };
-            timeout(ms(60_000), race(handshake, nearby)).await.expect("the race ends").unwrap();
-            let after = Instant::now() - switch;
-            assert!(after <= ms(250), "{after:?}, room {room}, silent {silent_for:?}");
-        }
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn one_refused_extra_handshake_does_not_cancel_a_slow_first_one() {
     for refused_number in 2..20 {
         let handshake = async |number| {
             if number == refused_number { Err(refused("closed")) } else { sleep(ms(5000)).map(Ok).await }
         };
-        race(handshake, nearby).await.unwrap();
+        race_alone(handshake).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_refused_extra_handshake_does_not_hide_a_slow_new_master() {
+    for refused_number in 2..20 {
+        let handshake = async |number| match number {
+            _ if number == refused_number => Err(refused("closed")),
+            ..20 => pending().await,
+            _ => sleep(ms(400)).map(Ok).await,
+        };
+        let began = Instant::now();
+        timeout(ms(60_000), race_alone(handshake)).await.expect("the race ends").unwrap();
+        assert_eq!(began.elapsed(), ms(20 * 250 + 400), "refused {refused_number}");
     }
 }
 

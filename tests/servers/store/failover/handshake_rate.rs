@@ -1,0 +1,49 @@
+//! Each handshake costs a TLS server CPU time, even if the client has given it up. The endpoint
+//! counts the handshakes and sockets of one instance. A busy machine only lowers their rate.
+
+use test_support::eventually::{eventually, ms, secs};
+use tokio::time::{Instant, sleep};
+
+use super::silent_master::{Kind, SilentMaster};
+
+/// Each of the four connections starts with a handshake that does not wait for its turn.
+const FIRST_HANDSHAKES: f64 = 4.0;
+
+async fn check_rate_while_silent(kind: Kind) {
+    let silent = SilentMaster::start(kind, secs(2)).await;
+    let (since, before) = (Instant::now(), silent.endpoint.counts().accepted);
+    sleep(secs(4)).await;
+    let started = (silent.endpoint.counts().accepted - before) as f64;
+    assert!(started >= 4.0, "{started}");
+    assert!(started <= 4.0 * since.elapsed().as_secs_f64() + FIRST_HANDSHAKES, "{started}");
+    // Four old connections, four first handshakes and five extra ones.
+    eventually("at most 13 sockets", secs(3), async || silent.endpoint.counts().open <= 13).await;
+}
+
+#[tokio::test]
+async fn instance_starts_four_handshakes_a_second_while_its_master_is_silent() {
+    check_rate_while_silent(Kind::Tcp).await;
+}
+
+#[tokio::test]
+async fn instance_starts_four_handshakes_a_second_while_its_tls_master_is_silent() {
+    check_rate_while_silent(Kind::Tls).await;
+}
+
+/// The server imitates an overloaded one: it answers in bursts, and completes no handshake.
+#[tokio::test]
+async fn instance_starts_fewer_than_three_handshakes_a_second_while_its_master_answers_late() {
+    let mut silent = SilentMaster::start(Kind::Tls, ms(0)).await;
+    silent.endpoint.switch(silent.old.announced(), secs(600));
+    sleep(secs(2)).await;
+    let (since, before) = (Instant::now(), silent.endpoint.counts().accepted);
+    for _ in 0..8 {
+        silent.old.resume();
+        sleep(ms(20)).await;
+        silent.old.pause().await;
+        sleep(ms(900)).await;
+    }
+    let started = (silent.endpoint.counts().accepted - before) as f64;
+    assert!(started >= 4.0, "{started}");
+    assert!(started < 3.0 * since.elapsed().as_secs_f64(), "{started}");
+}
