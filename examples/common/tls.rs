@@ -108,7 +108,7 @@ fn shown(option: &str, file: &Path) -> String {
 
 fn read_file(option: &str, file: &Path) -> io::Result<Vec<u8>> {
     std::fs::read(file).map_err(|error| {
-        io::Error::other(if file.to_string_lossy().contains("-----BEGIN") {
+        let message = if file.to_string_lossy().contains("-----BEGIN") {
             format!("{option} contains PEM text: write the text to a file, and give the path of that file")
         } else if is_path(file) {
             format!("{option} cannot be read: {error}")
@@ -116,6 +116,8 @@ fn read_file(option: &str, file: &Path) -> io::Result<Vec<u8>> {
             format!(
                 "{option} cannot be read: {error}. Its value is not shown, and must be the path of a file"
             )
-        })
+        };
+        // Keep the cause: the store must not count a lack of file descriptors as an outage of Redis.
+        io::Error::other(anyhow::Error::new(error).context(message))
     })
 }

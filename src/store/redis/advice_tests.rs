@@ -1,7 +1,8 @@
 //! Tests the choices that depend on the text of an error. The errors come from the code that
 //! produces them in service, so a test fails if rewording a message changes a choice.
 
-use std::io;
+use std::error::Error;
+use std::{fmt, io};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -10,9 +11,11 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::RedisStore;
+use super::connection::open::stage::Stage;
 use super::connection::transport::reply_check::is_refused;
+use super::diagnosis::advice;
 use super::protocol::classify::{refusal, store_error};
-use crate::store::StoreErrorKind;
+use crate::store::{Evidence, StoreErrorKind};
 
 /// Pairs of a command name and the fake server's reply. The name `*` matches every command, and
 /// `PORT` in a reply is replaced with the server's port (`$PORT`: as a bulk string).
@@ -259,11 +262,61 @@ fn command_that_a_proxy_could_not_forward_counts_as_not_sent() {
     }
 }
 
+/// An error of the operating system under other words than those of this machine's C library.
+#[derive(Debug)]
+struct Reworded(io::Error);
+
+impl fmt::Display for Reworded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("No file descriptors available")
+    }
+}
+
+impl Error for Reworded {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        Some(&self.0)
+    }
+}
+
+#[cfg(unix)]
 #[test]
-fn too_many_open_files_does_not_count_as_an_outage() {
-    let error = store_error(&io::Error::other("Too many open files (os error 24)").into());
-    assert_eq!(error.kind(), StoreErrorKind::Connect);
-    assert_eq!(error.evidence(), error.clone().key_only().evidence());
+fn lack_of_file_descriptors_is_recognised_by_its_code_and_is_no_outage() {
+    use rustix::io::Errno;
+
+    let plain = |code: Errno| io::Error::from_raw_os_error(code.raw_os_error());
+    let reworded = |code| io::Error::other(Reworded(plain(code)));
+    for (error, is_out_of_files) in [
+        (plain(Errno::MFILE), true),
+        (plain(Errno::NFILE), true),
+        (reworded(Errno::MFILE), true),
+        (reworded(Errno::NFILE), true),
+        (io::Error::other(plain(Errno::MFILE)), true),
+        (plain(Errno::CONNREFUSED), false),
+        (reworded(Errno::HOSTUNREACH), false),
+        (io::Error::other("Too many open files"), false),
+    ] {
+        let error = store_error(&error.into()).in_step("connecting");
+        assert_eq!(error.kind(), StoreErrorKind::Connect);
+        assert_eq!(error.evidence() == Evidence::KeyOnly, is_out_of_files, "{error}");
+        assert_eq!(Stage::Dns.advice(&error, false).is_none(), is_out_of_files, "{error}");
+        assert_eq!(advice(&error).contains("limit of open files"), is_out_of_files, "{error}");
+    }
+}
+
+/// The callback needs a file descriptor before the socket does.
+#[cfg(unix)]
+#[tokio::test]
+async fn credentials_callback_without_a_file_descriptor_is_no_outage() {
+    use rustix::io::Errno;
+
+    for (code, is_out_of_files) in [(Errno::MFILE, true), (Errno::NOENT, false)] {
+        let fail =
+            move || async move { Err(Reworded(io::Error::from_raw_os_error(code.raw_os_error())).into()) };
+        let store = RedisStore::builder("redis://127.0.0.1:1/").credentials(fail).build().unwrap();
+        let error = store.probe("p:").await.unwrap_err();
+        assert_eq!(error.evidence() == Evidence::KeyOnly, is_out_of_files, "{error}");
+        assert_eq!(advice(&error).contains("limit of open files"), is_out_of_files, "{error}");
+    }
 }
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]

@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
 use super::connection::open::connector::{Connector, ON_REPLICA};
+use super::protocol::classify::out_of_files;
 use super::routing::router::Router;
 use crate::log;
 use crate::store::{StoreError, prefix_problem};
@@ -63,7 +64,7 @@ pub(super) fn advice(error: &StoreError) -> &'static str {
             "Check the load balancer or proxy: it must send a key to the same master on every connection."
         }
         _ if says("is migrating") => "Repeat the check when the slot migration has finished.",
-        _ if says("open files") => "Raise this process's limit of open files.",
+        _ if out_of_files(error).is_some() => "Raise this process's limit of open files.",
         _ if says("unknown command") && !says("selecting the database") => {
             "Check the scheme: redis+sentinel:// is required for sentinels, and does not work for other \
              servers."

@@ -277,7 +277,21 @@ async fn fail_open_request_for_a_held_lock_gets_503_if_redis_forbids_scripts() {
 #[cfg(target_os = "linux")]
 async fn fail_open_request_gets_503_if_the_process_is_out_of_file_descriptors() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).option("--on-store-error", "proceed").start().await;
+    check_503_without_file_descriptors(&redis, Orders::on(&redis)).await;
+}
+
+/// Each new connection reads the file of `--redis-ca` before it opens a socket.
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn fail_open_request_gets_503_if_no_file_descriptor_is_left_for_the_certificates() {
+    let redis = RedisServer::start().await;
+    let url = test_support::tunnel::with_tls(&redis.url());
+    check_503_without_file_descriptors(&redis, Orders::trusting(&url)).await;
+}
+
+#[cfg(target_os = "linux")]
+async fn check_503_without_file_descriptors(redis: &RedisServer, orders: Orders) {
+    let orders = orders.option("--on-store-error", "proceed").start().await;
     orders.ship("42", 0).await.shipped();
     orders.forbid_new_files();
     let _killed: i64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;

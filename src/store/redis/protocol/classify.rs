@@ -1,6 +1,8 @@
 //! Converts errors of the `redis` crate and error replies of the server into a [`StoreErrorKind`].
 
 use std::error::Error;
+use std::io;
+use std::sync::Arc;
 
 use redis::{ErrorKind, RedisError, ServerErrorKind, Value};
 
@@ -21,13 +23,32 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
     {
         return result.never_sent();
     }
-    // Two errors do not count as an outage, because Redis itself is healthy. The first is "too many
-    // open files" in this process, which a flood of incoming connections can cause. The second is a
-    // permission error that affects only this key.
-    let is_out_of_files = error.is_io_error() && mentions(error, &["too many open files"]);
+    // Two errors do not count as an outage, because Redis itself is healthy. The first is a lack of
+    // file descriptors, which a flood of incoming connections can cause. The second is a permission
+    // error that affects only this key.
+    let is_out_of_files = out_of_files(error).is_some();
     let is_forbidden_key =
         result.kind() == StoreErrorKind::NoPermission && !mentions(error, FORBIDDEN_COMMAND);
     if is_out_of_files || is_forbidden_key { result.key_only() } else { result }
+}
+
+/// The codes for a lack of file descriptors: `WSAEMFILE` on Windows, and `ENFILE` and `EMFILE`, which
+/// have the same numbers on Linux, macOS and the BSDs.
+const OUT_OF_FILES: &[i32] = if cfg!(windows) { &[10024] } else { &[23, 24] };
+
+/// If a lack of file descriptors caused `error`, returns the operating system's code for that. The
+/// message is of no use, because it depends on the C library and the locale.
+pub(crate) fn out_of_files(error: &(dyn Error + 'static)) -> Option<i32> {
+    // `RedisError` returns its cause inside an `Arc`. The `source` of an `Arc` or an `io::Error`
+    // skips the error that it wraps, so both are unwrapped here.
+    if let Some(shared) = error.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
+        return out_of_files(&**shared);
+    }
+    let Some(error) = error.downcast_ref::<io::Error>() else { return out_of_files(error.source()?) };
+    match error.get_ref() {
+        Some(wrapped) => out_of_files(wrapped),
+        None => error.raw_os_error().filter(|code| OUT_OF_FILES.contains(code)),
+    }
 }
 
 /// Converts an error reply of the server into a `StoreError`. `None` for any other reply.

@@ -1,5 +1,6 @@
 //! The application's connection settings: credentials, certificates and addresses.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use redis::{ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, Redi
 
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 use super::certificates::Certificates;
+use crate::store::redis::protocol::classify::out_of_files;
 use crate::store::redis::protocol::topology::Address;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -41,7 +43,7 @@ impl Options {
     pub(crate) fn read_certificates(&self) -> RedisResult<Certificates> {
         let Some(read) = &self.certificates else { return Ok(Certificates::default()) };
         let message = "cannot read the TLS certificates";
-        read().map_err(|error| (ErrorKind::InvalidClientConfig, message, error.to_string()).into())
+        read().map_err(|error| callback_error(ErrorKind::InvalidClientConfig, message, &error))
     }
 }
 
@@ -112,12 +114,9 @@ impl Settings {
         let login = self.info.redis_settings().clone().set_skip_set_lib_name();
         let Some(credentials) = &self.options.credentials else { return Ok(login) };
         let (user, password) = credentials().await.map_err(|error| {
-            RedisError::from((
-                ErrorKind::AuthenticationFailed,
-                "the application's `credentials` callback returned an error, so there are no \
-                 credentials for Redis",
-                error.to_string(),
-            ))
+            let message = "the application's `credentials` callback returned an error, so there are no \
+                credentials for Redis";
+            callback_error(ErrorKind::AuthenticationFailed, message, &error)
         })?;
         let login = login.set_password(password);
         Ok(match (user.is_empty(), login.username()) {
@@ -127,6 +126,15 @@ impl Settings {
             (true, Some(_)) => login.set_username("default"),
             (false, _) => login.set_username(user),
         })
+    }
+}
+
+/// Converts the error of one of the application's callbacks. A lack of file descriptors keeps its
+/// code, or the store would take it for a refused login or certificate, and report an outage.
+fn callback_error(kind: ErrorKind, message: &'static str, error: &BoxError) -> RedisError {
+    match out_of_files(&**error) {
+        Some(code) => io::Error::from_raw_os_error(code).into(),
+        None => (kind, message, error.to_string()).into(),
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 
 use parking_lot::Mutex;
 
+use crate::store::redis::protocol::classify::out_of_files;
 use crate::store::{StoreError, StoreErrorKind};
 
 /// A step in opening a connection. If a command times out while it still waits for its connection,
@@ -69,7 +70,9 @@ impl Stage {
             }
             // These errors name their cause, which is neither the address nor the scheme.
             (_, Connect)
-                if says("max number of clients") || says("after the reply") || says("open files") =>
+                if says("max number of clients")
+                    || says("after the reply")
+                    || out_of_files(error).is_some() =>
             {
                 return None;
             }
