@@ -19,6 +19,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let metrics = prometheus::install_all()?;
     let url = std::env::var("REDIS_URL").unwrap_or("redis://127.0.0.1/".into());
     let locker = Locker::new(RedisStore::new(&url)?, "shop:prod:")?; // the key prefix
+    let mut terminate = signal(SignalKind::terminate())?; // before `check`, which can take seconds
     locker.check().await?; // fails if Redis is unusable
 
     let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?; // 42 and 042 are one order
@@ -32,7 +33,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let listener = tokio::net::TcpListener::bind(address).await?;
     eprintln!("listening on http://{}", listener.local_addr()?);
     // On SIGTERM (Unix) or Ctrl-C, running handlers get 20 s to finish.
-    let mut terminate = signal(SignalKind::terminate())?;
     let shutdown = async {
         tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
     };

@@ -134,11 +134,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
             Locker::new(MemoryStore::new(), "accounts:")?
         }
     };
+    // Before `check`, which can take seconds: process 1 of a container ignores unhandled signals.
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     locker.check().await?; // fails if Redis is unusable
     let transfers = locked_transfers(locker.clone())?;
 
     // On SIGTERM or Ctrl-C, running transfers get 20 s to finish.
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let shutdown = async {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
     };

@@ -106,12 +106,12 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let max_hold = expected.saturating_mul(3).saturating_add(Duration::from_secs(10)).min(LONGEST_MAX_HOLD);
     let settings = LockSettings::builder().max_hold(max_hold).build()?;
     let locker = locker.owner(instance).settings(settings).build()?;
+    let terminated = signals::termination()?;
     // The job is tried again in each period, so a failed check does not end the worker.
     if let Err(error) = locker.check().await {
         eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }
 
-    let terminated = signals::termination()?;
     let send = move |run| send_bills(run, every, batches.get(), work);
     tokio::spawn(locker.run_on_schedule("bills", Schedule::every(every)?, send));
     terminated.await;

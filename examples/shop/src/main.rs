@@ -194,6 +194,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .on_lost(OnLost::Notify)
         .build()?;
     let locker = locker.settings(settings).build()?;
+    let terminated = signals::termination()?;
     locker.check().await?;
     let per_order = RouteKey::new("order:{id}")?.typed::<i64>("id")?;
     let locks = LockLayer::new(locker.clone(), per_order)
@@ -206,7 +207,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .with_state(database);
     let address = env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:3000".to_owned());
     let listener = tokio::net::TcpListener::bind(address).await?;
-    let terminated = signals::termination()?;
     println!("listening on http://{}", listener.local_addr()?);
     // axum alone does not wait for a handler whose client has left, so the exit could come between
     // booking a parcel and recording it.

@@ -3,6 +3,7 @@
 mod basic;
 mod colours;
 mod costs;
+mod early_signal;
 mod hyper;
 mod in_memory;
 mod leader;
