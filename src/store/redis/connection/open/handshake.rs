@@ -65,7 +65,7 @@ impl Connector {
         };
         let conditions = || Conditions {
             usual_handshake: self.usual_handshake(),
-            late_reply_at: self.links().iter().filter_map(|link| link.transport.late_reply_at()).max(),
+            late_reply_at: self.links().iter().filter_map(|link| link.late_reply_at()).max(),
             checks_held_locks: checks_held_locks.load(Ordering::Relaxed),
         };
         let timed_out =
@@ -229,6 +229,7 @@ impl Connector {
                 let certificates = settings.options.read_certificates()?;
                 let stream = tcp::connect(host, *port, info.tcp_settings(), &self.server(), progress).await?;
                 progress.reach(Stage::Tls);
+                let began = Clock::system().now();
                 let peer = crate::store::redis::connection::config::tls::Peer {
                     host,
                     is_announced: self.announced.is_some(),
@@ -258,7 +259,11 @@ impl Connector {
                         });
                         Transport::Multiplexed(other?)
                     }
-                    stream => Transport::Pipe(Pipe::new(stream?, tracking)),
+                    stream => {
+                        let stream = stream?;
+                        self.pace().tls_finished(Clock::system().now().since(began), self.usual_handshake());
+                        Transport::Pipe(Pipe::new(stream, tracking))
+                    }
                 };
                 (transport, Stage::Greeting)
             }

@@ -24,10 +24,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// How long the other reconnects leave a turn to the one that is first in line.
 const HEAD_START: Duration = Duration::from_millis(100);
 /// A server that answers late is overloaded, not silent, and more handshakes would keep it so. For
-/// this long after a late reply, the interval is `INTERVAL_WHEN_SLOW`. A longer time would delay
-/// holders if that server goes silent and is replaced.
-const SLOW_FOR: Duration = Duration::from_millis(750);
-const INTERVAL_WHEN_SLOW: Duration = Duration::from_secs(1);
+/// this long after a late reply, turns are this far apart. A longer time would delay holders if that
+/// server goes silent and is replaced.
+const WHEN_SLOW: Duration = Duration::from_secs(1);
 /// How many handshakes that were started by a turn run at a time. `MAX_SPARE` has the resulting
 /// number of connections.
 const SLOTS: usize = 5;
@@ -50,7 +49,7 @@ fn slot(turn: usize) -> usize {
 pub(super) struct Conditions {
     /// The result of `Connector::usual_handshake`.
     pub(super) usual_handshake: Duration,
-    /// When an open connection last received a reply for which its caller had stopped waiting.
+    /// The latest `Link::late_reply_at` of the open connections to the server.
     pub(super) late_reply_at: Option<Moment>,
     /// Whether held locks are checked on the new connection. Such a reconnect is first in line, so
     /// that a holder needs one handshake to find a new master, like any other process, and not two.
@@ -73,6 +72,7 @@ struct State {
     turns: usize,
     last_turn_at: Moment,
     paused_until: Moment,
+    late_tls_reply_at: Option<Moment>,
     slots: [Slot; SLOTS],
 }
 
@@ -132,6 +132,15 @@ impl Pace {
         Arc::new(Self { clock, state: Mutex::default(), success: watch::Sender::default() })
     }
 
+    /// Records that the server needed `took` for the TLS part of a handshake. Redis can accept new
+    /// connections for seconds before it answers a command, so this shows an overload first.
+    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+    pub(super) fn tls_finished(&self, took: Duration, usual_handshake: Duration) {
+        if took > INTERVAL.max(usual_handshake) {
+            self.state.lock().late_tls_reply_at = Some(self.clock.now());
+        }
+    }
+
     /// Adds a reconnect that starts its first handshake now. That handshake needs no turn.
     pub(super) fn join(self: &Arc<Self>) -> Reconnect {
         let mut state = self.state.lock();
@@ -179,7 +188,9 @@ impl Reconnect {
         };
 
         // A newer handshake than any of ours has succeeded, so ours may hang on the old master.
-        if self.newest_kept < success.began {
+        // If open connections get late replies, that master is alive, and ours only wait in its queue.
+        let is_alive = conditions.late_reply_at.is_some_and(|at| now < at + WHEN_SLOW);
+        if self.newest_kept < success.began && !is_alive {
             wait_until(self.newest + interval, now)?;
             // All reconnects that follow this success count as having started together. Otherwise the
             // fastest of them would make the others cancel handshakes that are about to succeed.
@@ -188,9 +199,10 @@ impl Reconnect {
         }
 
         let previous = state.last_turn_at.max(self.newest);
-        let slow_until = conditions.late_reply_at.map_or(Moment::ORIGIN, |at| at + SLOW_FOR);
-        let due =
-            (previous + interval).max(slow_until.min(previous + INTERVAL_WHEN_SLOW)).max(state.paused_until);
+        let mut due = state.paused_until.max(previous + interval);
+        if let Some(late_reply_at) = conditions.late_reply_at.max(state.late_tls_reply_at) {
+            due = due.max(previous.min(late_reply_at) + WHEN_SLOW);
+        }
         let first = state.line.iter().find(|other| other.checks_held_locks).or(state.line.first());
         let is_first = first.is_some_and(|first| first.id == self.id);
         wait_until(if is_first { due } else { due + HEAD_START }, now)?;

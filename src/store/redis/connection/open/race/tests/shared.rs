@@ -149,12 +149,12 @@ async fn server_that_answers_late_gets_one_handshake_a_second() {
     let (after, ()) =
         join(store.reconnect_all(&[OTHER, HOLDER]), store.answer_late_until(store.switch)).await;
     assert_eq!(store.starts_within(ms(10_000)), 10);
-    assert!(after.iter().all(|after| *after <= ms(750)), "{after:?}");
+    assert!(after.iter().all(|after| *after <= ms(1000)), "{after:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn server_that_is_replaced_half_a_second_after_a_late_reply_delays_no_holder() {
-    for quiet_for in [500, 750, 1000].map(ms) {
+async fn server_that_is_replaced_750_ms_after_a_late_reply_delays_no_holder() {
+    for quiet_for in [750, 1000, 1500].map(ms) {
         for takes in [0, 400, 1000].map(ms) {
             for silent_for in (3001..5000).step_by(50).map(ms) {
                 let store = Store::new(silent_for, takes);
@@ -195,4 +195,31 @@ async fn follower_that_finishes_first_does_not_cancel_the_handshake_of_another_f
     faster.succeeded(began);
     let _turn = slower.next_start(nearby).await;
     assert!(following.cancelled.now_or_never().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn success_is_not_followed_while_open_connections_get_late_replies() {
+    for (is_late, wait) in [(false, 0), (true, 700)] {
+        let clock = Clock::tokio();
+        let pace = Pace::new(clock.clone());
+        let mut waiting = pace.join();
+        sleep(ms(300)).await;
+        let winner = pace.join();
+        winner.succeeded(winner.newest);
+        let (since, late_reply_at) = (Instant::now(), is_late.then(|| clock.now()));
+        let start = waiting.next_start(|| Conditions { late_reply_at, ..nearby() }).await;
+        assert_eq!((since.elapsed(), start.turns), (ms(wait), usize::from(is_late)));
+    }
+}
+
+#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[tokio::test(start_paused = true)]
+async fn slow_tls_handshake_slows_the_turns_unless_the_server_is_always_that_slow() {
+    for (took, usual, wait) in [(200, 2, 250), (300, 2, 1000), (300, 600, 250)] {
+        let pace = Pace::new(Clock::tokio());
+        let (since, mut waiting) = (Instant::now(), pace.join());
+        pace.tls_finished(ms(took), ms(usual));
+        waiting.next_start(nearby).await;
+        assert_eq!(since.elapsed(), ms(wait), "{took}, {usual}");
+    }
 }
