@@ -102,7 +102,7 @@ async fn one_refused_extra_handshake_does_not_hide_a_slow_new_master() {
         };
         let began = Instant::now();
         timeout(ms(60_000), race_alone(handshake)).await.expect("the race ends").unwrap();
-        assert_eq!(began.elapsed(), ms(20 * 250 + 400), "refused {refused_number}");
+        assert_eq!(Instant::now() - began, ms(20 * 250 + 400), "refused {refused_number}");
     }
 }
 

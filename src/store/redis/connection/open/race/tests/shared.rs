@@ -208,7 +208,7 @@ async fn success_is_not_followed_while_open_connections_get_late_replies() {
         winner.succeeded(winner.newest);
         let (since, late_reply_at) = (Instant::now(), is_late.then(|| clock.now()));
         let start = waiting.next_start(|| Conditions { late_reply_at, ..nearby() }).await;
-        assert_eq!((since.elapsed(), start.turns), (ms(wait), usize::from(is_late)));
+        assert_eq!((Instant::now() - since, start.turns), (ms(wait), usize::from(is_late)));
     }
 }
 
@@ -220,6 +220,6 @@ async fn slow_tls_handshake_slows_the_turns_unless_the_server_is_always_that_slo
         let (since, mut waiting) = (Instant::now(), pace.join());
         pace.tls_finished(ms(took), ms(usual));
         waiting.next_start(nearby).await;
-        assert_eq!(since.elapsed(), ms(wait), "{took}, {usual}");
+        assert_eq!(Instant::now() - since, ms(wait), "{took}, {usual}");
     }
 }
