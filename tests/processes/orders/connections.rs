@@ -199,7 +199,11 @@ async fn first_request_after_an_idle_time_or_a_restart_of_redis_gets_200() {
         redis.restart().await;
         orders.ship("42", 0).await.shipped();
     }
-    assert_eq!(orders.log().at_least(Level::Error), [""; 0]);
+    // On a busy machine, an attempt can be sent before the close of its connection is noticed. Its
+    // cleanup is then repeated for one TTL, and fails while Redis is down for the next restart.
+    let mut errors = orders.log().at_least(Level::Error);
+    errors.retain(|line| !line.contains(r#"operation="release" kind="connect""#));
+    assert_eq!(errors, [""; 0]);
     check_settled(&orders, Some(5)).await;
     check_no_orphans(&redis, secs(30)).await;
 }
