@@ -47,3 +47,18 @@ async fn instance_starts_fewer_than_three_handshakes_a_second_while_its_master_a
     assert!(started >= 4.0, "{started}");
     assert!(started < 3.0 * since.elapsed().as_secs_f64(), "{started}");
 }
+
+/// A restarted Redis has no open connection that could get a late reply. The server imitates one
+/// that a fleet's handshakes overload: it completes TLS late, and answers no command.
+#[tokio::test]
+async fn instance_starts_fewer_than_three_handshakes_a_second_while_a_new_master_completes_tls_late() {
+    let silent = SilentMaster::start(Kind::Tls, secs(2)).await;
+    let () = silent.new.command(&["CLIENT", "PAUSE", "600000", "ALL"]).await;
+    silent.endpoint.switch(silent.new.announced(), ms(400));
+    sleep(secs(1)).await;
+    let (since, before) = (Instant::now(), silent.endpoint.counts().accepted);
+    sleep(secs(6)).await;
+    let started = (silent.endpoint.counts().accepted - before) as f64;
+    assert!(started >= 3.0, "{started}");
+    assert!(started < 3.0 * since.elapsed().as_secs_f64(), "{started}");
+}
