@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::tunnel::{connect, listen_until};
 
@@ -23,6 +23,7 @@ pub struct Endpoint {
 struct State {
     server: SocketAddr,
     handshake: Duration,
+    trickles: bool,
     counts: Counts,
     /// The value of `counts.accepted` at which a connection is closed immediately.
     refused: Option<usize>,
@@ -37,7 +38,8 @@ pub struct Counts {
 
 impl Endpoint {
     pub fn to(server: SocketAddr) -> Self {
-        let state = State { server, handshake: Duration::ZERO, counts: Counts::default(), refused: None };
+        let counts = Counts::default();
+        let state = State { server, handshake: Duration::ZERO, trickles: false, counts, refused: None };
         let state = Arc::new(Mutex::new(state));
         let shared = Arc::clone(&state);
         let (_open, closed) = oneshot::channel();
@@ -45,9 +47,10 @@ impl Endpoint {
             let mut state = shared.lock();
             state.counts.accepted += 1;
             state.counts.open += 1;
-            let (forwarding, shared) = (forward(client, state.server, state.handshake), Arc::clone(&shared));
+            let (server, handshake, shared) = (state.server, state.handshake, Arc::clone(&shared));
             let is_refused = state.refused == Some(state.counts.accepted);
             async move {
+                let forwarding = forward(client, server, handshake, || shared.lock().trickles);
                 let result = if is_refused { Ok(()) } else { forwarding.await };
                 shared.lock().counts.open -= 1;
                 result
@@ -66,6 +69,11 @@ impl Endpoint {
         (state.server, state.handshake) = (server, handshake);
     }
 
+    /// From now on, each connection passes on at most 500 bytes of replies a second.
+    pub fn trickle_replies(&self) {
+        self.state.lock().trickles = true;
+    }
+
     /// Closes the `nth` connection from now immediately. The next one is the first.
     pub fn refuse(&self, nth: usize) {
         let mut state = self.state.lock();
@@ -78,7 +86,12 @@ impl Endpoint {
 }
 
 /// Ends as soon as either side closes, even during the wait.
-async fn forward(mut client: TcpStream, server: SocketAddr, wait: Duration) -> std::io::Result<()> {
+async fn forward(
+    mut client: TcpStream,
+    server: SocketAddr,
+    wait: Duration,
+    trickles: impl Fn() -> bool,
+) -> std::io::Result<()> {
     let mut server = connect(server).await?;
     let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
         (client.split(), server.split());
@@ -91,9 +104,24 @@ async fn forward(mut client: TcpStream, server: SocketAddr, wait: Duration) -> s
         to_server.write_all(&early).await?;
         copy(&mut from_client, &mut to_server).await
     };
+    let replies = async {
+        let mut received = Vec::with_capacity(8192);
+        while from_server.read_buf(&mut received).await? > 0 {
+            if trickles() {
+                for piece in received.chunks(25) {
+                    to_client.write_all(piece).await?;
+                    sleep(Duration::from_millis(50)).await;
+                }
+            } else {
+                to_client.write_all(&received).await?;
+            }
+            received.clear();
+        }
+        Ok(())
+    };
     tokio::select! {
         biased;
-        ended = copy(&mut from_server, &mut to_client) => ended.map(drop),
+        ended = replies => ended,
         ended = commands => ended.map(drop),
     }
 }
