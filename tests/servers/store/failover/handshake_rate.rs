@@ -33,7 +33,8 @@ async fn instance_starts_four_handshakes_a_second_while_its_tls_master_is_silent
     check_rate_while_silent(Kind::Tls).await;
 }
 
-/// A silent master would get four handshakes a second.
+/// A slow master should get one handshake a second, and a silent one gets four. The limit of three
+/// leaves room for first handshakes. The lower limit shows that the search for a master continues.
 async fn check_rate_while_slow(endpoint: &Endpoint) {
     sleep(secs(1)).await;
     let (since, before) = (Instant::now(), endpoint.counts().accepted);
@@ -49,6 +50,7 @@ async fn check_rate_while_slow(endpoint: &Endpoint) {
 async fn instance_starts_fewer_than_three_handshakes_a_second_while_its_master_answers_late() {
     let mut silent = SilentMaster::start(Kind::Tcp, ms(0)).await;
     silent.endpoint.switch(silent.old.announced(), secs(600));
+    // Each reply has about 40 bytes, so these need about 40 s to trickle through.
     let keys: Vec<_> = (0..500).map(|number| key(&format!("late{number}"))).collect();
     let requests = join_all(keys.iter().map(|key| silent.locker.with_lock(key, async |_| ())));
     let _may_fail = timeout(secs(2), requests).await;
@@ -63,6 +65,7 @@ async fn instance_starts_fewer_than_three_handshakes_a_second_while_its_master_a
 async fn instance_starts_fewer_than_three_handshakes_a_second_while_a_new_master_completes_tls_late() {
     let silent = SilentMaster::start(Kind::Tls, secs(2)).await;
     let () = silent.new.command(&["CLIENT", "PAUSE", "600000", "ALL"]).await;
+    // TLS is late after 250 ms, and half of the handshakes are cancelled after 500 ms.
     silent.endpoint.switch(silent.new.announced(), ms(400));
     check_rate_while_slow(&silent.endpoint).await;
 }
