@@ -23,6 +23,7 @@ releases=(
   abf99830c04f3485fb86cde24491d54acdeb65b7 # 0.1.16
   4a906e4ad264cb734c82343c5e73fbd27ba969c9 # 0.1.17
   abf5abf507169d90a58a37ada35f8e4604174193 # 0.1.18
+  0e7e732d4631bb62ba02633cc03c514997644ace # 0.1.19
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
