@@ -4,17 +4,18 @@ use tokio::time::timeout;
 use tower_redis_lock::RedisStore;
 
 use crate::TIMEOUT;
+use crate::output::outln;
 
 /// Prints the diagnosis and ends the process, with 1 if locks cannot work.
 pub(crate) async fn doctor(store: &RedisStore, prefix: &str) -> ! {
     let diagnosis = store.diagnose(prefix).await;
-    println!("{diagnosis}");
+    outln!("{diagnosis}");
     // The search reads all keys of the database. It is optional, so it may fail or take too long.
     if diagnosis.error().is_none()
         && let Ok(Some(stray)) = timeout(TIMEOUT, stray_prefix(store, prefix)).await
     {
-        println!("{:16}an instance holds a lock with the prefix {stray:?}", "prefix");
-        println!("{:16}-> It does not exclude instances with {prefix:?}: correct its prefix.", "");
+        outln!("{:16}an instance holds a lock with the prefix {stray:?}", "prefix");
+        outln!("{:16}-> It does not exclude instances with {prefix:?}: correct its prefix.", "");
     }
     std::process::exit(diagnosis.error().is_some().into())
 }

@@ -14,6 +14,7 @@ use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
 use crate::Result;
+use crate::output::outln;
 use crate::text::shown;
 
 /// Where the guide and the examples mount the page.
@@ -43,12 +44,12 @@ pub(crate) async fn ages_at(url: Uri) -> Result<HashMap<String, (String, Duratio
 
 pub(crate) async fn hot(url: Uri) -> Result<()> {
     let page = inspection(url).await?;
-    println!("{:>6}  {:16}  LOCK", "COUNT", "DIGEST");
+    outln!("{:>6}  {:16}  LOCK", "COUNT", "DIGEST");
     for (lock, keys) in page["hot_keys"].as_object().into_iter().flatten() {
         for hot in keys.as_array().into_iter().flatten() {
             let (count, key) = (hot["count"].as_u64(), hot["key"].as_str().unwrap_or_default());
             let (key, lock) = (shown(key.as_bytes()), shown(lock.as_bytes()));
-            println!("{:>6}  {key:16}  {lock}", count.unwrap_or_default());
+            outln!("{:>6}  {key:16}  {lock}", count.unwrap_or_default());
         }
     }
     Ok(())

@@ -1,12 +1,11 @@
 //! `locks jobs`: one row for each scheduled job.
 
-use std::io::{self, BufWriter, ErrorKind, Write};
-
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tower_redis_lock::{Holder, LockKey, Locker, RedisStore};
 
 use crate::job_keys::{name_of, scan};
 use crate::job_state::Job;
+use crate::output::{errln, outln};
 use crate::prefix::Prefix;
 use crate::text::{ago, date, shown};
 use crate::{AT_A_TIME, Result};
@@ -26,15 +25,12 @@ pub(crate) async fn jobs(store: &RedisStore, prefix: &Prefix, locker: &Locker) -
     };
     let mut rows: Vec<_> = stream::iter(jobs).map(read).buffered(AT_A_TIME).try_collect().await?;
     if rows.is_empty() {
-        eprintln!("{}", prefix.qualify("No job was found. A job appears with its first run."));
+        errln!("{}", prefix.qualify("No job was found. A job appears with its first run."));
         prefix.print_if_given();
     }
     rows.insert(0, HEADER.map(str::to_owned));
-    match print(&rows) {
-        // The reader has seen enough, as in `locks jobs | head`.
-        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-        printed => Ok(printed?),
-    }
+    print(&rows);
+    Ok(())
 }
 
 fn row(key: &LockKey, job: &Job) -> Row {
@@ -53,17 +49,14 @@ fn row(key: &LockKey, job: &Job) -> Row {
     .map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }
 
-fn print(rows: &[Row]) -> io::Result<()> {
+fn print(rows: &[Row]) {
     let width = |column: usize| {
         rows.iter().map(|row| row[column].chars().count()).filter(|&width| width <= WIDEST).max().unwrap_or(0)
     };
     let widths: Vec<_> = (0..HEADER.len()).map(width).collect();
-    let mut out = BufWriter::new(io::stdout().lock());
     for [cells @ .., last] in rows {
-        for (cell, width) in cells.iter().zip(&widths) {
-            write!(out, "{cell:width$}  ")?;
-        }
-        writeln!(out, "{last}")?;
+        let padded: Vec<_> =
+            cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        outln!("{}  {last}", padded.join("  "));
     }
-    out.flush()
 }

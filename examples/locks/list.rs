@@ -9,6 +9,7 @@ use tower_redis_lock::{Holder, LockKey, Locker, RedisStore};
 
 use crate::inspection::{TOKEN_SHOWN, ages_at};
 use crate::job_keys::is_mark_or_record;
+use crate::output::{errln, outln};
 use crate::prefix::Prefix;
 use crate::text::{seconds, shown, time_left};
 use crate::{AT_A_TIME, Result, TIMEOUT};
@@ -53,14 +54,14 @@ pub(crate) async fn list(
         rows.push((age, digest, shown(&stored.as_bytes()[prefix.len()..]), holder));
     }
     rows.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.2.cmp(&b.2)));
-    println!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
+    outln!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");
     if rows.is_empty() {
-        eprintln!("{}", prefix.qualify("No lock was found."));
+        errln!("{}", prefix.qualify("No lock was found."));
         prefix.print_if_given();
     }
     for (age, digest, key, holder) in rows {
         let held_for = age.map_or_else(|| "-".to_owned(), seconds);
-        println!("{digest:16}  {:>9}  {held_for:>9}  {key:32}  {holder}", time_left(&holder));
+        outln!("{digest:16}  {:>9}  {held_for:>9}  {key:32}  {holder}", time_left(&holder));
     }
     Ok(())
 }

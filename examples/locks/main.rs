@@ -15,9 +15,15 @@
 //! `list` and `jobs` need the permission for `SCAN`, which the user of a service does not have: run
 //! them as an administrator. With that permission, `doctor` also finds locks whose prefix has a
 //! stray character.
+//!
+//! If the reader leaves early, as in `locks list | head`, a command still finishes and exits with its
+//! usual status.
 
-#![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
+#![allow(missing_docs, reason = "a program, not a library")]
+// All lines go through `output`. The package's lints already forbid `println!`.
+#![warn(clippy::print_stderr)]
 
+#[allow(clippy::print_stderr, dead_code, reason = "only other examples call the functions that print")]
 #[path = "../common/arguments.rs"]
 mod arguments;
 mod doctor;
@@ -27,6 +33,7 @@ mod job_record;
 mod job_state;
 mod jobs;
 mod list;
+mod output;
 mod prefix;
 mod release;
 mod show;
@@ -37,7 +44,6 @@ mod tls;
 
 use std::error::Error;
 use std::ffi::OsString;
-use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -45,6 +51,7 @@ use clap::{Parser, Subcommand};
 use hyper::Uri;
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
+use self::output::{errln, outln};
 use self::prefix::Prefix;
 use self::spellings::{meant, without};
 
@@ -147,8 +154,10 @@ fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
-    arguments::exit_code(run(arguments::parse()).await)
+async fn main() {
+    if let Err(error) = run(arguments::parse()).await {
+        output::fail(error);
+    }
 }
 
 async fn run(options: Options) -> Result<()> {
@@ -165,16 +174,13 @@ async fn run(options: Options) -> Result<()> {
         Command::Show { key } => show::show(&store, &prefix, &locker, key).await,
         Command::Digest { key } => {
             if let Some(rest) = without(&prefix, &key) {
-                eprintln!(
-                    "{key} starts with the prefix. The digest of {rest} is {}",
-                    locker.shown_key(&rest)
-                );
+                errln!("{key} starts with the prefix. The digest of {rest} is {}", locker.shown_key(&rest));
             }
             if key.to_string().matches(':').count() > 1 {
-                eprintln!("If a part of the key contains a colon, write it as %3A, or use `locks show`.");
+                errln!("If a part of the key contains a colon, write it as %3A, or use `locks show`.");
             }
             text::name_invisible(&key);
-            println!("{}", locker.shown_key(&key));
+            outln!("{}", locker.shown_key(&key));
             Ok(())
         }
         Command::Release { key, token, yes } => {

@@ -2,6 +2,8 @@
 
 use std::ops::Deref;
 
+use crate::output::errln;
+
 /// The prefix of the example `orders`.
 const DEFAULT: &str = "orders:";
 const ADVICE: &str = "If the service has another one, set --prefix or LOCK_PREFIX.";
@@ -34,7 +36,7 @@ impl Prefix {
     /// Prints a prefix that the operator has set, because it may have a typo.
     pub(crate) fn print_if_given(&self) {
         if !self.is_assumed {
-            eprintln!("The prefix is {:?}. {ADVICE}", self.text);
+            errln!("The prefix is {:?}. {ADVICE}", self.text);
         }
     }
 }

@@ -4,6 +4,7 @@ use tower_redis_lock::store::{OwnerToken, Release};
 use tower_redis_lock::{Holder, LockKey, Locker};
 
 use crate::Result;
+use crate::output::outln;
 use crate::prefix::Prefix;
 use crate::spellings::explain_free;
 
@@ -33,12 +34,12 @@ pub(crate) async fn release(
              matches, even if the key holds another program's data",
             if held { "" } else { "not " }
         );
-        println!("{}", if held { answer } else { prefix.qualify(&answer) });
+        outln!("{}", if held { answer } else { prefix.qualify(&answer) });
         return Ok(());
     }
     match locker.force_release(key, &token).await? {
-        Release::Released => println!("{key} is released. Its handler may still be running"),
-        Release::Missing => println!("{}", prefix.qualify(&format!("{key} was free already"))),
+        Release::Released => outln!("{key} is released. Its handler may still be running"),
+        Release::Missing => outln!("{}", prefix.qualify(&format!("{key} was free already"))),
         _ => {
             return Err(format!(
                 "{key} is held under another token, and stays held: `locks show {key}` prints it"

@@ -5,6 +5,7 @@ use tower_redis_lock::{LockKey, Locker, RedisStore};
 
 use crate::job_keys::{keys_of_name, name_of, scan};
 use crate::job_state::Job;
+use crate::output::{errln, outln};
 use crate::prefix::Prefix;
 use crate::spellings::{explain_free, has_record, meant};
 use crate::text::{ago, date, shown, time_left};
@@ -20,7 +21,7 @@ pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, g
     for named in keys_of_name(&given) {
         if is_job || holder.is_some() {
             if named != key && has_record(locker, &named).await? {
-                eprintln!("A job has this name too. Its key is {}.", shown(named.as_bytes()));
+                errln!("A job has this name too. Its key is {}.", shown(named.as_bytes()));
             }
         } else if !given.as_bytes().contains(&b':') {
             // Between its runs, a job of version 0.1.3 has only marks. The search for them reads all
@@ -35,23 +36,23 @@ pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, g
     if let Some(job) = &job {
         holder.clone_from(&job.holder);
     } else if holder.is_none() {
-        println!("{}", prefix.qualify(&format!("{key} is free")));
+        outln!("{}", prefix.qualify(&format!("{key} is free")));
         explain_free(locker, prefix, &key).await;
         return Ok(());
     }
 
-    println!("key        {key}");
-    println!("digest     {}", locker.shown_key(&key));
+    outln!("key        {key}");
+    outln!("digest     {}", locker.shown_key(&key));
     match &holder {
-        Some(holder) => println!("holder     {holder}\ntime left  {}", time_left(holder)),
-        None => println!("holder     none"),
+        Some(holder) => outln!("holder     {holder}\ntime left  {}", time_left(holder)),
+        None => outln!("holder     none"),
     }
     if let Some(job) = &job {
         print_job(job);
     }
     match holder.as_ref().map(|holder| holder.token()) {
-        Some(Some(token)) => println!("token      {}", shown(token.as_str().as_bytes())),
-        Some(None) => println!("token      unknown: the value is not a lock"),
+        Some(Some(token)) => outln!("token      {}", shown(token.as_str().as_bytes())),
+        Some(None) => outln!("token      unknown: the value is not a lock"),
         None => {}
     }
     Ok(())
@@ -66,7 +67,7 @@ fn print_job(job: &Job) {
         ("succeeded", Some(job.success.map_or_else(|| "-".to_owned(), date))),
     ] {
         if let Some(value) = value {
-            println!("{name:9}  {value}");
+            outln!("{name:9}  {value}");
         }
     }
 }

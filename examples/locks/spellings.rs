@@ -6,6 +6,7 @@ use tower_redis_lock::{LockKey, Locker};
 
 use crate::Result;
 use crate::job_keys::{keys_of_name, record_key};
+use crate::output::errln;
 use crate::prefix::Prefix;
 use crate::text::{name_invisible, shown};
 
@@ -46,7 +47,7 @@ pub(crate) async fn explain_free(locker: &Locker, prefix: &Prefix, key: &LockKey
         && let Ok(visible) = meant(locker, prefix, visible).await
         && exists(locker, &visible).await.unwrap_or(false)
     {
-        eprintln!("Did you mean {}? That key is held.", shown(visible.as_bytes()));
+        errln!("Did you mean {}? That key is held.", shown(visible.as_bytes()));
     }
     prefix.print_if_given();
 }

@@ -5,6 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use tower_redis_lock::{Holder, LockKey};
 
+use crate::output::errln;
+
 /// A key or token as it is given to the other commands. Characters that could confuse a terminal,
 /// and bytes that are not UTF-8, are escaped.
 pub(crate) fn shown(bytes: &[u8]) -> String {
@@ -51,7 +53,7 @@ pub(crate) fn name_invisible(key: &LockKey) -> Option<LockKey> {
     };
     let escaped = |c: char| if is_invisible(c) { c.escape_default().to_string() } else { c.to_string() };
     let quoted: String = text.chars().map(escaped).collect();
-    eprintln!("The key \"{quoted}\" {place} {name}, which counts as a part of it.");
+    errln!("The key \"{quoted}\" {place} {name}, which counts as a part of it.");
     LockKey::new(text.replace(is_invisible, "")).ok()
 }
 

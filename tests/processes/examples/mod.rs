@@ -11,6 +11,7 @@ mod locks;
 mod locks_inspect;
 mod locks_jobs;
 mod locks_list;
+mod locks_output;
 mod locks_spellings;
 mod observability;
 mod options;
