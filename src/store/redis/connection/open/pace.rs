@@ -21,6 +21,10 @@ use crate::clock::{Clock, Moment};
 /// If the store has never connected, the interval doubles twice, to 1 s. Once it has connected, the
 /// interval is at least twice the duration of its fastest handshake.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The longest wait before a reconnect follows the success of another one. If a store starts while its
+/// server is silent, that whole silence counts as its fastest handshake. The interval is then many
+/// seconds long, and requests would have to borrow a connection for that time.
+const MAX_FOLLOW_UP_WAIT: Duration = Duration::from_secs(1);
 /// How long the other reconnects leave a turn to the one that is first in line.
 const HEAD_START: Duration = Duration::from_millis(100);
 /// A server that answers late is overloaded, not silent, and more handshakes would keep it so. For
@@ -191,7 +195,7 @@ impl Reconnect {
         // If open connections get late replies, that master is alive, and ours only wait in its queue.
         let is_alive = conditions.late_reply_at.is_some_and(|at| now < at + WHEN_SLOW);
         if self.newest_kept < success.began && !is_alive {
-            wait_until(self.newest + interval, now)?;
+            wait_until(self.newest + interval.min(MAX_FOLLOW_UP_WAIT), now)?;
             // All reconnects that follow this success count as having started together. Otherwise the
             // fastest of them would make the others cancel handshakes that are about to succeed.
             (self.newest, self.newest_kept) = (now, success.ended);

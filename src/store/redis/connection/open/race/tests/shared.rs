@@ -212,6 +212,45 @@ async fn success_is_not_followed_while_open_connections_get_late_replies() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn success_is_followed_within_1_s_and_turns_stay_a_usual_handshake_apart() {
+    for (usual, follows, turn) in [(2, 250, 250), (600, 600, 600), (1000, 1000, 1000), (17_000, 1000, 17_000)]
+    {
+        let conditions = || Conditions { usual_handshake: ms(usual), ..nearby() };
+        let pace = Pace::new(Clock::tokio());
+        let (since, mut waiting) = (Instant::now(), pace.join());
+        sleep(ms(100)).await;
+        let winner = pace.join();
+        winner.succeeded(winner.newest);
+        drop(winner);
+        waiting.next_start(conditions).await;
+        assert_eq!(Instant::now() - since, ms(follows), "{usual}");
+        waiting.next_start(conditions).await;
+        assert_eq!(Instant::now() - since, ms(follows + turn), "{usual}");
+    }
+}
+
+/// `Connector::open` counts the whole wait for the first connection as the fastest handshake.
+#[tokio::test(start_paused = true)]
+async fn store_that_starts_during_a_silence_opens_its_second_connection_within_1_s_of_the_first() {
+    for silent_for in (1001..14_000).step_by(250).map(ms) {
+        let (pace, began, usual) = (Pace::new(Clock::tokio()), Instant::now(), Cell::new(Duration::ZERO));
+        let connect = async |begins| {
+            sleep(ms(begins)).await;
+            let started = Instant::now();
+            let handshake = async |_| {
+                if Instant::now() < began + silent_for { pending().await } else { Ok(()) }
+            };
+            let conditions = || Conditions { usual_handshake: usual.get(), ..nearby() };
+            race(handshake, &pace, conditions).await.unwrap();
+            usual.set((Instant::now() - started) * 2);
+            Instant::now() - began
+        };
+        let (one, other) = join(connect(0), connect(500)).await;
+        assert!(one.abs_diff(other) <= ms(1000), "{one:?} and {other:?}, silent {silent_for:?}");
+    }
+}
+
 #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
 #[tokio::test(start_paused = true)]
 async fn slow_tls_handshake_slows_the_turns_unless_the_server_is_always_that_slow() {
