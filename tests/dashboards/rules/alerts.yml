@@ -1009,3 +1009,21 @@ tests:
               summary: Lock latency metrics are exported without the required histogram buckets.
               description: shop has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
+  # promtool 2.42 cannot write a native histogram, so a number stands in for it. verify/native.py uses real ones.
+  - name: histograms that are stored only as native ones fire, and those stored in both forms do not
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_store_operation_duration_seconds{job="shop",instance="a"}', values: '0x10'}
+      - {series: 'tower_lock_store_operation_duration_seconds{job="bank",instance="a"}', values: '0x10'}
+      - {series: 'tower_lock_store_operation_duration_seconds_count{job="bank",instance="a"}', values: '0x10'}
+      - {series: 'tower_lock_store_operation_duration_seconds_bucket{job="bank",instance="a",le="0.1"}', values: '0x10'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TowerLockBucketsMissing}
+      - eval_time: 6m
+        alertname: TowerLockBucketsMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: shop}
+            exp_annotations:
+              summary: Lock latency metrics are exported without the required histogram buckets.
+              description: shop has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
+              runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
