@@ -20,6 +20,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/jobs.md", "State(locker)", "tests/servers/guide/recipes/handler.rs"),
     ("guide/jobs.md", "fn start_bills", "tests/servers/guide/recipes/nightly.rs"),
     ("guide/jobs.md", "croner = ", "Cargo.toml"),
+    ("guide/jobs.md", "jiff = ", "Cargo.toml"),
     ("guide/jobs.md", "fn three_in_berlin", "tests/servers/guide/schedule.rs"),
     ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/leader.rs"),
     ("guide/jobs.md", "held().clone()", "tests/servers/guide/recipes/kept_lock.rs"),

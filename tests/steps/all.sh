@@ -5,6 +5,7 @@ source tests/steps/tools.sh
 source tests/steps/tests.sh
 source tests/steps/outside.sh
 source tests/steps/dependencies.sh
+source tests/steps/pages.sh
 
 install_programs_for() { # STEP...
   local step programs=() redis=(redis-server=redis-server redis-cli=redis-tools)
@@ -25,6 +26,7 @@ install_programs_for() { # STEP...
         programs+=("${redis[@]}" openssl=openssl prometheus=prometheus python3=python3)
         programs+=(pkg-config=pkg-config /usr/include/openssl/ssl.h=libssl-dev)
         ;;
+      pages) programs+=("${redis[@]}" git=git openssl=openssl proot=proot python3=python3) ;;
       links | requirements) programs+=(python3=python3) ;;
       scripts | licences) programs+=(git=git) ;;
     esac

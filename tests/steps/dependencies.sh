@@ -30,13 +30,18 @@ build_own_exporter() {
   build_application own_exporter "" metrics@0.25 metrics-exporter-prometheus@0.19
 }
 
-# Follows guide/hyper_and_tonic.md: its dependencies, and the example as the only source file.
-copy_of_the_hyper_example() {
-  app=${outside:?}/hyper_service
+# Sets `app` to a new package with the dependencies of guide/hyper_and_tonic.md.
+application_of_the_hyper_page() { # NAME
+  app=${outside:?}/$1
   mkdir -p "$app/src"
-  printf '[package]\nname = "hyper_service"\nedition = "2024"\n' >"$app/Cargo.toml"
+  printf '[package]\nname = "%s"\nedition = "2024"\n' "$1" >"$app/Cargo.toml"
   first_block guide/hyper_and_tonic.md toml | sed "s|\.\./tower-redis-lock|$PWD|" >>"$app/Cargo.toml"
   cp Cargo.lock "$app"
+}
+
+# Follows that page, with the example as the only source file.
+copy_of_the_hyper_example() {
+  application_of_the_hyper_page hyper_service
   cp examples/hyper.rs "$app/src/main.rs"
   cargo rustc --quiet --manifest-path "$app/Cargo.toml" -- -D warnings
   cargo tree --manifest-path "$app/Cargo.toml" --prefix none >"$app/crates"

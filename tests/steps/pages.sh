@@ -1,0 +1,120 @@
+# shellcheck shell=bash
+# The step `pages`: builds the guide's recipes with the dependencies that their pages show, and no
+# others. In the workspace, Cargo merges the features of all tests, which hides a missing one.
+
+block_with() { # PAGE TEXT: prints the page's only block of code that contains the text
+  awk -v text="$2" '
+    /^```/ { if (inside && index(block, text)) { printf "%s", block; found++ }; inside = !inside; block = ""; next }
+    { block = block $0 "\n" }
+    END { if (found != 1) print FILENAME " has " found + 0 " blocks with " text >"/dev/stderr"; exit found != 1 }
+  ' "$1"
+}
+
+# Sets `app` to a copy of the README's quick start, with one more block of dependencies.
+application_with() { # NAME PAGE TEXT_IN_THE_BLOCK
+  echo "building $1"
+  new_application "$1" --path "$PWD"
+  block_with "$2" "$3" >"${app:?}/block.toml"
+  grep -vxF '[dependencies]' "$app/block.toml" >>"$app/Cargo.toml"
+}
+
+# Runs the page's blocks in `rust` as the doctests of `app`.
+test_page() { # PAGE
+  cp "$1" "$app/src/page.md"
+  echo '#![doc = include_str!("page.md")]' >"$app/src/lib.rs"
+  (cd "$app" && cargo test --quiet --doc) | tee "$app/log"
+  grep -q '^test result: ok. [1-9]' "$app/log"
+}
+
+# The file of tests/applications includes the page's code as recipe.rs.
+build_with_recipe() { # PAGE TEXT_IN_THE_RECIPE
+  block_with "$1" "$2" >"$app/src/recipe.rs"
+  cp "tests/applications/${app##*/}.rs" "$app/src/main.rs"
+  (cd "$app" && cargo build --quiet)
+}
+
+berlin_without_zoneinfo() {
+  local program=${outside:?}/target/debug/berlin folder hidden=()
+  application_with berlin guide/jobs.md 'jiff ='
+  build_with_recipe guide/jobs.md 'fn three_in_berlin'
+  "$program"
+  # proot shows the program an empty folder in each place where jiff looks, and needs no root.
+  mkdir "$app/empty"
+  for folder in /usr/share/zoneinfo /usr/share/lib/zoneinfo /etc/zoneinfo; do
+    hidden+=(-b "$app/empty:$folder")
+  done
+  proot "${hidden[@]}" test ! -e /usr/share/zoneinfo/Europe
+  env -u TZDIR proot "${hidden[@]}" "$program"
+}
+
+cache_with_and_without_tls() {
+  local program=$outside/target/debug/cache feature
+  application_with cache guide/jobs.md 'redis ='
+  build_with_recipe guide/jobs.md 'fn for_prices'
+  python3 tests/steps/run_with_redis.py "$program" redis
+  # The TLS feature that guide/redis.md prefers, and the one that the recipe's page adds.
+  cargo add --quiet --manifest-path "$app/Cargo.toml" --path "$PWD" --features tls-rustls-aws-lc
+  feature=$(grep -oE 'tokio-[a-z-]+-comp' guide/jobs.md || true)
+  cargo add --quiet --manifest-path "$app/Cargo.toml" redis --features "$feature"
+  build_with_recipe guide/jobs.md 'fn for_prices'
+  python3 tests/steps/run_with_redis.py "$program" rediss
+}
+
+key_from_a_uuid() {
+  application_with keys guide/keys.md 'uuid ='
+  { echo '{'; block_with guide/keys.md 'fn order_of'; echo 'app }'; } >"$app/src/route.rs"
+  build_with_recipe guide/keys.md 'use uuid'
+}
+
+stack_of_layers() {
+  application_with layers guide/layers.md 'tower-http ='
+  test_page guide/layers.md
+}
+
+tests_of_a_user() {
+  application_with testing guide/testing.md '[dev-dependencies]'
+  # The page's features of tokio must be enough, without those of the quick start.
+  sed -i '/^tokio .*"full"/d' "$app/Cargo.toml"
+  # The page sends its reader to the test in the documentation of `Schedule`.
+  { cat guide/testing.md; sed -n '/^\/\/\/ # Testing a schedule/,/^#/s|^/// \{0,1\}||p' src/jobs/schedule.rs; } >"$app/page.md"
+  grep -q start_paused "$app/page.md"
+  test_page "$app/page.md"
+}
+
+uploads_in_hyper() {
+  local page=guide/hyper_and_tonic.md
+  echo "building hyper_upload"
+  application_of_the_hyper_page hyper_upload
+  { echo '{'; block_with "$page" 'let uploads'; echo 'uploads }'; } >"$app/src/layers.rs"
+  build_with_recipe "$page" 'fn upload'
+}
+
+# Runs the README's command in a member of a workspace that contains the clone.
+install_in_a_workspace() { # MEMBERS FOLDER_OF_THE_MEMBER CURE
+  local root words
+  root=$(mktemp -d "$outside/workspace.XXXXXX")
+  mkdir -p "$root/$2/src" "$root/$2/../tower-redis-lock"
+  git ls-files -z --cached --others --exclude-standard | tar -c --null -T - | tar -x -C "$root/$2/../tower-redis-lock"
+  printf '[package]\nname = "shop"\nedition = "2024"\n' >"$root/$2/Cargo.toml"
+  echo 'pub use tower_redis_lock::Locker;' >"$root/$2/src/lib.rs"
+  printf '[workspace]\nresolver = "3"\nmembers = ["%s"]\n' "$1" >"$root/Cargo.toml"
+  cp Cargo.lock "$root"
+  words=$(grep -o 'multiple workspace roots [a-z ]*' guide/troubleshooting.md)
+  if readme_block sh | (cd "$root/$2" && sh -e && cargo tree) >"$root/log" 2>&1; then return 1; fi
+  grep "^error: ${words:?}" "$root/log"
+  echo "${3:?}" >>"$root/Cargo.toml"
+  readme_block sh | (cd "$root/$2" && sh -e)
+  (cd "$root" && cargo tree --depth 1) | grep tower-redis-lock
+}
+
+step_pages() {
+  build_outside
+  install_in_a_workspace shop shop "$(grep -o 'exclude = [^`]*' README.md)"
+  install_in_a_workspace 'crates/*' crates/shop "$(grep -o 'exclude = ."crates/[^`]*' guide/troubleshooting.md)"
+  berlin_without_zoneinfo
+  cache_with_and_without_tls
+  key_from_a_uuid
+  stack_of_layers
+  tests_of_a_user
+  uploads_in_hyper
+}
