@@ -26,9 +26,7 @@ def scrape_options() -> dict[str, dict[str, bool]]:
     return {"classic": {}, "converted": converted, "cured": converted | dict.fromkeys(named, True)}
 
 
-def check(folder: pathlib.Path) -> None:
-    service = Single("native", folder, path_of("orders"), "30s")
-    service.load()
+def check(folder: pathlib.Path, service: Single, *flags: str) -> None:
     rules = folder / "alerts.yml"
     squeeze = [sys.executable, HERE.parent / "verify/squeeze.py"]
     subprocess.run([*squeeze, DASHBOARDS / "tower-lock.alerts.yml", rules, str(FACTOR)], check=True)
@@ -39,21 +37,29 @@ def check(folder: pathlib.Path) -> None:
     config.write_text(json.dumps({"global": intervals, "rule_files": [str(rules)], "scrape_configs": jobs}))
     subprocess.run(["promtool", "check", "config", config], check=True)  # version 2 fails here
     port = free_port()
-    start(folder, "prometheus", ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={folder}/data",
-                                 f"--web.listen-address=127.0.0.1:{port}", "--enable-feature=native-histograms"])
+    start(folder, "prometheus", ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={folder}/{port}",
+                                 f"--web.listen-address=127.0.0.1:{port}", *flags])
     until_open(port, "prometheus")
     time.sleep(30)  # the alert must also stay quiet for the other jobs
     prometheus, now = Prometheus(f"http://127.0.0.1:{port}"), time.time()
     query = f'last_over_time(ALERTS{{alertname="{ALERT}",alertstate="firing"}}[1m])'
     firing = {alert["metric"]["job"] for alert in prometheus.get("/api/v1/query", query=query)["data"]["result"]}
     empty = {job for job in scrape_options() if not any(series_of(prometheus, job, "Acquire latency", now - 5, now))}
-    print(f"{ALERT} fires for {sorted(firing)}, and the latency panel is empty for {sorted(empty)}")
+    print(f"{flags}: {ALERT} fires for {sorted(firing)}, and the latency panel is empty for {sorted(empty)}")
     assert firing == empty == {"converted"}
 
 
-if __name__ == "__main__":
+def main() -> None:
     with tempfile.TemporaryDirectory() as name:
+        folder = pathlib.Path(name)
         try:
-            check(pathlib.Path(name))
+            service = Single("native", folder, path_of("orders"), "30s")
+            service.load()
+            check(folder, service, "--enable-feature=native-histograms")
+            check(folder, service)  # without the flag, version 3.5 stores neither form
         finally:
             stop()
+
+
+if __name__ == "__main__":
+    main()

@@ -1009,7 +1009,7 @@ tests:
               summary: Lock latency metrics are exported without the required histogram buckets.
               description: shop has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
-  # promtool 2.42 cannot write a native histogram, so a number stands in for it. verify/native.py uses real ones.
+  # promtool 2.42 cannot write a native histogram, so a number stands in for it. incidents/native.py uses real ones.
   - name: histograms that are stored only as native ones fire, and those stored in both forms do not
     interval: 1m
     input_series:
@@ -1027,3 +1027,37 @@ tests:
               summary: Lock latency metrics are exported without the required histogram buckets.
               description: shop has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
+  - name: an instance that acquires locks fires if its histograms are no longer stored at all
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_acquisitions_total{job="shop",instance="a",lock="orders",outcome="acquired"}', values: '0+1x30'}
+      - {series: 'tower_lock_store_operation_duration_seconds_bucket{job="shop",instance="a",le="0.1"}', values: '0+1x10 stale'}
+    alert_rule_test:
+      - {eval_time: 19m, alertname: TowerLockBucketsMissing}
+      - eval_time: 22m
+        alertname: TowerLockBucketsMissing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: shop}
+            exp_annotations:
+              summary: Lock latency metrics are exported without the required histogram buckets.
+              description: shop has missing or wrong histogram buckets, so latency panels are empty or wrong, and the alert for a slow Redis cannot fire. Set the buckets as described in guide/metrics.md.
+              runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockbucketsmissing
+  - name: histograms that are absent because an instance is idle or gone do not fire
+    interval: 1m
+    input_series:
+      # Pushed metrics have no histogram before the first command.
+      - {series: 'tower_lock_acquisitions_total{job="pushed",instance="a",lock="orders",outcome="acquired"}', values: '0x15'}
+      - {series: 'tower_lock_acquisitions_total{job="pushed",instance="a",lock="orders",outcome="cancelled"}', values: '0+1x15'}
+      # The exporter's idle_timeout removes the histogram between rare requests.
+      - {series: 'tower_lock_acquisitions_total{job="rare",instance="a",lock="orders",outcome="acquired"}', values: '0 1x7 2x7'}
+      - {series: 'tower_lock_store_operation_duration_seconds_bucket{job="rare",instance="a",le="0.1"}', values: '_ 1 stale _x6 1 stale'}
+      # A slow deployment ends one instance after the other.
+      - {series: 'tower_lock_acquisitions_total{job="rolling",instance="a",lock="orders",outcome="acquired"}', values: '0+1x3 stale'}
+      - {series: 'tower_lock_store_operation_duration_seconds_bucket{job="rolling",instance="a",le="0.1"}', values: '0+1x3 stale'}
+      - {series: 'tower_lock_acquisitions_total{job="rolling",instance="b",lock="orders",outcome="acquired"}', values: '0+1x5 stale'}
+      - {series: 'tower_lock_store_operation_duration_seconds_bucket{job="rolling",instance="b",le="0.1"}', values: '0+1x5 stale'}
+      - {series: 'tower_lock_acquisitions_total{job="rolling",instance="c",lock="orders",outcome="acquired"}', values: '0+1x7 stale'}
+      - {series: 'tower_lock_store_operation_duration_seconds_bucket{job="rolling",instance="c",le="0.1"}', values: '0+1x7 stale'}
+    promql_expr_test:
+      # Not even pending.
+      - {eval_time: 15m, expr: 'last_over_time(ALERTS{alertname="TowerLockBucketsMissing"}[15m])', exp_samples: []}
