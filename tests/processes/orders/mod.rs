@@ -17,4 +17,5 @@ mod refusals;
 mod release;
 mod renewal;
 mod several_keys;
+mod slow_start;
 mod surroundings;

@@ -59,6 +59,10 @@ impl Endpoint {
         Self { port, _open, state }
     }
 
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
     pub fn url(&self, tls: bool) -> String {
         format!("{}:{}/", if tls { "rediss://localhost" } else { "redis://127.0.0.1" }, self.port)
     }

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Id;
+use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::hello::Hello;
@@ -72,6 +73,11 @@ pub(crate) struct Shared {
     /// uses only a few servers in its lifetime.
     paces: Arc<Mutex<HashMap<String, Arc<Pace>>>>,
     pub(crate) fastest_handshake: Mutex<Option<Duration>>,
+    /// Set by [`Connector::apart`]. Those connections are temporary, so `timing.rs` adds no handshake
+    /// for them. Otherwise `check` would open twice as many connections to a distant server.
+    pub(super) is_apart: bool,
+    /// Never sends. A receiver sees the channel close when the store is dropped.
+    pub(super) lifetime: watch::Sender<()>,
     pub(crate) hello: Arc<Capability>,
     /// Whether the server in the URL identified itself as a replica in the last handshake.
     pub(crate) is_replica: Arc<AtomicBool>,
@@ -117,7 +123,7 @@ impl Connector {
         let (hello, is_replica) = (Arc::clone(&self.shared.hello), Arc::clone(&self.shared.is_replica));
         let paces = Arc::clone(&self.shared.paces);
         Self {
-            shared: Arc::new(Shared { hello, is_replica, paces, ..Shared::default() }),
+            shared: Arc::new(Shared { hello, is_replica, paces, is_apart: true, ..Shared::default() }),
             changes: None,
             ..self.clone()
         }

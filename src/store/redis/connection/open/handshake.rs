@@ -73,9 +73,7 @@ impl Connector {
         let link = timeout(limit, race(start, &self.pace(), conditions)).await.unwrap_or_else(timed_out);
         let link = link.map_err(|error| self.explain(error, progress.stage()).never_sent());
         let link = Arc::new(link.inspect_err(|error| self.server().failed_to_connect(error))?);
-        let took = Clock::system().now().since(started);
-        let mut fastest = self.shared.fastest_handshake.lock();
-        *fastest = Some(fastest.map_or(took, |fastest| fastest.min(took)));
+        self.record_handshake(Clock::system().now().since(started));
         Ok(link)
     }
 
@@ -165,7 +163,11 @@ impl Connector {
         again.or(Ok(minimal))
     }
 
-    async fn handshake(&self, greeting: Greeting, progress: &Progress) -> Result<Link, StoreError> {
+    pub(super) async fn handshake(
+        &self,
+        greeting: Greeting,
+        progress: &Progress,
+    ) -> Result<Link, StoreError> {
         let tracking = self.changes.clone().filter(|_| greeting == Greeting::Tracking).map(Tracking::new);
         let failed = |error| store_error(&error);
         let server = self.server();

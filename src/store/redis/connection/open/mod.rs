@@ -6,6 +6,7 @@
 //! | `handshake` | the steps from the socket to the login |
 //! | `race` | starts more handshakes while the first one is slow |
 //! | `pace` | when those handshakes start, for all of a store's connections to one server |
+//! | `timing` | measures how long a handshake takes |
 //! | `hello` | the login and `HELLO` |
 //! | `auth_reply` | keeps the password out of the error of a refused login |
 //! | `tcp` | DNS and TCP |
@@ -15,6 +16,7 @@ pub(crate) mod connector;
 pub(crate) mod handshake;
 mod race;
 mod pace;
+mod timing;
 pub(crate) mod hello;
 mod auth_reply;
 pub(crate) mod tcp;

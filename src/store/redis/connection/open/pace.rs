@@ -22,8 +22,9 @@ use crate::clock::{Clock, Moment};
 /// interval is at least twice the duration of its fastest handshake.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The longest wait before a reconnect follows the success of another one. If a store starts while its
-/// server is silent, that whole silence counts as its fastest handshake. The interval is then many
-/// seconds long, and requests would have to borrow a connection for that time.
+/// server is silent, that whole silence counts as its fastest handshake until a faster one succeeds
+/// (see `timing.rs`). The interval is then many seconds long, and requests would have to borrow a
+/// connection for that time.
 const MAX_FOLLOW_UP_WAIT: Duration = Duration::from_secs(1);
 /// How long the other reconnects leave a turn to the one that is first in line.
 const HEAD_START: Duration = Duration::from_millis(100);

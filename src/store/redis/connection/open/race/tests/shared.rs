@@ -230,7 +230,7 @@ async fn success_is_followed_within_1_s_and_turns_stay_a_usual_handshake_apart()
     }
 }
 
-/// `Connector::open` counts the whole wait for the first connection as the fastest handshake.
+/// If the handshake of `timing.rs` fails, the whole wait for the first connection remains the fastest.
 #[tokio::test(start_paused = true)]
 async fn store_that_starts_during_a_silence_opens_its_second_connection_within_1_s_of_the_first() {
     for silent_for in (1001..14_000).step_by(250).map(ms) {
