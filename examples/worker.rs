@@ -4,7 +4,7 @@
 //! `REDIS_URL=redis://127.0.0.1/ cargo run --example worker -- --every 10s`
 //!
 //! With `--batches 5`, press Ctrl-C during a run: the run stops after its current batch, and
-//! another instance retries it.
+//! another instance retries it if the tick's window is still open and a try is left.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
@@ -75,7 +75,8 @@ async fn send_bills(run: Run, every: Duration, batches: u32, work: Duration) -> 
         // Without this check, a backlog would run until the drain stops it in the middle of a batch.
         if batch < batches && run.is_shutting_down() {
             println!("period {period}: stopped after batch {batch} of {batches}");
-            // `Ok` would mark the period as done. After an error, another instance retries it.
+            // `Ok` would mark the period as done. After an error, another instance retries it, but
+            // only within the window: until the next tick, and for at most an hour.
             return Err("shutting down".into());
         }
     }

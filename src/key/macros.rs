@@ -22,6 +22,17 @@
 /// let key = tower_redis_lock::lock_key!("order:{}", 42);
 /// ```
 ///
+/// A `LockKey` that is passed as a part is one part, so its colons are escaped. List its parts instead:
+///
+/// ```
+/// use tower_redis_lock::lock_key;
+///
+/// let customers = lock_key!("billing", "customer")?;
+/// assert_eq!(lock_key!(customers, 7)?.as_bytes(), b"billing%3Acustomer:7");
+/// assert_eq!(lock_key!("billing", "customer", 7)?.as_bytes(), b"billing:customer:7");
+/// # Ok::<_, tower_redis_lock::KeyError>(())
+/// ```
+///
 /// # Two mistakes that compile
 ///
 /// **Both mistakes build a key that differs from the route's, so the work runs alongside the

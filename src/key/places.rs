@@ -35,6 +35,10 @@ impl LockKey {
     /// different limits for the same key, as during a rollout, the highest one applies. Every
     /// acquire attempt checks all places, so keep limits below 64.
     ///
+    /// [`LockLayer::at_most`](crate::LockLayer::at_most) replaces the key's limit. `at_most` does
+    /// nothing on one of the [`places`](Self::places), or on a semaphore's
+    /// [held key](crate::HeldLock::key).
+    ///
     /// [Fencing tokens](crate::HeldLock::fencing_token) cannot order writes across concurrent
     /// holders, because each place has its own token sequence.
     #[must_use]

@@ -18,6 +18,9 @@ use crate::key::LockKey;
 /// creates an independent store.
 ///
 /// Other processes cannot see these locks, so use this store only for single-instance services.
+/// **A restart forgets finished ticks and cooldowns.** For example, a job that ran at 02:00 runs
+/// again after a restart at 02:29, because its [window](crate::Schedule::start_within) is still open.
+///
 /// Expired locks are removed periodically, so memory usage depends on the number of held locks.
 #[derive(Clone)]
 pub struct MemoryStore {
@@ -61,13 +64,13 @@ impl MemoryStore {
         Self { shared: Arc::default(), clock }
     }
 
-    /// How many locks are held now.
+    /// How many locks are held now. The records of scheduled jobs count too.
     pub fn len(&self) -> usize {
         let now = self.clock.now();
         self.shared.lock().held.values().filter(|entry| entry.expires > now).count()
     }
 
-    /// Whether no lock is held now.
+    /// Whether [`len`](Self::len) is zero.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

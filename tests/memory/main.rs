@@ -11,6 +11,7 @@ mod jobs;
 mod lock;
 #[path = "../scenarios/mod.rs"]
 mod scenarios;
+mod stated_limits;
 mod store;
 mod support;
 mod telemetry;

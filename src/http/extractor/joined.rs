@@ -30,6 +30,25 @@ use crate::key::{KeyError, LockKey, keeping_texts};
 /// # drop(layer);
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Constant parts
+///
+/// **Build a constant with [`lock_key!`](crate::lock_key).** A key from [`LockKey::new`] or
+/// [`LockKey::exact`] is one part, as is a key inside `lock_key!`. Its colons are escaped, so the
+/// route would run alongside a job that lists the parts separately:
+///
+/// ```
+/// use tower_redis_lock::{HeaderKey, JoinedKey, KeyExtractor, LockKey, lock_key};
+///
+/// let customer = HeaderKey::new("x-customer")?.typed::<u64>();
+/// let right = JoinedKey::new(lock_key!("billing", "customer")?).and(customer.clone());
+/// let wrong = JoinedKey::new(LockKey::new("billing:customer")?).and(customer);
+///
+/// let (mut head, ()) = http::Request::post("/").header("x-customer", 7).body(())?.into_parts();
+/// assert_eq!(right.extract(&mut head)?, Some(lock_key!("billing", "customer", 7)?));
+/// assert_eq!(wrong.extract(&mut head)?, Some(LockKey::new("billing%3Acustomer:7")?));
+/// # Ok::<_, Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Clone)]
 pub struct JoinedKey(Vec<Arc<dyn KeyExtractor>>);
 

@@ -75,8 +75,9 @@ impl<K: Clone> LockLayer<K> {
     /// one of the places. To exclude all other holders, follow the
     /// [exclusive import recipe](crate::LockKey::places).
     ///
-    /// The [guide](crate::guide::recipes#semaphores) has an example. For per-tenant limits, call
-    /// `LockKey::at_most` in the extractor instead.
+    /// The [guide](crate::guide::recipes#semaphores) has an example. **The layer's limit replaces the
+    /// key's,** even a lower one. For per-tenant limits, call `LockKey::at_most` in the extractor, and
+    /// set no limit on the layer.
     #[must_use]
     #[doc(alias = "semaphore")]
     pub fn at_most(self, limit: NonZeroU8) -> Self {

@@ -51,6 +51,9 @@ pub enum Rejection {
         /// this name are typically held (one second until measured), capped at the lock's remaining
         /// TTL. If the holder has finished and `hold_at_least` is keeping the lock, the estimate is
         /// the remaining TTL.
+        ///
+        /// Only the layer knows the hold times. An error that `?` converts says 1 s while
+        /// the holder is running.
         retry_after: Duration,
     },
     /// The lock is held, and too many requests are already waiting for it: 409.

@@ -119,6 +119,9 @@ impl Locker {
     /// [`LockKey::of_job`]. For one job per tenant, use
     /// [`run_on_schedule_for`](Self::run_on_schedule_for).
     ///
+    /// **Each retry in this table needs an open window (see below) and a try that is left.** Choose a
+    /// [`start_within`](Schedule::start_within) that outlasts the run.
+    ///
     /// | event | effect |
     /// |---|---|
     /// | no instance can start at the tick | the run starts late, but only within [`start_within`](Schedule::start_within) |
@@ -129,7 +132,7 @@ impl Locker {
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
     /// | [`max_tries`](Schedule::max_tries) is reached | the tick is abandoned, and counts as missed once `start_within` has passed |
     /// | [`serve_until`](Self::serve_until) receives its shutdown signal | no new run starts; the future completes when the current run ends |
-    /// | [`drain`](Self::drain) or `shutdown` is called | as above, and [`Run`] notifies `work` of the shutdown. After the signal, `serve_until` waits at most a tenth of its timeout before it starts draining |
+    /// | [`drain`](Self::drain) or `shutdown` is called | as above, and [`Run`] notifies `work` of the shutdown. A run that [stops early](Run::is_shutting_down) needs a retry. After the signal, `serve_until` waits at most a tenth of its timeout before it starts draining |
     /// | the schedule has no more ticks | the future ends |
     ///
     /// A run must start within its tick's *window*, which lasts for `start_within` or until the
@@ -154,7 +157,7 @@ impl Locker {
     /// # When a tick can run twice
     ///
     /// - A run fails, or is interrupted by a crash, a lost lock or a drain timeout. The run is then
-    ///   retried from its beginning, unless `max_tries` is 1.
+    ///   retried from its beginning, if its window is open and a try is left.
     /// - Redis loses its data or is unreachable while a run is in progress or finishing.
     /// - Redis loses its data after a run, and another instance then reaches the same tick within
     ///   `start_within`. That instance may be late because it has just started, was paused, had
@@ -357,15 +360,24 @@ impl Run {
     /// drain at most a tenth of its timeout after the signal.
     ///
     /// Check this between the steps of a long run, as the [guide](crate::guide::jobs#scheduled-jobs)
-    /// shows. A drain does not refuse the locks that a running job acquires, so a run that does not
-    /// check continues until the drain times out. To stop early and leave the tick to another
-    /// instance, return an error. The run then counts as a try, but not as a failure in the metrics.
+    /// shows. A run that does not check continues until the drain times out. The drain does not refuse
+    /// the locks that the run acquires, but does refuse those of a task that the run has spawned.
+    ///
+    /// To stop early, return an error. The run then counts as a try, but not as a failure in the
+    /// metrics. **Another instance does the rest only if the tick's window is still open and a try is
+    /// left:**
+    ///
+    /// - [`start_within`](Schedule::start_within) must outlast the run. With the default of one hour,
+    ///   a run that stops 70 minutes after its tick is never completed.
+    /// - With [`max_tries(1)`](Schedule::max_tries), continue instead of stopping early. The run may
+    ///   still finish before the drain times out.
     pub fn is_shutting_down(&self) -> bool {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }
 
     /// Waits until [`Locker::drain`] or [`Locker::shutdown`] is called. Returns immediately if
-    /// either has already been called.
+    /// either has already been called. [`is_shutting_down`](Self::is_shutting_down) says when a run
+    /// should stop early.
     ///
     /// # Cancel safety
     ///

@@ -11,7 +11,8 @@ pub enum KeyDisplay {
     /// The first 16 hexadecimal digits of the key's SHA-256 digest. The default, because a key often identifies a person.
     #[default]
     Hashed,
-    /// The key itself, with unprintable bytes escaped.
+    /// The key with the locker's prefix. Quotes, backslashes and all bytes outside printable ASCII are
+    /// escaped. [Do not build a key from this text](LockKey#passing-a-key-on).
     Plain,
 }
 

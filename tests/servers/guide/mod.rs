@@ -4,6 +4,7 @@ mod advice;
 mod changing_keys;
 mod health_checks;
 mod jobs;
+mod keys_as_text;
 mod messages;
 mod moving;
 mod permissions;

@@ -30,6 +30,7 @@ mod semaphore;
 mod single_flight;
 mod stack;
 mod stalled_upload;
+mod stopped_early;
 mod stopped_work;
 mod stream;
 mod tenants;

@@ -1,0 +1,140 @@
+//! Results that may surprise a user, and that the API documentation therefore states.
+
+use std::num::NonZeroU8;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::time::UNIX_EPOCH;
+
+use futures_util::future::join_all;
+use http::header::RETRY_AFTER;
+use test_support::doubles::{key, locker, locker_builder, quick};
+use test_support::eventually::{ms, secs};
+use test_support::service::{by_path, done, post, send};
+use tokio::time::{sleep, timeout};
+use tower::{Layer, service_fn};
+use tower_redis_lock::{AcquireError, Clock, LockLayer, MemoryStore, Rejection, Schedule};
+
+const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
+
+fn store() -> MemoryStore {
+    MemoryStore::with_clock(Clock::tokio())
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_of_the_layer_replaces_a_lower_or_higher_limit_of_the_key() {
+    for of_key in [NonZeroU8::MIN, NonZeroU8::MAX] {
+        let layer = LockLayer::new(locker(store(), quick()), key("k").at_most(of_key)).at_most(THREE);
+        let service = layer.layer(service_fn(async |_| {
+            sleep(secs(1)).await;
+            done()
+        }));
+        let answers = join_all((0..5).map(|_| send(&service, post("/")))).await;
+        assert_eq!(answers.iter().filter(|answer| answer.status == 200).count(), 3);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn restart_at_0229_repeats_the_run_of_0200_only_with_a_new_memory_store() {
+    for (is_new, expected) in [(true, 2), (false, 1)] {
+        let clock = Clock::tokio_at(UNIX_EPOCH + secs((20_000 * 24 + 2) * 3600));
+        let nightly = Schedule::every(secs(24 * 3600)).unwrap().offset(secs(2 * 3600));
+        let (first, runs) = (store(), Arc::new(AtomicU32::new(0)));
+        let mut cooled_runs = 0;
+        for store in [first.clone(), if is_new { store() } else { first }] {
+            let locker = locker_builder(store, quick()).clock(clock.clone()).build().unwrap();
+            if let Ok(guard) = locker.try_acquire(&key("cooldown")).await {
+                cooled_runs += 1;
+                guard.held().hold_at_least(secs(3600));
+            }
+            let job = locker.run_on_schedule("bills", nightly.clone(), |_| {
+                runs.fetch_add(1, SeqCst);
+                async { std::io::Result::Ok(()) }
+            });
+            timeout(secs(29 * 60), job).await.unwrap_err();
+        }
+        assert_eq!((runs.load(SeqCst), cooled_runs), (expected, expected));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn len_of_a_memory_store_counts_the_record_of_an_idle_job() {
+    let (store, clock) = (store(), Clock::tokio_at(UNIX_EPOCH + secs(20_000 * 24 * 3600)));
+    let locker = locker_builder(store.clone(), quick()).clock(clock).build().unwrap();
+    let daily = Schedule::every(secs(24 * 3600)).unwrap();
+    tokio::spawn(locker.run_on_schedule("bills", daily, async |_| std::io::Result::Ok(())));
+    sleep(secs(2 * 3600)).await;
+    assert_eq!((locker.inspect().held().len(), store.len()), (0, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_holds_of_4500_ms_the_layer_says_retry_after_5_and_a_converted_error_says_1() {
+    let locker = locker(store(), quick().ttl(secs(30)));
+    let service = LockLayer::new(locker.clone(), by_path).layer(service_fn(async |_| {
+        sleep(ms(4500)).await;
+        done()
+    }));
+    for _ in 0..3 {
+        assert_eq!(send(&service, post("/k")).await.status, 200);
+    }
+    let converted = async || Rejection::from(locker.acquire(&key("/k")).await.unwrap_err()).retry_after();
+    let guard = locker.acquire(&key("/k")).await.unwrap();
+    assert_eq!(send(&service, post("/k")).await.headers[RETRY_AFTER], "5");
+    assert_eq!(converted().await, Some(secs(1)));
+
+    guard.held().hold_at_least(secs(60));
+    guard.release().await.unwrap();
+    assert_eq!(converted().await, Some(secs(60)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn inspected_keys_of_a_semaphore_are_the_names_of_places_without_a_limit() {
+    let (locker, limited) = (locker(store(), quick()), key("k").at_most(THREE));
+    let _guards = [locker.acquire(&limited).await.unwrap(), locker.acquire(&limited).await.unwrap()];
+    let mut keys: Vec<_> = locker.inspect().held().iter().flat_map(|entry| entry.key().places()).collect();
+    keys.sort();
+    assert_eq!(keys, [key("k"), key("place:2:{k}")]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_most_does_nothing_on_a_place_or_on_the_held_key_of_a_semaphore() {
+    let locker = locker(store(), quick());
+    let limited = key("k").at_most(THREE);
+    let guard = locker.acquire(&limited).await.unwrap();
+    for place in [limited.places()[0].clone(), guard.held().key().clone()] {
+        assert!(locker.try_acquire(&place.at_most(THREE)).await.unwrap_err().is_busy());
+    }
+    let _second = locker.try_acquire(&limited).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn nested_layers_share_a_lock_only_with_clones_of_one_locker() {
+    let store = store();
+    let outer = locker(store.clone(), quick());
+    for (inner, status) in [(outer.with_name("inner"), 200), (locker(store, quick()), 409)] {
+        let inner = LockLayer::new(inner, by_path).layer(service_fn(async |_| done()));
+        let service = LockLayer::new(outer.clone(), by_path).layer(inner);
+        assert_eq!(send(&service, post("/k")).await.status, status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hot_keys_count_a_busy_acquire_but_no_busy_try_with_lock() {
+    let (locker, key) = (locker(store(), quick()), key("k"));
+    let _guard = locker.acquire(&key).await.unwrap();
+    assert_eq!(locker.try_with_lock(&key, async |_| ()).await.unwrap(), None);
+    locker.acquire(&key).await.unwrap_err();
+    assert_eq!(locker.hot_keys()[0].count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn max_waiters_of_1_admits_two_callers_only_if_another_process_holds_the_key() {
+    let (store, key) = (store(), key("k"));
+    let own = locker(store.clone(), quick().max_wait(secs(1)).max_waiters(1));
+    for (holder, admitted) in [(locker(store, quick()), 2), (own.clone(), 1)] {
+        let guard = holder.acquire(&key).await.unwrap();
+        let results = join_all((0..4).map(|_| own.acquire(&key))).await;
+        let refused = results.iter().filter(|result| matches!(result, Err(AcquireError::QueueFull)));
+        assert_eq!(4 - refused.count(), admitted);
+        guard.release().await.unwrap();
+    }
+}

@@ -1,0 +1,71 @@
+//! "Passing a key on" in the documentation of `LockKey`, and "Constant parts" in that of `JoinedKey`.
+
+use test_support::eventually::ms;
+use test_support::lockers::{redis_locker, tolerant};
+use test_support::redis_server::RedisServer;
+use test_support::service::post;
+use tower_redis_lock::{JoinedKey, KeyExtractor, LockKey, Locker, lock_key};
+
+fn instance(redis: &RedisServer, prefix: &str) -> Locker {
+    redis_locker(&redis.url(), prefix, tolerant().max_wait(ms(0)))
+}
+
+/// Whether another instance runs its work under `key`, instead of finding the lock busy.
+async fn runs(redis: &RedisServer, key: &LockKey) -> bool {
+    instance(redis, "shop:prod:").try_with_lock(key, async |_| ()).await.unwrap().is_some()
+}
+
+#[tokio::test]
+async fn text_with_the_prefix_locks_a_key_with_a_doubled_prefix() {
+    let redis = RedisServer::start().await;
+    let locker = instance(&redis, "shop:prod:");
+    let _guard = locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap();
+    for from_text in [LockKey::new, LockKey::exact] {
+        assert!(!runs(&redis, &from_text("order:42").unwrap()).await);
+        let key = from_text("shop:prod:order:42").unwrap();
+        let doubled = locker.with_lock(&key, |_| redis.get("shop:prod:shop:prod:order:42"));
+        assert!(doubled.await.unwrap().is_some());
+    }
+}
+
+#[tokio::test]
+async fn held_key_contains_the_prefix_and_names_its_lock_only_for_the_same_prefix() {
+    let (redis, built) = (RedisServer::start().await, lock_key!("order", 42).unwrap());
+    let guard = instance(&redis, "shop:prod:").acquire(&built).await.unwrap();
+    let held = guard.held().key();
+    assert_eq!(held.as_bytes(), b"shop:prod:order:42");
+    assert_ne!(*held, built);
+    assert!(!runs(&redis, held).await);
+    let _other = instance(&redis, "shop:test:").acquire(held).await.unwrap();
+    assert!(redis.get("shop:test:shop:prod:order:42").await.is_some());
+}
+
+#[tokio::test]
+async fn key_built_from_the_id_is_always_busy_but_one_rebuilt_from_text_is_not() {
+    let (redis, long) = (RedisServer::start().await, "x".repeat(300));
+    let cases =
+        [("42", false, false), ("müller", true, false), ("o'brien", true, false), (&long, true, true)];
+    for (id, runs_by_display, runs_by_bytes) in cases {
+        let key = lock_key!("customer", id).unwrap();
+        let _guard = instance(&redis, "shop:prod:").acquire(&key).await.unwrap();
+        assert!(!runs(&redis, &lock_key!("customer", id).unwrap()).await, "{id}");
+        assert_eq!(runs(&redis, &LockKey::new(key.to_string()).unwrap()).await, runs_by_display, "{id}");
+        assert_eq!(runs(&redis, &LockKey::new(key.as_bytes()).unwrap()).await, runs_by_bytes, "{id}");
+    }
+}
+
+#[tokio::test]
+async fn joined_constant_excludes_a_job_only_if_it_was_built_from_parts() {
+    let (redis, job) = (RedisServer::start().await, lock_key!("billing", "customer", 7).unwrap());
+    let _guard = instance(&redis, "shop:prod:").acquire(&job).await.unwrap();
+    let joined = |constant| {
+        let extractor = JoinedKey::new(constant).and(lock_key!(7).unwrap());
+        extractor.extract(&mut post("/").into_parts().0).unwrap().unwrap()
+    };
+    assert!(!runs(&redis, &joined(lock_key!("billing", "customer").unwrap())).await);
+    for from_text in [LockKey::new, LockKey::exact] {
+        let key = joined(from_text("billing:customer").unwrap());
+        assert_eq!(key.as_bytes(), b"billing%3Acustomer:7");
+        assert!(runs(&redis, &key).await);
+    }
+}
