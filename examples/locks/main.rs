@@ -121,7 +121,8 @@ enum Command {
     },
     /// Show one lock and its token, or one scheduled job
     Show {
-        /// A job name, or a lock key as shown by `locks list` (escaping is optional); at most 256 bytes
+        /// A job name, or a lock key as shown by `locks list` (`:` may replace `%3A`); at most 256 bytes.
+        /// Type a character such as ü itself: an escape such as \xc3 names another key
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
     },

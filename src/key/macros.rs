@@ -22,7 +22,8 @@
 /// let key = tower_redis_lock::lock_key!("order:{}", 42);
 /// ```
 ///
-/// A `LockKey` that is passed as a part is one part, so its colons are escaped. List its parts instead:
+/// A `LockKey` that is passed as a part is one part, so its colons are escaped. It is also formatted
+/// [as for a log](crate::LockKey#passing-a-key-on). List its parts instead:
 ///
 /// ```
 /// use tower_redis_lock::lock_key;
@@ -30,6 +31,7 @@
 /// let customers = lock_key!("billing", "customer")?;
 /// assert_eq!(lock_key!(customers, 7)?.as_bytes(), b"billing%3Acustomer:7");
 /// assert_eq!(lock_key!("billing", "customer", 7)?.as_bytes(), b"billing:customer:7");
+/// assert_ne!(lock_key!(lock_key!("müller")?, 7)?, lock_key!("müller", 7)?);
 /// # Ok::<_, tower_redis_lock::KeyError>(())
 /// ```
 ///

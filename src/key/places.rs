@@ -49,7 +49,8 @@ impl LockKey {
     }
 
     /// Returns one key for each of this semaphore's places (permits). Each can be locked like an
-    /// ordinary key. The first is this key itself, without the `at_most` limit.
+    /// ordinary key. The first is this key itself, without the `at_most` limit. Call this on the key
+    /// that you built: a [held key](crate::HeldLock::key) names only one place.
     ///
     /// A job can get exclusive access by passing all these keys to
     /// [`Locker::acquire_all`](crate::Locker::acquire_all). The job's `at_most` limit must be at

@@ -12,7 +12,7 @@ use test_support::eventually::{ms, secs};
 use test_support::service::{by_path, done, post, send};
 use tokio::time::{sleep, timeout};
 use tower::{Layer, service_fn};
-use tower_redis_lock::{AcquireError, Clock, LockLayer, MemoryStore, Rejection, Schedule};
+use tower_redis_lock::{Clock, LockLayer, MemoryStore, Rejection, Schedule};
 
 const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
 
@@ -21,9 +21,9 @@ fn store() -> MemoryStore {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_of_the_layer_replaces_a_lower_or_higher_limit_of_the_key() {
-    for of_key in [NonZeroU8::MIN, NonZeroU8::MAX] {
-        let layer = LockLayer::new(locker(store(), quick()), key("k").at_most(of_key)).at_most(THREE);
+async fn limit_of_the_layer_applies_to_a_key_with_a_lower_limit_a_higher_one_or_none() {
+    for key in [key("k").at_most(NonZeroU8::MIN), key("k").at_most(NonZeroU8::MAX), key("k")] {
+        let layer = LockLayer::new(locker(store(), quick()), key).at_most(THREE);
         let service = layer.layer(service_fn(async |_| {
             sleep(secs(1)).await;
             done()
@@ -118,6 +118,17 @@ async fn nested_layers_share_a_lock_only_with_clones_of_one_locker() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn nested_layers_share_a_second_place_only_with_the_same_limit() {
+    let locker = locker(store(), quick());
+    let _first_place = locker.acquire(&key("/k")).await.unwrap();
+    let limited = LockLayer::new(locker, by_path).at_most(THREE);
+    for (limit, status) in [(THREE, 200), (NonZeroU8::MIN, 429)] {
+        let inner = limited.clone().at_most(limit).layer(service_fn(async |_| done()));
+        assert_eq!(send(&limited.layer(inner), post("/k")).await.status, status);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn hot_keys_count_a_busy_acquire_but_no_busy_try_with_lock() {
     let (locker, key) = (locker(store(), quick()), key("k"));
     let _guard = locker.acquire(&key).await.unwrap();
@@ -127,14 +138,15 @@ async fn hot_keys_count_a_busy_acquire_but_no_busy_try_with_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn max_waiters_of_1_admits_two_callers_only_if_another_process_holds_the_key() {
-    let (store, key) = (store(), key("k"));
+async fn max_waiters_of_1_admits_two_callers_for_a_semaphore_or_if_another_process_holds_the_key() {
+    let store = store();
     let own = locker(store.clone(), quick().max_wait(secs(1)).max_waiters(1));
-    for (holder, admitted) in [(locker(store, quick()), 2), (own.clone(), 1)] {
-        let guard = holder.acquire(&key).await.unwrap();
-        let results = join_all((0..4).map(|_| own.acquire(&key))).await;
-        let refused = results.iter().filter(|result| matches!(result, Err(AcquireError::QueueFull)));
-        assert_eq!(4 - refused.count(), admitted);
-        guard.release().await.unwrap();
+    let other = locker(store, quick());
+    let cases = [(&other, key("a"), 2), (&own, key("b"), 1), (&own, key("c").at_most(THREE), 2)];
+    for (holder, key, admitted) in cases {
+        let _guards = holder.acquire_all(&key.places()).await.unwrap();
+        let results = join_all((0..4).map(|_| timeout(ms(500), own.acquire(&key)))).await;
+        let still_waiting = results.iter().filter(|result| result.is_err());
+        assert_eq!(still_waiting.count(), admitted, "{key}");
     }
 }

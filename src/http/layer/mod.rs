@@ -81,7 +81,7 @@ use crate::lock::Locker;
 /// If two nested layers use the same key, only the outer layer acquires the lock, and the outer
 /// layer's settings apply, including `on_lost`. Parallel sub-requests that inherit a request's
 /// extensions therefore share its lock, and do not exclude each other. Both layers need the same
-/// `at_most` limit, and one locker or its clones. Otherwise a request can wait for its own lock.
+/// `at_most` limit, and one locker or its clones. Otherwise the inner layer can reject the request.
 ///
 /// # Concurrency limits
 ///

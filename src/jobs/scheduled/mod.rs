@@ -360,15 +360,17 @@ impl Run {
     /// drain at most a tenth of its timeout after the signal.
     ///
     /// Check this between the steps of a long run, as the [guide](crate::guide::jobs#scheduled-jobs)
-    /// shows. A run that does not check continues until the drain times out. The drain does not refuse
-    /// the locks that the run acquires, but does refuse those of a task that the run has spawned.
+    /// shows. A run that does not check continues until the drain times out. A drain does not refuse
+    /// the locks that the run acquires. The drain does refuse those of a task that the run has spawned,
+    /// unless that task [counts as a holder](Locker::drain).
     ///
     /// To stop early, return an error. The run then counts as a try, but not as a failure in the
     /// metrics. **Another instance does the rest only if the tick's window is still open and a try is
     /// left:**
     ///
-    /// - [`start_within`](Schedule::start_within) must outlast the run. With the default of one hour,
-    ///   a run that stops 70 minutes after its tick is never completed.
+    /// - [`start_within`](Schedule::start_within) counts from the tick, and must outlast the run,
+    ///   including a late start and a restart. With the default of one hour, a run that stops 70 minutes
+    ///   after its tick is never completed. The next tick also closes the window.
     /// - With [`max_tries(1)`](Schedule::max_tries), continue instead of stopping early. The run may
     ///   still finish before the drain times out.
     pub fn is_shutting_down(&self) -> bool {

@@ -55,6 +55,15 @@ async fn key_built_from_the_id_is_always_busy_but_one_rebuilt_from_text_is_not()
 }
 
 #[tokio::test]
+async fn key_rebuilt_from_text_has_lost_its_limit() {
+    let redis = RedisServer::start().await;
+    let limited = lock_key!("exports", 7).unwrap().at_most(2.try_into().unwrap());
+    let _guard = instance(&redis, "shop:prod:").acquire(&limited).await.unwrap();
+    assert!(!runs(&redis, &LockKey::new(limited.as_bytes()).unwrap()).await);
+    assert!(runs(&redis, &limited).await);
+}
+
+#[tokio::test]
 async fn joined_constant_excludes_a_job_only_if_it_was_built_from_parts() {
     let (redis, job) = (RedisServer::start().await, lock_key!("billing", "customer", 7).unwrap());
     let _guard = instance(&redis, "shop:prod:").acquire(&job).await.unwrap();

@@ -26,7 +26,7 @@ async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
     let mut result = Ok(());
     for bill in unsent_bills(&db, run.due()).await? {
         if run.is_shutting_down() {
-            return Err(io::Error::other("shutting down")); // the retry sends the rest
+            return Err(io::Error::other("shutting down")); // a retry within the window sends the rest
         }
         let idempotency_key = format!("bill-{bill}");
         let send = send_and_mark_sent(&db, bill, &idempotency_key);

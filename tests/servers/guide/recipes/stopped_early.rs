@@ -7,7 +7,7 @@ use std::time::Duration;
 use test_support::doubles::key;
 use test_support::eventually::secs;
 use tokio::time::sleep;
-use tower_redis_lock::{AcquireError, LockError, Run, Schedule};
+use tower_redis_lock::{AcquireError, LockError, Locker, Run, Schedule};
 
 use super::{MINUTE, Service, at};
 
@@ -22,11 +22,12 @@ fn nightly() -> Schedule {
 }
 
 /// Runs a job of 20 steps on two instances, and drains the running one during step 10, with a timeout
-/// of 20 s. Returns how many steps are done by noon.
+/// of 20 s. The instances start at 02:00. Returns how many steps of the first tick are done by noon.
 async fn steps_done(schedule: Schedule, step: Duration, at_shutdown: AtShutdown) -> u32 {
     let (service, done) = (Service::starting_at(at(2, 0)), Arc::new(AtomicU32::new(0)));
     let work = async move |run: Run, done: Arc<AtomicU32>| {
-        while done.load(SeqCst) < 20 {
+        let is_first_tick = run.due() <= at(2, 0);
+        while is_first_tick && done.load(SeqCst) < 20 {
             if at_shutdown == AtShutdown::Stop && run.is_shutting_down() {
                 return Err("shutting down");
             }
@@ -60,6 +61,20 @@ async fn run_that_stops_at_minute_70_is_completed_only_if_start_within_outlasts_
 }
 
 #[tokio::test(start_paused = true)]
+async fn run_of_40_minutes_that_starts_50_minutes_late_needs_a_longer_window_for_its_retry() {
+    let late = || nightly().offset(70 * MINUTE);
+    assert_eq!(steps_done(late(), 2 * MINUTE, AtShutdown::Stop).await, 10);
+    assert_eq!(steps_done(late().start_within(90 * MINUTE), 2 * MINUTE, AtShutdown::Stop).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
+async fn run_that_stops_after_the_next_tick_is_not_completed_despite_a_long_start_within() {
+    let hourly = || Schedule::every(60 * MINUTE).unwrap().start_within(360 * MINUTE);
+    assert_eq!(steps_done(hourly(), 7 * MINUTE, AtShutdown::Stop).await, 10);
+    assert_eq!(steps_done(hourly(), 5 * MINUTE, AtShutdown::Stop).await, 20);
+}
+
+#[tokio::test(start_paused = true)]
 async fn run_with_one_try_is_completed_only_if_it_continues_during_the_drain() {
     assert_eq!(steps_done(nightly().max_tries(1), secs(1), AtShutdown::Stop).await, 10);
     assert_eq!(steps_done(nightly().max_tries(1), secs(1), AtShutdown::Continue).await, 20);
@@ -67,20 +82,24 @@ async fn run_with_one_try_is_completed_only_if_it_continues_during_the_drain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn drain_refuses_the_lock_of_a_task_that_a_run_spawned_but_not_that_of_the_run() {
+async fn drain_refuses_the_lock_of_a_task_that_a_run_spawned_unless_the_task_is_a_holder() {
     let locker = Service::starting_at(at(2, 0)).instance();
     let (inner, (sender, mut results)) = (locker.clone(), tokio::sync::mpsc::unbounded_channel());
     tokio::spawn(locker.run_on_schedule("bills", nightly(), move |run: Run| {
         let (locker, sender) = (inner.clone(), sender.clone());
         async move {
             run.shutting_down().await;
-            let own = locker.with_lock(&key("k"), async |_| ()).await;
-            let spawned = tokio::spawn(async move { locker.with_lock(&key("k"), async |_| ()).await });
-            sender.send((own, spawned.await.unwrap()))
+            let lock = |locker: Locker| async move { locker.with_lock(&key("k"), async |_| ()).await };
+            let own = lock(locker.clone()).await;
+            let spawned = tokio::spawn(lock(locker.clone())).await.unwrap();
+            let held = run.held().clone();
+            let holder = tokio::spawn(async move { held.run(lock(locker)).await.unwrap() }).await.unwrap();
+            sender.send((own, spawned, holder))
         }
     }));
     sleep(MINUTE).await;
     locker.drain(secs(20)).await;
-    let results = results.try_recv().unwrap();
-    assert!(matches!(results, (Ok(()), Err(LockError::Acquire(AcquireError::ShuttingDown)))), "{results:?}");
+    let (own, spawned, holder) = results.try_recv().unwrap();
+    assert!(own.is_ok() && holder.is_ok(), "{own:?}, {holder:?}");
+    assert!(matches!(spawned, Err(LockError::Acquire(AcquireError::ShuttingDown))), "{spawned:?}");
 }
