@@ -25,6 +25,7 @@ releases=(
   abf5abf507169d90a58a37ada35f8e4604174193 # 0.1.18
   0e7e732d4631bb62ba02633cc03c514997644ace # 0.1.19
   02ef7d7477ae9fce2b7da783fca9b2e5d8d7b313 # 0.1.20
+  4f389dd696136b202536933c24ed76c1da12ed87 # 0.1.21
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
