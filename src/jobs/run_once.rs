@@ -69,6 +69,10 @@ impl Locker {
     /// A Redis error ends the wait, although the holder may still succeed. Let your scheduler retry a
     /// program that failed. Call [`drain`](Self::drain) before the program exits.
     ///
+    /// **Return an error as a nonzero exit status, and alert on that status.** The program exits
+    /// before Prometheus scrapes the failure, so `TowerLockJobFailing` does not fire, and
+    /// `TowerLockHeldLeak` does not report a run that `RUN_LIMIT` stopped.
+    ///
     /// If `work` returns an error, panics or is dropped, and the process keeps running, the lock is
     /// released immediately. The next call on any instance then runs the job again. If `work` returns
     /// an error, the log says only that the job failed, so log the error yourself.

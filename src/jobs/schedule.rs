@@ -159,6 +159,17 @@ impl Schedule {
     }
 
     /// Moves all ticks later by `offset`. Default: zero.
+    ///
+    /// **The offset must be the same on all instances, and after a restart.** Each offset has its
+    /// own ticks, so with a random one the job runs several times per period, without a warning.
+    ///
+    /// To spread many jobs, compute the offset from the tenant's id, as in
+    /// `Duration::from_secs(id % 3600)`. If the id is text, use a fixed hash such as CRC-32:
+    /// `RandomState` differs between processes, and `DefaultHasher` can differ between builds.
+    ///
+    /// For random jitter, sleep at the start of the run instead. A sleeping run holds its lock, and
+    /// counts towards `max_hold` and [`max_concurrent`](Self::max_concurrent). Keep the sleep well
+    /// below the [window](Self::start_within), or a run that fails is not retried.
     #[must_use]
     pub fn offset(self, offset: Duration) -> Self {
         Self { offset, ..self }

@@ -6,7 +6,7 @@ use std::time::Duration;
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Check<'a> {
-    /// The prefix of all the locker's keys.
+    /// The prefix of the locker's lock keys.
     pub prefix: &'a [u8],
     /// The locker's timeout for one command.
     pub command_timeout: Duration,

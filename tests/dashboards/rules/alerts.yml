@@ -633,7 +633,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Unusually many requests fail because their lock is busy.
-              description: 3.3% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
+              description: 3.3% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the usual share, which is the average of the last day. After a day without traffic, and for a new lock, any share over 3% fires. If this share is normal, raise 0.03 in the rule. Otherwise, look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
       - eval_time: 30m
         alertname: TowerLockRequestsRefused
@@ -641,7 +641,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Unusually many requests fail because their lock is busy.
-              description: 3.3% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
+              description: 3.3% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the usual share, which is the average of the last day. After a day without traffic, and for a new lock, any share over 3% fires. If this share is normal, raise 0.03 in the rule. Otherwise, look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   - name: refused requests on two instances are a share of both, and seven a minute are enough
     interval: 1m
@@ -656,7 +656,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Unusually many requests fail because their lock is busy.
-              description: 14.29% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
+              description: 14.29% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the usual share, which is the average of the last day. After a day without traffic, and for a new lock, any share over 3% fires. If this share is normal, raise 0.03 in the rule. Otherwise, look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   - name: as many refused requests as usual do not warn, more than twice as many do
     interval: 1m
@@ -673,7 +673,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Unusually many requests fail because their lock is busy.
-              description: 21% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
+              description: 21% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the usual share, which is the average of the last day. After a day without traffic, and for a new lock, any share over 3% fires. If this share is normal, raise 0.03 in the rule. Otherwise, look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # An hour without refusals, at 5 or 7 requests a minute, and then always 10 %.
   - name: times with under six requests a minute do not count for the usual refusals

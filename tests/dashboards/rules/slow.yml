@@ -330,7 +330,7 @@ tests:
           - exp_labels: {severity: warning, job: shop, lock: orders}
             exp_annotations:
               summary: Unusually many requests fail because their lock is busy.
-              description: 12% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the normal rate. Look for a slow handler that holds the lock, or for many requests to the same resource.
+              description: 12% of the requests for lock orders in shop were rejected or stopped waiting. That is at least twice the usual share, which is the average of the last day. After a day without traffic, and for a new lock, any share over 3% fires. If this share is normal, raise 0.03 in the rule. Otherwise, look for a slow handler that holds the lock, or for many requests to the same resource.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockrequestsrefused
   # few: 7 in the long window, and many before it. some: 15 on two instances.
   - name: a burn of 6h needs more than ten errors or slow requests

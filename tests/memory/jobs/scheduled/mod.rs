@@ -4,6 +4,7 @@
 mod crashes;
 mod keys;
 mod many;
+mod offsets;
 mod overloaded_store;
 mod progress;
 mod random;
