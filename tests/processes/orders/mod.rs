@@ -17,5 +17,7 @@ mod refusals;
 mod release;
 mod renewal;
 mod several_keys;
+#[cfg(target_os = "linux")]
+mod slow_dns;
 mod slow_start;
 mod surroundings;

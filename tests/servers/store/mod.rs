@@ -19,6 +19,7 @@ mod replies;
 mod sentinels;
 pub(crate) mod setups;
 mod slow_handshakes;
+mod slow_login;
 mod slow_start;
 mod stalls;
 mod tls;

@@ -10,7 +10,7 @@
 //! | `hello` | the login and `HELLO` |
 //! | `auth_reply` | keeps the password out of the error of a refused login |
 //! | `tcp` | DNS and TCP |
-//! | `stage` | how far the handshake got, for error messages |
+//! | `stage` | how far the handshake got, and how long it waited for credentials and DNS |
 
 pub(crate) mod connector;
 pub(crate) mod handshake;

@@ -1,10 +1,13 @@
-//! Tracks the progress of a connection attempt, so that an error can name the likely cause.
+//! Tracks the progress of a connection attempt, so that an error can name the likely cause, and a
+//! wait for credentials or DNS does not count against Redis.
 
 use std::error::Error;
 use std::fmt;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use crate::clock::{Clock, Moment};
 use crate::store::redis::protocol::classify::out_of_files;
 use crate::store::{StoreError, StoreErrorKind};
 
@@ -111,17 +114,84 @@ impl fmt::Display for Stage {
 
 impl Error for Stage {}
 
-/// The furthest step that any of the parallel handshakes for one connection has reached.
+/// How far the parallel handshakes for one connection have got.
 #[derive(Debug, Default)]
-pub(crate) struct Progress(Mutex<Stage>);
+pub(crate) struct Progress(Mutex<Reached>);
+
+#[derive(Debug, Default)]
+struct Reached {
+    /// The furthest step of any handshake.
+    stage: Stage,
+    /// When a handshake first began to wait for credentials or DNS. The time before that is left
+    /// out of the [`Preparation`], because it only shows that this process is busy.
+    preparing_since: Option<Moment>,
+    preparation: Option<Preparation>,
+}
+
+/// The wait for the `credentials` callback and for DNS, until a handshake could contact Redis.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Preparation {
+    pub(crate) ended: Moment,
+    pub(crate) took: Duration,
+}
 
 impl Progress {
     pub(crate) fn reach(&self, stage: Stage) {
-        let mut furthest = self.0.lock();
-        *furthest = stage.max(*furthest);
+        let mut reached = self.0.lock();
+        if stage <= reached.stage {
+            return;
+        }
+        reached.stage = stage;
+        let now = Clock::system().now();
+        if matches!(stage, Stage::Credentials | Stage::Dns) {
+            reached.preparing_since.get_or_insert(now);
+        } else if let Some(since) = reached.preparing_since.take() {
+            reached.preparation = Some(Preparation { ended: now, took: now.since(since) });
+        }
     }
 
     pub(crate) fn stage(&self) -> Stage {
-        *self.0.lock()
+        self.0.lock().stage
+    }
+
+    /// `None` while all handshakes still wait, or if they need neither credentials nor DNS.
+    pub(crate) fn preparation(&self) -> Option<Preparation> {
+        self.0.lock().preparation
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_before_the_callback_is_called_is_no_preparation() {
+        let progress = Progress::default();
+        std::thread::sleep(Duration::from_millis(5));
+        let called = Clock::system().now();
+        progress.reach(Stage::Credentials);
+        progress.reach(Stage::Socket);
+        let preparation = progress.preparation().expect("it has ended");
+        assert!(preparation.took <= preparation.ended.since(called), "{preparation:?}");
+    }
+
+    #[test]
+    fn preparation_covers_credentials_and_dns_and_ends_with_the_first_handshake_that_has_both() {
+        let progress = Progress::default();
+        for stage in [Stage::Credentials, Stage::Dns] {
+            progress.reach(stage);
+            std::thread::sleep(Duration::from_millis(5));
+            assert!(progress.preparation().is_none());
+        }
+        progress.reach(Stage::Socket);
+        let first = progress.preparation().expect("it has ended");
+        assert!(first.took >= Duration::from_millis(10), "{first:?}");
+
+        // Extra handshakes keep starting in an outage, and must not postpone its detection.
+        for stage in [Stage::Credentials, Stage::Dns, Stage::Socket, Stage::Greeting] {
+            std::thread::sleep(Duration::from_millis(1));
+            progress.reach(stage);
+        }
+        assert_eq!(progress.preparation().expect("it has ended").ended, first.ended);
     }
 }

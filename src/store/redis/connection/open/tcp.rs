@@ -1,7 +1,7 @@
 //! Opens TCP streams.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -19,7 +19,10 @@ pub(crate) async fn connect(
     server: &Server,
     progress: &Progress,
 ) -> io::Result<TcpStream> {
-    progress.reach(Stage::Dns);
+    // An IP address needs no lookup, so its handshake gets no extra time for one.
+    if host.parse::<IpAddr>().is_err() {
+        progress.reach(Stage::Dns);
+    }
     let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
     server.resolved(&addresses);
     progress.reach(Stage::Socket);
@@ -57,6 +60,18 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::store::redis::connection::failover::replacement::Replacements;
+
+    #[tokio::test]
+    async fn only_a_host_name_counts_as_a_wait_for_dns() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let port = listener.local_addr().expect("an address").port();
+        for (host, has_waited) in [("127.0.0.1", false), ("localhost", true)] {
+            let (server, progress) = (Replacements::default().server(host.to_owned()), Progress::default());
+            connect(host, port, &TcpSettings::default(), &server, &progress).await.expect("a connection");
+            assert_eq!(progress.preparation().is_some(), has_waited, "{host}");
+        }
+    }
 
     #[tokio::test]
     async fn unresponsive_ip_address_does_not_delay_connecting_to_the_other_addresses() {
