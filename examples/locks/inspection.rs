@@ -14,6 +14,7 @@ use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
 use crate::Result;
+use crate::escapes::unescaped;
 use crate::output::outln;
 use crate::text::shown;
 
@@ -37,7 +38,7 @@ pub(crate) async fn ages_at(url: Uri) -> Result<HashMap<String, (String, Duratio
     let age = |lock: &Value| {
         let token = lock["token"].as_str()?.get(..TOKEN_SHOWN)?;
         let held_for = Duration::from_millis(lock["held_ms"].as_u64()?);
-        Some((token.to_owned(), (shown(lock["key"].as_str()?.as_bytes()), held_for)))
+        Some((token.to_owned(), (digest_or_key(lock["key"].as_str()?), held_for)))
     };
     Ok(page["held"].as_array().into_iter().flatten().filter_map(age).collect())
 }
@@ -48,11 +49,16 @@ pub(crate) async fn hot(url: Uri) -> Result<()> {
     for (lock, keys) in page["hot_keys"].as_object().into_iter().flatten() {
         for hot in keys.as_array().into_iter().flatten() {
             let (count, key) = (hot["count"].as_u64(), hot["key"].as_str().unwrap_or_default());
-            let (key, lock) = (shown(key.as_bytes()), shown(lock.as_bytes()));
+            let (key, lock) = (digest_or_key(key), shown(lock.as_bytes()));
             outln!("{:>6}  {key:16}  {lock}", count.unwrap_or_default());
         }
     }
     Ok(())
+}
+
+/// With `KeyDisplay::Plain`, the page has a key instead of a digest, with the escapes of a log.
+fn digest_or_key(text: &str) -> String {
+    shown(&unescaped(text.as_bytes()))
 }
 
 /// The page at `url`. If the URL has no path, the page can be at the root or at the usual path.

@@ -26,7 +26,10 @@
 #[allow(clippy::print_stderr, dead_code, reason = "only other examples call the functions that print")]
 #[path = "../common/arguments.rs"]
 mod arguments;
+mod digest;
 mod doctor;
+mod escapes;
+mod hint;
 mod inspection;
 mod job_keys;
 mod job_record;
@@ -51,9 +54,9 @@ use clap::{Parser, Subcommand};
 use hyper::Uri;
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
-use self::output::{errln, outln};
+use self::escapes::readings;
 use self::prefix::Prefix;
-use self::spellings::{meant, without};
+use self::spellings::meant;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -80,7 +83,7 @@ struct Options {
     #[command(flatten)]
     tls: tls::Tls,
 
-    /// Prefix of all keys of the service; without it, "orders:" is assumed
+    /// Prefix of the service's lock keys; without it, "orders:" is assumed
     #[arg(long, global = true, env = "LOCK_PREFIX")]
     prefix: Option<String>,
 
@@ -121,8 +124,8 @@ enum Command {
     },
     /// Show one lock and its token, or one scheduled job
     Show {
-        /// A job name, or a lock key as shown by `locks list` (`:` may replace `%3A`); at most 256 bytes.
-        /// Type a character such as ü itself: an escape such as \xc3 names another key
+        /// A job name, or a lock key as shown by `locks list` or redis-cli (`:` may replace `%3A`); at
+        /// most 256 bytes
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
     },
@@ -145,13 +148,12 @@ enum Command {
 
 /// A key need not be UTF-8.
 fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
-    // A longer key would be shortened again.
-    if text.len() > 256 {
-        return Err("this tool cannot look up a key of over 256 bytes: use redis-cli with the full Redis \
-             key, including its prefix"
-            .to_owned());
-    }
-    LockKey::new(text.as_encoded_bytes()).map_err(|error| error.to_string())
+    const TOO_LONG: &str = "this tool cannot look up a key of over 256 bytes: use redis-cli with the full \
+        Redis key, including its prefix";
+    let text = LockKey::exact(text.as_encoded_bytes())
+        .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })?;
+    // A service shortens a longer key. Escapes can make the text of a short key longer than this.
+    readings(&text).into_iter().find(|key| key.as_bytes().len() <= 256).ok_or_else(|| TOO_LONG.to_owned())
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -174,14 +176,7 @@ async fn run(options: Options) -> Result<()> {
         Command::Hot { url } => inspection::hot(url).await,
         Command::Show { key } => show::show(&store, &prefix, &locker, key).await,
         Command::Digest { key } => {
-            if let Some(rest) = without(&prefix, &key) {
-                errln!("{key} starts with the prefix. The digest of {rest} is {}", locker.shown_key(&rest));
-            }
-            if key.to_string().matches(':').count() > 1 {
-                errln!("If a part of the key contains a colon, write it as %3A, or use `locks show`.");
-            }
-            text::name_invisible(&key);
-            outln!("{}", locker.shown_key(&key));
+            digest::digest(&locker, &prefix, &key);
             Ok(())
         }
         Command::Release { key, token, yes } => {

@@ -4,9 +4,11 @@ use tower_redis_lock::store::{OwnerToken, Release};
 use tower_redis_lock::{Holder, LockKey, Locker};
 
 use crate::Result;
+use crate::hint::show_command;
 use crate::output::outln;
 use crate::prefix::Prefix;
 use crate::spellings::explain_free;
+use crate::text::key_text;
 
 pub(crate) async fn release(
     locker: &Locker,
@@ -15,13 +17,12 @@ pub(crate) async fn release(
     token: &str,
     yes: bool,
 ) -> Result<()> {
+    let name = key_text(key);
     let holder = locker.holder(key).await?;
     match holder.as_ref().and_then(Holder::token) {
         Some(held) if is_beginning(token, held) => {
-            return Err(format!(
-                "this is only the beginning of the token: `locks show {key}` prints all of it"
-            )
-            .into());
+            let show = show_command(key);
+            return Err(format!("this is only the beginning of the token: `{show}` prints all of it").into());
         }
         None if holder.is_none() => explain_free(locker, prefix, key).await,
         _ => {}
@@ -30,7 +31,7 @@ pub(crate) async fn release(
     if !yes {
         let held = holder.is_some_and(|holder| holder.token() == Some(&token));
         let answer = format!(
-            "{key} is {}held under this token. Nothing was changed: --yes deletes the key if the token \
+            "{name} is {}held under this token. Nothing was changed: --yes deletes the key if the token \
              matches, even if the key holds another program's data",
             if held { "" } else { "not " }
         );
@@ -38,13 +39,13 @@ pub(crate) async fn release(
         return Ok(());
     }
     match locker.force_release(key, &token).await? {
-        Release::Released => outln!("{key} is released. Its handler may still be running"),
-        Release::Missing => outln!("{}", prefix.qualify(&format!("{key} was free already"))),
+        Release::Released => outln!("{name} is released. Its handler may still be running"),
+        Release::Missing => outln!("{}", prefix.qualify(&format!("{name} was free already"))),
         _ => {
-            return Err(format!(
-                "{key} is held under another token, and stays held: `locks show {key}` prints it"
-            )
-            .into());
+            let show = show_command(key);
+            return Err(
+                format!("{name} is held under another token, and stays held: `{show}` prints it").into()
+            );
         }
     }
     Ok(())

@@ -3,12 +3,13 @@
 use tokio::time::timeout;
 use tower_redis_lock::{LockKey, Locker, RedisStore};
 
+use crate::escapes::readings;
 use crate::job_keys::{keys_of_name, name_of, scan};
 use crate::job_state::Job;
 use crate::output::{errln, outln};
 use crate::prefix::Prefix;
 use crate::spellings::{explain_free, has_record, meant};
-use crate::text::{ago, date, shown, time_left};
+use crate::text::{ago, date, key_text, shown, time_left};
 use crate::{Result, TIMEOUT};
 
 pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, given: LockKey) -> Result<()> {
@@ -18,10 +19,10 @@ pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, g
     let mut is_job = !marks.is_empty()
         || (holder.is_some() && name_of(key.as_bytes()).is_some())
         || has_record(locker, &key).await?;
-    for named in keys_of_name(&given) {
+    for named in readings(&given).iter().flat_map(keys_of_name) {
         if is_job || holder.is_some() {
             if named != key && has_record(locker, &named).await? {
-                errln!("A job has this name too. Its key is {}.", shown(named.as_bytes()));
+                errln!("A job has this name too. Its key is {}.", key_text(&named));
             }
         } else if !given.as_bytes().contains(&b':') {
             // Between its runs, a job of version 0.1.3 has only marks. The search for them reads all
@@ -36,12 +37,12 @@ pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, g
     if let Some(job) = &job {
         holder.clone_from(&job.holder);
     } else if holder.is_none() {
-        outln!("{}", prefix.qualify(&format!("{key} is free")));
+        outln!("{}", prefix.qualify(&format!("{} is free", key_text(&key))));
         explain_free(locker, prefix, &key).await;
         return Ok(());
     }
 
-    outln!("key        {key}");
+    outln!("key        {}", key_text(&key));
     outln!("digest     {}", locker.shown_key(&key));
     match &holder {
         Some(holder) => outln!("holder     {holder}\ntime left  {}", time_left(holder)),

@@ -5,26 +5,39 @@ use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{LockKey, Locker};
 
 use crate::Result;
+use crate::digest::name_digest;
+use crate::escapes::readings;
 use crate::job_keys::{keys_of_name, record_key};
 use crate::output::errln;
 use crate::prefix::Prefix;
-use crate::text::{name_invisible, shown};
+use crate::text::{key_text, name_invisible};
 
 pub(crate) fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
     LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
 }
 
-/// The key that the operator means. A key that is copied from Redis has the prefix, one that is
-/// copied from a request lacks its escapes, and the name of a job stands for the key of its runs.
-/// These are considered only if the key, as it is given, is free and belongs to no job.
-pub(crate) async fn meant(locker: &Locker, prefix: &str, key: LockKey) -> Result<LockKey> {
-    let given: Vec<_> = [Some(key.clone()), without(prefix, &key)].into_iter().flatten().collect();
-    for key in &given {
-        if locker.holder(key).await?.is_some() || has_record(locker, key).await? {
-            return Ok(key.clone());
+/// The key that the operator means. Backslashes and quotes count as escapes only if the text, as it
+/// is given, names no lock or job.
+pub(crate) async fn meant(locker: &Locker, prefix: &str, text: LockKey) -> Result<LockKey> {
+    for reading in readings(&text) {
+        if let Some(key) = named_by(locker, prefix, &reading).await? {
+            return Ok(key);
         }
     }
-    let mut others: Vec<_> = given.iter().flat_map(escaped_spellings).chain(keys_of_name(&key)).collect();
+    Ok(without(prefix, &text).unwrap_or(text))
+}
+
+/// The lock or job that `key` names. A key that is copied from Redis has the prefix, one that is
+/// copied from a request lacks its escapes, and the name of a job stands for the key of its runs.
+/// These are considered only if the key, as it is given, is free and belongs to no job.
+async fn named_by(locker: &Locker, prefix: &str, key: &LockKey) -> Result<Option<LockKey>> {
+    let given: Vec<_> = [Some(key.clone()), without(prefix, key)].into_iter().flatten().collect();
+    for key in &given {
+        if locker.holder(key).await?.is_some() || has_record(locker, key).await? {
+            return Ok(Some(key.clone()));
+        }
+    }
+    let mut others: Vec<_> = given.iter().flat_map(escaped_spellings).chain(keys_of_name(key)).collect();
     others.sort();
     others.dedup();
     let mut found = matching(&others, async |key| exists(locker, key).await).await?;
@@ -32,11 +45,11 @@ pub(crate) async fn meant(locker: &Locker, prefix: &str, key: LockKey) -> Result
         found = matching(&others, async |key| has_record(locker, key).await).await?;
     }
     match &found[..] {
-        [] => Ok(without(prefix, &key).unwrap_or(key)),
-        [only] => Ok(only.clone()),
+        [] => Ok(None),
+        [only] => Ok(Some(only.clone())),
         several => {
-            let names: Vec<_> = several.iter().map(|key| shown(key.as_bytes())).collect();
-            Err(format!("{key} can mean several locks or jobs. Give one of: {}", names.join(" ")).into())
+            let (text, names) = (key_text(key), several.iter().map(key_text).collect::<Vec<_>>().join(" "));
+            Err(format!("{text} can mean several locks or jobs. Give one of: {names}").into())
         }
     }
 }
@@ -47,9 +60,12 @@ pub(crate) async fn explain_free(locker: &Locker, prefix: &Prefix, key: &LockKey
         && let Ok(visible) = meant(locker, prefix, visible).await
         && exists(locker, &visible).await.unwrap_or(false)
     {
-        errln!("Did you mean {}? That key is held.", shown(visible.as_bytes()));
+        errln!("Did you mean {}? That key is held.", key_text(&visible));
     }
-    prefix.print_if_given();
+    let is_digest = name_digest(key);
+    if !is_digest {
+        prefix.print_if_given();
+    }
 }
 
 async fn matching(keys: &[LockKey], test: impl AsyncFn(&LockKey) -> Result<bool>) -> Result<Vec<LockKey>> {

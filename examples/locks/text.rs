@@ -7,13 +7,24 @@ use tower_redis_lock::{Holder, LockKey};
 
 use crate::output::errln;
 
+/// The one form in which the tool prints a key.
+pub(crate) fn key_text(key: &LockKey) -> String {
+    shown(key.as_bytes())
+}
+
 /// A key or token as it is given to the other commands. Characters that could confuse a terminal,
-/// and bytes that are not UTF-8, are escaped.
+/// and bytes that are not UTF-8, are escaped. In a text with such escapes, each backslash is doubled
+/// too, or `unescaped` could take it for the start of another escape.
 pub(crate) fn shown(bytes: &[u8]) -> String {
+    if let Ok(plain) = str::from_utf8(bytes)
+        && !plain.contains(changes_the_layout)
+    {
+        return plain.to_owned();
+    }
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if changes_the_layout(c) { text.extend(c.escape_default()) } else { text.push(c) }
+            if changes_the_layout(c) || c == '\\' { text.extend(c.escape_default()) } else { text.push(c) }
         }
         let _ = write!(text, "{}", chunk.invalid().escape_ascii());
     }

@@ -254,7 +254,9 @@ async fn cli_lists_and_shows_jobs_whose_names_contain_arbitrary_bytes() {
     ];
     assert_eq!(jobs, expected);
     let names: [(&[u8], _); 3] = [(b"job::7", &keys[0]), (b"eu:bills", &keys[1]), (b"eu%3Abills", &keys[1])];
-    for (typed, key) in names.into_iter().chain(texts.into_iter().zip(&keys[3..])) {
+    let names = names.map(|(typed, key)| (typed, key.to_string()));
+    let listed = expected[3..].iter().map(|row| row.trim_end_matches("|key").to_owned());
+    for (typed, key) in names.into_iter().chain(texts.into_iter().zip(listed)) {
         let shown = output(locks(&redis, &["show"]).arg(OsStr::from_bytes(typed))).await;
         assert_eq!(shown[0], format!("key        {key}"));
         assert!(shown.iter().any(|line| line.starts_with("job state  succeeded")), "{shown:?}");

@@ -12,6 +12,7 @@ mod locks_inspect;
 mod locks_jobs;
 mod locks_list;
 mod locks_output;
+mod locks_pasted;
 mod locks_spellings;
 mod observability;
 mod options;

@@ -1,0 +1,229 @@
+//! An operator copies a key, a digest or a hint, and pastes it into `locks`.
+
+use std::process::Command;
+
+use axum::Router;
+use test_support::examples::example;
+use test_support::lockers::{builder_on, tolerant, tolerant_locker};
+use test_support::process::output_of;
+use test_support::redis_server::RedisServer;
+use tower_redis_lock::inspect::InspectService;
+use tower_redis_lock::telemetry::KeyDisplay;
+use tower_redis_lock::{LockKey, Locker, RedisStore};
+
+use super::locks::locks;
+use super::{command, failure, output};
+
+/// Keys that a log, `redis-cli` or a shell treats specially, each with the form that `list` prints.
+const KEYS: [(&[u8], &str); 11] = [
+    ("order:müller".as_bytes(), "order:müller"),
+    (b"order:o'brien", "order:o'brien"),
+    (br#""quoted""#, r#""quoted""#),
+    (br"user:CORP\tom", r"user:CORP\tom"),
+    (b"order:\xff\x00", r"order:\xff\u{0}"),
+    (b"line\nbell\x07\x08", r"line\nbell\u{7}\u{8}"),
+    (b"C:\\new\xff", r"C:\\new\xff"),
+    ("rtl:\u{202e}".as_bytes(), r"rtl:\u{202e}"),
+    (b"new york;$HOME `id` *", "new york;$HOME `id` *"),
+    (b"~", "~"),
+    (b"-1", "-1"),
+];
+
+fn key(bytes: &[u8]) -> LockKey {
+    LockKey::new(bytes).unwrap()
+}
+
+/// Runs a command that has to succeed, and returns its stdout and its stderr.
+fn streams(command: &mut Command) -> (String, String) {
+    let output = output_of(command);
+    assert!(output.status.success(), "{command:?}: {output:?}");
+    (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+}
+
+fn field<'a>(shown: &'a str, name: &str) -> &'a str {
+    let value = shown.lines().find_map(|line| line.strip_prefix(&format!("{name:11}")));
+    value.unwrap_or_else(|| panic!("no {name} in {shown:?}"))
+}
+
+/// `digest` on a port where no Redis listens.
+fn digest(text: &str) -> (String, String) {
+    let mut digest = command("locks");
+    digest.env("REDIS_URL", "redis://127.0.0.1:1").env("LOCK_PREFIX", "shop");
+    streams(digest.args(["digest", "--", text]))
+}
+
+/// A locker that logs its keys instead of their digests.
+fn plain_locker(redis: &RedisServer) -> Locker {
+    let locker = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop", tolerant());
+    locker.show_keys(KeyDisplay::Plain).build().unwrap()
+}
+
+/// The one key that `pattern` matches, as `redis-cli` prints it on a terminal.
+fn in_redis_cli(redis: &RedisServer, pattern: &str) -> String {
+    let (line, _) =
+        streams(Command::new("redis-cli").args(["-u", &redis.url(), "--no-raw", "KEYS", pattern]));
+    line.strip_prefix("1) ").unwrap().trim_end().to_owned()
+}
+
+#[tokio::test]
+async fn key_from_list_a_log_or_redis_cli_is_shown_and_released_in_the_form_of_list() {
+    let redis = RedisServer::start().await;
+    let (locker, plain) = (tolerant_locker(&redis.url(), "shop"), plain_locker(&redis));
+    let long = "ü".repeat(120);
+    for (bytes, listed) in KEYS.into_iter().chain([(long.as_bytes(), &*long)]) {
+        let key = key(bytes);
+        let guard = locker.acquire(&key).await.unwrap();
+        assert!(streams(&mut locks(&redis, &["list"])).0.contains(&format!("  {listed}  ")), "{listed}");
+        let (logged, scanned) = (plain.shown_key(&key), in_redis_cli(&redis, "shop:*"));
+        let in_json = serde_json::to_string(&logged).unwrap();
+        guard.release().await.unwrap();
+
+        for pasted in [listed.to_owned(), key.to_string(), format!("\"{logged}\""), logged, in_json, scanned]
+        {
+            let guard = locker.acquire(&key).await.unwrap();
+            let (shown, _) = streams(&mut locks(&redis, &["show", "--", &pasted]));
+            assert_eq!(field(&shown, "key"), listed, "{pasted}");
+            assert_eq!(field(&shown, "digest"), locker.shown_key(&key), "{pasted}");
+            let (digest, notes) = digest(&pasted);
+            assert!((digest + &notes).contains(&locker.shown_key(&key)), "{pasted}: {notes}");
+
+            let token = field(&shown, "token");
+            let (answer, _) = streams(&mut locks(&redis, &["release", "--", &pasted, token]));
+            assert!(answer.starts_with(&format!("{listed} is held under this token")), "{answer}");
+            let (answer, _) = streams(&mut locks(&redis, &["release", "--yes", "--", &pasted, token]));
+            assert!(answer.starts_with(&format!("{listed} is released")), "{answer}");
+            assert_eq!(redis.command::<Vec<Vec<u8>>>(&["KEYS", "shop:*"]).await, [[0_u8; 0]; 0]);
+            let _lost = guard.release().await;
+        }
+        assert_eq!(output(&mut locks(&redis, &["show", "--", listed])).await, [format!("{listed} is free")]);
+    }
+}
+
+#[tokio::test]
+async fn key_that_contains_a_backslash_wins_over_its_unescaped_form() {
+    let redis = RedisServer::start().await;
+    // The second text names its key only with `%25` for `%`.
+    for (text, stored, unescaped) in [(r"a\x41", r"a\x41", "aA"), (r"b\x41%", r"b\x41%25", "bA%")] {
+        let (stored_key, other_key) = (format!("shop:{stored}"), format!("shop:{unescaped}"));
+        let () = redis.command(&["MSET", &stored_key, "token", &other_key, "token"]).await;
+        let answer = output(&mut locks(&redis, &["release", text, "token", "--yes"])).await;
+        assert!(answer[0].starts_with(&format!("{stored} is released")), "{answer:?}");
+        assert_eq!((redis.get(&stored_key).await, redis.get(&other_key).await), (None, Some("token".into())));
+    }
+}
+
+#[tokio::test]
+async fn text_with_a_malformed_escape_is_free_and_a_text_that_stays_too_long_is_refused() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["SET", "shop:a\u{1}", "token"]).await;
+    for text in ["a\\", r"a\x1", r"a\x+1", r"a\u{}", r"a\u{+1}", r"a\u{1", r"a\u{d800}", "\"\"", "\""] {
+        assert_eq!(output(&mut locks(&redis, &["show", text])).await, [format!("{text} is free")]);
+    }
+    for text in ["x".repeat(257), r"\xff".repeat(257), "x".repeat(5000)] {
+        let refused = output_of(&mut locks(&redis, &["show", &text]));
+        assert_eq!(refused.status.code(), Some(2));
+        assert!(String::from_utf8(refused.stderr).unwrap().contains("over 256 bytes"));
+    }
+}
+
+/// Runs the command that `message` has between backticks, in a shell with only these `variables`.
+fn paste_hint(message: &str, variables: &[(&str, &str)]) -> String {
+    let hint = &message[message.find("`locks ").unwrap() + 1..message.rfind('`').unwrap()];
+    let mut shell = Command::new("/bin/sh");
+    shell.env_clear().env("PATH", example("locks").parent().unwrap()).env("HOME", "/home");
+    streams(shell.envs(variables.iter().copied()).args(["-c", hint])).0
+}
+
+#[tokio::test]
+async fn hint_of_release_shows_the_lock_if_it_is_pasted_into_a_shell() {
+    let redis = RedisServer::start().await;
+    let (url, locker) = (redis.url(), tolerant_locker(&redis.url(), "shop"));
+    for (bytes, listed) in KEYS {
+        let guard = locker.acquire(&key(bytes)).await.unwrap();
+        let (shown, _) = streams(&mut locks(&redis, &["show", "--", listed]));
+        for token in ["other", &field(&shown, "token")[..8]] {
+            let error = failure(&mut locks(&redis, &["release", "--yes", "--", listed, token])).await;
+            let pasted = paste_hint(&error, &[("REDIS_URL", &url), ("LOCK_PREFIX", "shop")]);
+            assert_eq!(field(&pasted, "key"), listed, "{error}");
+        }
+        guard.release().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn hint_repeats_the_options_of_the_command_but_no_password() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["MSET", "my shop:1", "token", "my shop:-1", "token"]).await;
+    let () = redis.command(&["ACL", "SETUSER", "ops", "on", ">hunter2", "~*", "+@all"]).await;
+    let release = async |url: &str, key: &str| {
+        let options = ["--redis-url", url, "release", "--prefix", "my shop", "--yes", "--", key, "other"];
+        failure(command("locks").args(options)).await
+    };
+    for key in ["1", "-1"] {
+        assert_eq!(field(&paste_hint(&release(&redis.url(), key).await, &[]), "key"), key);
+    }
+    let error = release(&redis.url().replace("//", "//ops:hunter2@"), "1").await;
+    assert!(error.contains("--redis-url=YOUR_URL") && !error.contains("hunter2"), "{error}");
+}
+
+#[tokio::test]
+async fn digest_in_place_of_a_key_is_pointed_out_with_a_command_that_shows_the_key() {
+    let redis = RedisServer::start().await;
+    let (locker, order) = (tolerant_locker(&redis.url(), "shop"), key(b"order:42"));
+    let _guard = locker.acquire(&order).await.unwrap();
+    let logged = locker.shown_key(&order);
+    for text in [logged.clone(), format!("{logged}/2"), format!("\"{logged}\""), format!("{logged}\n")] {
+        for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"], &["digest", &text]] {
+            let (_, notes) = streams(&mut locks(&redis, arguments));
+            assert!(notes.contains("looks like a digest") && !notes.contains("prefix"), "{notes}");
+            let list = paste_hint(&notes, &[("REDIS_URL", &redis.url()), ("LOCK_PREFIX", "shop")]);
+            assert!(list.lines().any(|row| row.starts_with(&logged) && row.contains(" order:42 ")), "{list}");
+        }
+    }
+    assert_eq!(output(&mut locks(&redis, &["show", &logged])).await, [format!("{logged} is free")]);
+}
+
+#[tokio::test]
+async fn held_key_of_16_digits_and_free_keys_of_other_shapes_are_not_called_digests() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["SET", "shop:0123456789abcdef", "token"]).await;
+    let (shown, notes) = streams(&mut locks(&redis, &["show", "0123456789abcdef"]));
+    assert_eq!((field(&shown, "token"), &*notes), ("token", ""));
+    for text in ["0123456789abcde", "0123456789abcdef0", "0123456789abcdeg", "0123456789abcdef/x"] {
+        let (answer, notes) = streams(&mut locks(&redis, &["show", text]));
+        assert_eq!(answer, format!("{text} is free\n"));
+        assert!(notes.contains("The prefix is") && !notes.contains("digest"), "{notes}");
+    }
+}
+
+#[tokio::test]
+async fn digest_of_an_id_from_a_request_also_names_the_digest_that_logs_have() {
+    let locker = tolerant_locker("redis://127.0.0.1:1", "shop");
+    for id in ["50%off", "{1}", "a\tb"] {
+        let logged = locker.shown_key(&LockKey::from_parts(["order", id]).unwrap());
+        let text = format!("order:{id}");
+        let (answer, notes) = digest(&text);
+        assert_eq!(answer.trim(), locker.shown_key(&key(text.as_bytes())));
+        assert!(notes.contains(&logged), "{notes}");
+        assert!(digest(&format!("shop:{text}")).1.contains(&logged), "{id}");
+    }
+    for text in ["order:42", "order:müller", "order:o'brien", r"user:CORP\max"] {
+        assert_eq!(digest(text), (locker.shown_key(&key(text.as_bytes())) + "\n", String::new()));
+    }
+}
+
+#[tokio::test]
+async fn plain_key_of_an_instance_is_printed_in_the_form_of_list() {
+    let redis = RedisServer::start().await;
+    let (locker, key) = (plain_locker(&redis), key("order:müller".as_bytes()));
+    let _held = locker.acquire(&key).await.unwrap();
+    locker.try_acquire(&key).await.unwrap_err();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let inspect = format!("http://{}/locks", listener.local_addr().unwrap());
+    let app = Router::new().route_service("/locks", InspectService::new(locker));
+    tokio::spawn(async move { axum::serve(listener, app).await });
+    for arguments in [&["hot", &inspect][..], &["list", "--inspect", &inspect]] {
+        let text = output(&mut locks(&redis, arguments)).await.concat();
+        assert!(text.contains("shop:order:müller") && !text.contains('\\'), "{text}");
+    }
+}
