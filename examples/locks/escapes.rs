@@ -1,7 +1,8 @@
-//! Reads a key that was printed with backslash escapes: by this tool, in a log, or by `redis-cli`.
+//! Reads a key that was printed with escapes: by this tool, in a log, by `redis-cli`, or in a URL.
 
 use std::iter::successors;
 
+use percent_encoding::percent_decode;
 use tower_redis_lock::LockKey;
 
 /// `text` itself, and then `text` without its quotes and escapes, if it has any. A third reading
@@ -9,6 +10,15 @@ use tower_redis_lock::LockKey;
 pub(crate) fn readings(text: &LockKey) -> Vec<LockKey> {
     let next = |text: &LockKey| LockKey::exact(unescaped(text.as_bytes())).ok().filter(|next| next != text);
     successors(Some(text.clone()), next).take(3).collect()
+}
+
+/// The key that a service builds if the parts of `text` come from a URL, such as `m%C3%BCller`.
+/// `None` if `text` has no such escapes, or is that key already.
+pub(crate) fn from_url(text: &LockKey) -> Option<LockKey> {
+    let parts = text.as_bytes().split(|byte| *byte == b':');
+    let decoded: Vec<Vec<u8>> = parts.map(|part| percent_decode(part).collect()).collect();
+    let has_escapes = decoded.join(&b':') != text.as_bytes();
+    LockKey::from_parts(decoded).ok().filter(|key| has_escapes && key != text)
 }
 
 /// Removes a pair of double quotes around `text`, and replaces its escapes. A backslash that begins

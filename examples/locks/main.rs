@@ -125,7 +125,7 @@ enum Command {
     /// Show one lock and its token, or one scheduled job
     Show {
         /// A job name, or a lock key as shown by `locks list` or redis-cli (`:` may replace `%3A`); at
-        /// most 256 bytes
+        /// most 256 bytes. Put it in single quotes
         #[arg(value_parser = OsStringValueParser::new().try_map(lock_key))]
         key: LockKey,
     },
@@ -153,7 +153,8 @@ fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
     let text = LockKey::exact(text.as_encoded_bytes())
         .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })?;
     // A service shortens a longer key. Escapes can make the text of a short key longer than this.
-    readings(&text).into_iter().find(|key| key.as_bytes().len() <= 256).ok_or_else(|| TOO_LONG.to_owned())
+    let fits = readings(&text).iter().any(|key| key.as_bytes().len() <= 256);
+    if fits { Ok(text) } else { Err(TOO_LONG.to_owned()) }
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -6,7 +6,7 @@ use tower_redis_lock::{LockKey, Locker};
 
 use crate::Result;
 use crate::digest::name_digest;
-use crate::escapes::readings;
+use crate::escapes::{from_url, readings};
 use crate::job_keys::{keys_of_name, record_key};
 use crate::output::errln;
 use crate::prefix::Prefix;
@@ -16,10 +16,10 @@ pub(crate) fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
     LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
 }
 
-/// The key that the operator means. Backslashes and quotes count as escapes only if the text, as it
-/// is given, names no lock or job.
+/// The key that the operator means. Backslashes, quotes and the escapes of a URL are removed only
+/// if the text, as it is given, names no lock or job.
 pub(crate) async fn meant(locker: &Locker, prefix: &str, text: LockKey) -> Result<LockKey> {
-    for reading in readings(&text) {
+    for reading in readings(&text).into_iter().chain(from_url(&text)) {
         if let Some(key) = named_by(locker, prefix, &reading).await? {
             return Ok(key);
         }
@@ -62,8 +62,9 @@ pub(crate) async fn explain_free(locker: &Locker, prefix: &Prefix, key: &LockKey
     {
         errln!("Did you mean {}? That key is held.", key_text(&visible));
     }
-    let is_digest = name_digest(key);
-    if !is_digest {
+    let looks_like_digest = name_digest(key);
+    // Only one digest in 2,000 has no letter, so such a text is more likely an id with a wrong prefix.
+    if !looks_like_digest || key.as_bytes().iter().all(u8::is_ascii_digit) {
         prefix.print_if_given();
     }
 }

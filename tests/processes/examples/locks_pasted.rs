@@ -103,7 +103,9 @@ async fn key_from_list_a_log_or_redis_cli_is_shown_and_released_in_the_form_of_l
 async fn key_that_contains_a_backslash_wins_over_its_unescaped_form() {
     let redis = RedisServer::start().await;
     // The second text names its key only with `%25` for `%`.
-    for (text, stored, unescaped) in [(r"a\x41", r"a\x41", "aA"), (r"b\x41%", r"b\x41%25", "bA%")] {
+    let (long, short) = (r"\x41".repeat(65), "A".repeat(65));
+    let texts = [(r"a\x41", r"a\x41", "aA"), (r"b\x41%", r"b\x41%25", "bA%"), (&long, &long, &short)];
+    for (text, stored, unescaped) in texts {
         let (stored_key, other_key) = (format!("shop:{stored}"), format!("shop:{unescaped}"));
         let () = redis.command(&["MSET", &stored_key, "token", &other_key, "token"]).await;
         let answer = output(&mut locks(&redis, &["release", text, "token", "--yes"])).await;
@@ -172,10 +174,11 @@ async fn digest_in_place_of_a_key_is_pointed_out_with_a_command_that_shows_the_k
     let (locker, order) = (tolerant_locker(&redis.url(), "shop"), key(b"order:42"));
     let _guard = locker.acquire(&order).await.unwrap();
     let logged = locker.shown_key(&order);
-    for text in [logged.clone(), format!("{logged}/2"), format!("\"{logged}\""), format!("{logged}\n")] {
+    for text in [logged.clone(), format!("{logged}/2"), format!("\"{logged}\""), format!("key={logged}\n")] {
         for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"], &["digest", &text]] {
             let (_, notes) = streams(&mut locks(&redis, arguments));
             assert!(notes.contains("looks like a digest") && !notes.contains("prefix"), "{notes}");
+            assert_eq!(notes.contains("--inspect"), text.ends_with("/2"), "{notes}");
             let list = paste_hint(&notes, &[("REDIS_URL", &redis.url()), ("LOCK_PREFIX", "shop")]);
             assert!(list.lines().any(|row| row.starts_with(&logged) && row.contains(" order:42 ")), "{list}");
         }
@@ -194,6 +197,27 @@ async fn held_key_of_16_digits_and_free_keys_of_other_shapes_are_not_called_dige
         assert_eq!(answer, format!("{text} is free\n"));
         assert!(notes.contains("The prefix is") && !notes.contains("digest"), "{notes}");
     }
+}
+
+#[tokio::test]
+async fn free_number_of_16_digits_gets_the_hints_for_both_a_digest_and_the_prefix() {
+    let redis = RedisServer::start().await;
+    let (_, notes) = streams(&mut locks(&redis, &["show", "4111111111111111"]));
+    assert!(notes.contains("looks like a digest") && notes.contains("The prefix is"), "{notes}");
+}
+
+#[tokio::test]
+async fn id_from_a_url_finds_its_lock_but_an_escaped_colon_separates_no_parts() {
+    let redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "shop");
+    for (id, text) in [("müller", "order:m%C3%BCller"), ("a b:c", "shop:order:a%20b%3ac")] {
+        let key = LockKey::from_parts(["order", id]).unwrap();
+        let _guard = locker.acquire(&key).await.unwrap();
+        assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "digest"), locker.shown_key(&key));
+        assert!(digest(text).1.contains(&locker.shown_key(&key)), "{text}");
+    }
+    let () = redis.command(&["SET", "shop:order:a:b", "token"]).await;
+    assert_eq!(output(&mut locks(&redis, &["show", "order:a%3Ab"])).await, ["order:a%3Ab is free"]);
 }
 
 #[tokio::test]
