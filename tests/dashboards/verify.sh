@@ -74,6 +74,7 @@ check "dashboards are generated" python3 "$dashboards/generate.py" --check
 check "navigation" python3 "$tools/navigation.py" "$dashboards"
 check "promtool check rules" promtool check rules --lint=all --lint-fatal "$dashboards"/tower-lock.{rules,alerts,latency-slo}.yml
 check "promtool test rules" promtool test rules "$here"/rules/*.yml
+check "short and lasting failures" python3 "$tools/durations.py" "$dashboards/tower-lock.alerts.yml"
 check "latency objective of 1 s" python3 "$tools/whole_edge.py" "$dashboards/tower-lock.latency-slo.yml"
 check "Grafana's types" node "$tools/typecheck.mjs" "${boards[@]}"
 check "compose stack" node "$tools/compose.mjs" "$root/examples/observability" "$work"

@@ -19,8 +19,8 @@ async fn one_in_a_hundred_fails(turn: Turn) -> Seen {
 fn dashboard_sums_requests_of_two_instances() {
     let service =
         Service::default()
-            .process("a", 0..13, one_in_ten_fails)
-            .process("b", 0..13, async |turn| turn.post(turn.busy_keys(4, 10)).await);
+            .process("a", 0..15, one_in_ten_fails)
+            .process("b", 0..15, async |turn| turn.post(turn.busy_keys(4, 10)).await);
     service.clients_saw(5, Busy).requests().assert_with_alerts(&["RequestsRefused", "ErrorBudgetBurn"]);
 }
 

@@ -56,9 +56,9 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    /// Runs one process for long enough that an alert with `for: 10m` fires.
+    /// Runs one process for long enough that an alert with `for: 12m` fires.
     pub(crate) fn of(client: impl AsyncFn(Turn) -> Seen + Clone + 'static) -> Self {
-        Self::default().process("a", 0..13, client)
+        Self::default().process("a", 0..15, client)
     }
 
     /// Adds a process with its own store. Reusing the name of an instance simulates a restart.

@@ -112,10 +112,26 @@ def overwritten(service: Single) -> None:
     service.repeat(lambda: change_locks(service))
 
 
-@cause("TowerLockStoreRefuses", 6, ("panel", "Store errors", {"kind": "oom"}), also=STORE_FAILS)
+@cause("TowerLockStoreRefuses", 6, ("panel", "Store errors", {"kind": "oom"}), must={"TowerLockStoreDown"}, also=STORE_FAILS)
 def full(service):
     """Redis is full and does not evict."""
     service.redis_command("CONFIG", "SET", "maxmemory", "100kb")
+
+
+@cause("TowerLockStoreDown", 4, ("panel", "Store errors", {"kind": "readonly"}), must={"TowerLockStoreRefuses"},
+       also=STORE_FAILS | {"TowerLockWatchDown"})
+def demoted(service: Service) -> None:
+    """Redis becomes a replica, and the service keeps its address."""
+    service.redis_command("REPLICAOF", "127.0.0.1", free_port())
+
+
+@cause(also={"TowerLockErrorBudgetBurn"}, watched=50, ttl="30s")
+def failover(service: Service) -> None:
+    """Redis is a replica for a minute of the rules, and one instance proceeds without locks."""
+    service.replace_instance(1, "--on-store-error", "proceed")
+    demoted(service)
+    time.sleep(3)
+    service.redis_command("REPLICAOF", "NO", "ONE")
 
 
 @cause("TowerLockLost", 5, lost("deleted"), also=LOSSES | {"TowerLockStoreRefuses"})
@@ -332,7 +348,7 @@ def leader(service: Leaders) -> None:
         time.sleep(2)
 
 
-@cause(also={"TowerLockRenewalsFailing"}, watched=60, ttl="30s", service=Leaders, quick=True)
+@cause(watched=60, ttl="30s", service=Leaders, quick=True)
 def leader_waits(service: Leaders) -> None:
     """Redis does not answer a leader and its standby for a minute of the rules."""
     service.pause_redis(3)

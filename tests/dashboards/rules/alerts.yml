@@ -88,7 +88,7 @@ tests:
       - expr: count by (lock) (ALERTS{alertname="TowerLockLost"})
         eval_time: 18m
         exp_samples: [{labels: '{lock="carts"}', value: 1}]
-  - name: unguarded requests page after five minutes, requests without a key do not
+  - name: unguarded requests page after seven minutes, requests without a key do not
     interval: 1m
     input_series:
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="orders",reason="fail_open"}', values: '0x10 0+60x20'}
@@ -96,7 +96,7 @@ tests:
       - {series: 'tower_lock_bypassed_total{job="shop",instance="a",lock="off",reason="disabled"}', values: '0+60x30'}
     alert_rule_test:
       - {eval_time: 14m, alertname: TowerLockBypassed}
-      - eval_time: 18m
+      - eval_time: 20m
         alertname: TowerLockBypassed
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, lock: orders}
@@ -111,6 +111,7 @@ tests:
     alert_rule_test:
       - {eval_time: 14m, alertname: TowerLockBypassed}
       - {eval_time: 17m, alertname: TowerLockBypassed}
+      - {eval_time: 19m, alertname: TowerLockBypassed}
   - name: unguarded requests that ended long ago do not page
     interval: 1m
     input_series:
@@ -118,7 +119,7 @@ tests:
     alert_rule_test:
       - {eval_time: 12m, alertname: TowerLockBypassed}
       - {eval_time: 14m, alertname: TowerLockBypassed}
-  - name: renewals failing above 5 % warn after five minutes
+  - name: renewals failing above 5 % warn after seven minutes
     interval: 1m
     input_series:
       - {series: 'tower_lock_renewals_total{job="shop",instance="a",lock="orders",outcome="renewed"}', values: '0+949x40'}
@@ -829,7 +830,7 @@ tests:
               description: Instance a of shop cannot use store main, so its requests fail or run without a lock. Check that Redis is running and reachable.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockstoredown
       - {eval_time: 22m, alertname: TowerLockStoreDown}
-  - name: errors that do not heal page after two minutes, a single one and a failover do not
+  - name: errors that do not heal page after four minutes, a single one and a failover do not
     interval: 30s
     input_series:
       - {series: 'tower_lock_store_errors_total{job="shop",instance="a",store="main",operation="acquire",kind="oom"}', values: '0x10 0+5x40'}
@@ -843,7 +844,7 @@ tests:
       - {series: 'tower_lock_store_errors_total{job="shop",instance="a",store="main",operation="watch",kind="noperm"}', values: '0+1x50'}
     alert_rule_test:
       - {eval_time: 6m, alertname: TowerLockStoreRefuses}
-      - eval_time: 8m
+      - eval_time: 10m
         alertname: TowerLockStoreRefuses
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, store: main, kind: oom}
@@ -856,7 +857,7 @@ tests:
     input_series:
       - {series: 'tower_lock_store_errors_total{job="shop",instance="a",store="main",operation="acquire",kind="oom"}', values: '0x10 0+5x8 40x60'}
     alert_rule_test:
-      - eval_time: 8m
+      - eval_time: 10m
         alertname: TowerLockStoreRefuses
         exp_alerts:
           - exp_labels: {severity: critical, job: shop, store: main, kind: oom}
