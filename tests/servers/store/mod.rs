@@ -1,6 +1,7 @@
 //! The Redis store: the contract suite on each kind of connection, and faults of servers.
 
 mod cluster;
+mod failed_login;
 mod failover;
 mod distant;
 mod false_reports;

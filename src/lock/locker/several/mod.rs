@@ -289,5 +289,5 @@ impl Several<'_> {
 
 /// Whether `error` is temporary, so that waiting and retrying could succeed.
 fn may_pass(error: &AcquireError) -> bool {
-    error.is_busy() || matches!(error, AcquireError::Store(error) if error.kind().is_transient())
+    error.is_busy() || matches!(error, AcquireError::Store(error) if error.is_transient())
 }

@@ -81,6 +81,8 @@ pub(crate) struct Shared {
     pub(crate) hello: Arc<Capability>,
     /// Whether the server in the URL identified itself as a replica in the last handshake.
     pub(crate) is_replica: Arc<AtomicBool>,
+    /// Whether the store has ever opened a connection, even a temporary one.
+    pub(super) has_logged_in: Arc<AtomicBool>,
 }
 
 /// Records a permit to keep one unresponsive connection open while it is being replaced.
@@ -120,13 +122,15 @@ impl Connector {
     /// A connector to the same server that shares no connections with the rest of the store: it
     /// borrows none, and lends none.
     pub(crate) fn apart(&self) -> Self {
-        let (hello, is_replica) = (Arc::clone(&self.shared.hello), Arc::clone(&self.shared.is_replica));
-        let paces = Arc::clone(&self.shared.paces);
-        Self {
-            shared: Arc::new(Shared { hello, is_replica, paces, is_apart: true, ..Shared::default() }),
-            changes: None,
-            ..self.clone()
-        }
+        let shared = Shared {
+            hello: Arc::clone(&self.shared.hello),
+            is_replica: Arc::clone(&self.shared.is_replica),
+            has_logged_in: Arc::clone(&self.shared.has_logged_in),
+            paces: Arc::clone(&self.shared.paces),
+            is_apart: true,
+            ..Shared::default()
+        };
+        Self { shared: Arc::new(shared), changes: None, ..self.clone() }
     }
 
     /// Returns a connector to another server, with the same settings. Cluster nodes may omit their

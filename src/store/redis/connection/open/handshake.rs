@@ -71,10 +71,25 @@ impl Connector {
         let timed_out =
             |_| Err(StoreError::new(StoreErrorKind::Timeout, format!("no connection within {limit:?}")));
         let link = timeout(limit, race(start, &self.pace(), conditions)).await.unwrap_or_else(timed_out);
+        let link = link.map_err(|error| self.mark_if_transient(error));
         let link = link.map_err(|error| self.explain(error, progress.stage()).never_sent());
         let link = Arc::new(link.inspect_err(|error| self.server().failed_to_connect(error))?);
+        self.shared.has_logged_in.store(true, Ordering::Relaxed);
         self.record_handshake(Clock::system().now().since(started));
         Ok(link)
+    }
+
+    fn has_callback(&self) -> bool {
+        self.settings().is_some_and(|settings| settings.options.credentials.is_some())
+    }
+
+    /// Lets callers retry a failed login if the `credentials` callback has worked before. A token
+    /// service or a provider's login can fail for a moment, and that would otherwise count as an outage
+    /// immediately. Before the first login, or with a password in the URL, the likely cause is a wrong
+    /// setting, which retries would only report later.
+    fn mark_if_transient(&self, error: StoreError) -> StoreError {
+        let callback_has_worked = self.has_callback() && self.shared.has_logged_in.load(Ordering::Relaxed);
+        if callback_has_worked && error.kind() == StoreErrorKind::Auth { error.transient() } else { error }
     }
 
     /// A refused or closed connection suggests that the server is restarting and may lose its
@@ -124,7 +139,6 @@ impl Connector {
     /// Performs a handshake with `greeting`. If the server or a proxy reacts to `HELLO` or
     /// `CLIENT TRACKING` by breaking the connection, this connects again without those commands.
     async fn negotiate(&self, greeting: Greeting, progress: &Progress) -> Result<Link, StoreError> {
-        let has_callback = self.settings().is_some_and(|settings| settings.options.credentials.is_some());
         let is_refusal = |error: &StoreError| {
             use StoreErrorKind::{Connect, NoPermission, Protocol, Server};
             greeting != Greeting::Minimal
@@ -135,7 +149,7 @@ impl Connector {
         let first = match self.handshake(greeting, progress).await {
             // The password may have been rotated just after the `credentials` callback returned it.
             // A second handshake calls the callback again.
-            Err(error) if has_callback && error.kind() == StoreErrorKind::Auth => {
+            Err(error) if self.has_callback() && error.kind() == StoreErrorKind::Auth => {
                 self.handshake(greeting, progress).await
             }
             result => result,
