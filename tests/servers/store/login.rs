@@ -1,7 +1,11 @@
 //! Connections that a server refuses, and how they log in.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use redis::IntoConnectionInfo;
 use test_support::doubles::key;
+use test_support::doubles::logged::Logged;
 use test_support::eventually::{ms, secs};
 use test_support::front::{Verdict, front};
 use test_support::proxy::Proxy;
@@ -68,6 +72,79 @@ async fn error_of_a_login_is_the_same_if_the_password_shares_letters_with_it() {
         for password in ["redis123", "password", "default", "command", "Protocol"] {
             assert_eq!(error_with(password).await, expected, "{password}");
         }
+    }
+}
+
+/// The texts are from the documentation of ElastiCache and Memorystore.
+#[tokio::test]
+async fn error_of_a_provider_is_complete_but_an_echo_of_the_token_is_cut() {
+    const TOKEN: &str = "cache/?Action=connect&X-Amz-Credential=AKIA&user=backend-service";
+    let redis = RedisServer::start().await;
+    let error_after = async |reply: String| {
+        let url = front(&redis, move |_, _| Verdict::Refuse(reply.clone()));
+        let store = RedisStore::builder(&url).credentials(async || Ok(("app".to_owned(), TOKEN.to_owned())));
+        lock_once(&store.build().unwrap(), &key("k")).await.unwrap_err().to_string()
+    };
+    for text in [
+        "IAM Authentication service is not available.",
+        "Exceeded limit of IAM Authentication requests",
+        "service is not available",
+        "(ERR_IAM_EXHAUSTED) Memorystore IAM authentication backend quota exceeded.",
+        "(ERR_IAM_OTHER) Memorystore IAM authentication backend error.",
+    ] {
+        let error = error_after(format!("ERR {text}")).await;
+        assert!(error.ends_with(text), "{error}");
+        let error = error_after(format!("ERR {text} {TOKEN}")).await;
+        assert!(error.ends_with(&format!("{text} …")), "{error}");
+    }
+}
+
+const HELLO_IS_OFF: &str = "closes connections after HELLO";
+
+/// Opens two connections, one after the other, through a front that refuses the logins with these
+/// numbers, counted from 0. Returns how many times the second one sent `HELLO`.
+async fn hellos_of_a_reconnect(refused_logins: &'static [usize], on_hello: Verdict) -> usize {
+    let redis = RedisServer::start().await;
+    let hellos = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&hellos);
+    let url = front(&redis, move |words, connection| match words[0] {
+        "AUTH" if refused_logins.contains(&connection) => {
+            Verdict::Refuse("ERR service is not available".to_owned())
+        }
+        "HELLO" => {
+            counted.fetch_add(1, Ordering::SeqCst);
+            on_hello.clone()
+        }
+        _ => Verdict::Pass,
+    });
+    let store = RedisStore::new(&url.replace("//", "//default:777777@")).unwrap();
+    lock_once(&store, &key("first")).await.unwrap();
+    let before = hellos.load(Ordering::SeqCst);
+    let _killed: u32 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    lock_once(&store, &key("second")).await.unwrap();
+    hellos.load(Ordering::SeqCst) - before
+}
+
+#[tokio::test]
+async fn hello_stays_on_if_auth_fails_then_succeeds_and_then_fails_again() {
+    let logged = Logged::start();
+    assert_ne!(hellos_of_a_reconnect(&[0, 2], Verdict::Pass).await, 0);
+    assert_eq!(logged.lines_with(HELLO_IS_OFF), [""; 0]);
+}
+
+#[tokio::test]
+async fn hello_is_turned_off_if_a_proxy_accepts_the_login_and_closes_after_hello() {
+    let logged = Logged::start();
+    assert_eq!(hellos_of_a_reconnect(&[], Verdict::Close).await, 0);
+    assert_eq!(logged.lines_with(HELLO_IS_OFF).len(), 1);
+}
+
+#[tokio::test]
+async fn proxy_that_closes_after_hello_is_recognised_at_the_reconnect_if_a_login_failed_at_first() {
+    for refused_logins in [&[0], &[2]] {
+        let logged = Logged::start();
+        assert_ne!(hellos_of_a_reconnect(refused_logins, Verdict::Close).await, 0);
+        assert_eq!(logged.lines_with(HELLO_IS_OFF).len(), 1);
     }
 }
 

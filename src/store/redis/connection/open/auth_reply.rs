@@ -9,7 +9,7 @@ use redis::Value;
 use crate::store::StoreError;
 use crate::store::redis::protocol::classify::refusal;
 
-/// The fixed texts with which Redis, Valkey and twemproxy begin a reply to `AUTH`.
+/// The fixed texts with which Redis, Valkey, twemproxy, ElastiCache and Memorystore begin a reply to `AUTH`.
 const FIXED: &[&str] = &[
     "WRONGPASS invalid username-password pair",
     "WRONGPASS invalid username-password pair or user is disabled",
@@ -25,6 +25,11 @@ const FIXED: &[&str] = &[
     "ERR max number of clients + cluster connections reached",
     "DENIED Redis is running in protected mode",
     "DENIED Running in protected mode",
+    "ERR service is not available",
+    "ERR IAM Authentication service is not available",
+    "ERR Exceeded limit of IAM Authentication requests",
+    "ERR (ERR_IAM_EXHAUSTED) Memorystore IAM authentication backend quota exceeded",
+    "ERR (ERR_IAM_OTHER) Memorystore IAM authentication backend error",
 ];
 /// Two of those replies continue with advice, whose wording depends on the server and its version.
 /// Each pair has words of the fixed text, and the words with which its advice always ends.

@@ -29,6 +29,26 @@ use crate::store::{Evidence, StoreError, StoreErrorKind};
 /// Users filter logs by this target, so it stays fixed instead of following the module path.
 const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
 
+/// Why a handshake failed.
+pub(super) struct Failure {
+    error: StoreError,
+    /// Whether the greeting failed. Another failure, such as an error reply to `AUTH`, says nothing
+    /// about `HELLO`.
+    is_of_greeting: bool,
+}
+
+impl Failure {
+    fn of_greeting(error: StoreError) -> Self {
+        Self { error, is_of_greeting: true }
+    }
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        Self { error, is_of_greeting: false }
+    }
+}
+
 impl Connector {
     /// Fails if the sentinels announced this server as the master, but the server reports that it
     /// is a replica. If the URL itself points to a replica, this only warns, because the store has
@@ -139,7 +159,7 @@ impl Connector {
     /// Performs a handshake with `greeting`. If the server or a proxy reacts to `HELLO` or
     /// `CLIENT TRACKING` by breaking the connection, this connects again without those commands.
     async fn negotiate(&self, greeting: Greeting, progress: &Progress) -> Result<Link, StoreError> {
-        let is_refusal = |error: &StoreError| {
+        let is_refusal = |Failure { error, .. }: &Failure| {
             use StoreErrorKind::{Connect, NoPermission, Protocol, Server};
             greeting != Greeting::Minimal
                 && progress.stage() >= Stage::PlainGreeting
@@ -149,23 +169,23 @@ impl Connector {
         let first = match self.handshake(greeting, progress).await {
             // The password may have been rotated just after the `credentials` callback returned it.
             // A second handshake calls the callback again.
-            Err(error) if self.has_callback() && error.kind() == StoreErrorKind::Auth => {
+            Err(failure) if self.has_callback() && failure.error.kind() == StoreErrorKind::Auth => {
                 self.handshake(greeting, progress).await
             }
             result => result,
         };
-        if !first.as_ref().is_err_and(is_refusal) {
-            return first;
-        }
-        let minimal = self.handshake(Greeting::Minimal, progress).await?;
+        let first = match first {
+            Err(failure) if is_refusal(&failure) => failure,
+            result => return result.map_err(|failure| failure.error),
+        };
+        let minimal = self.handshake(Greeting::Minimal, progress).await.map_err(|failure| failure.error)?;
         // The server accepts a connection without `HELLO`. Try the original greeting once more
         // before concluding that `HELLO` breaks connections, because the first failure may have
         // come from a restart of the server.
         let again = self.handshake(greeting, progress).await;
-        if again.as_ref().is_err_and(is_refusal)
-            && greeting != Greeting::Tracking
-            && self.shared.hello.turn_off()
-        {
+        let hello_failed_twice = first.is_of_greeting
+            && again.as_ref().is_err_and(|failure| failure.is_of_greeting && is_refusal(failure));
+        if hello_failed_twice && greeting != Greeting::Tracking && self.shared.hello.turn_off() {
             log::write(|| {
                 tracing::info!(
                     target: LOG_TARGET,
@@ -177,11 +197,7 @@ impl Connector {
         again.or(Ok(minimal))
     }
 
-    pub(super) async fn handshake(
-        &self,
-        greeting: Greeting,
-        progress: &Progress,
-    ) -> Result<Link, StoreError> {
+    pub(super) async fn handshake(&self, greeting: Greeting, progress: &Progress) -> Result<Link, Failure> {
         let tracking = self.changes.clone().filter(|_| greeting == Greeting::Tracking).map(Tracking::new);
         let failed = |error| store_error(&error);
         let server = self.server();
@@ -206,7 +222,7 @@ impl Connector {
                 transport
             }
         };
-        let greeted = greet(&transport, greeting).await?;
+        let greeted = greet(&transport, greeting).await.map_err(Failure::of_greeting)?;
         if let Some(is_replica) = greeted.hello.is_replica() {
             self.accept_role(is_replica)?;
         }
