@@ -4,6 +4,7 @@ use tower_redis_lock::{LockKey, Locker};
 
 use crate::escapes::{from_url, readings};
 use crate::hint::list_command;
+use crate::length::is_too_long;
 use crate::output::{errln, outln};
 use crate::spellings::without;
 use crate::text::{key_text, name_invisible};
@@ -33,6 +34,11 @@ pub(crate) fn digest(locker: &Locker, prefix: &str, key: &LockKey) {
     }
     if key.as_bytes().iter().filter(|byte| **byte == b':').count() > 1 {
         errln!("If a part of the key contains a colon, write it as %3A, or use `locks show`.");
+    }
+    if is_too_long(without(prefix, key).as_ref().unwrap_or(key)) {
+        errln!(
+            "As it is written, the key has over 256 bytes. A service shortens it, and logs another digest."
+        );
     }
     name_invisible(key);
     name_digest(key);

@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::Result;
 use crate::escapes::unescaped;
 use crate::output::outln;
-use crate::text::shown;
+use crate::text::{shown, shown_key};
 
 /// Where the guide and the examples mount the page.
 const USUAL_PATH: &str = "/debug/locks";
@@ -58,7 +58,7 @@ pub(crate) async fn hot(url: Uri) -> Result<()> {
 
 /// With `KeyDisplay::Plain`, the page has a key instead of a digest, with the escapes of a log.
 fn digest_or_key(text: &str) -> String {
-    shown(&unescaped(text.as_bytes()))
+    shown_key(&unescaped(text.as_bytes()))
 }
 
 /// The page at `url`. If the URL has no path, the page can be at the root or at the usual path.

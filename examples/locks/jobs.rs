@@ -7,7 +7,7 @@ use crate::job_keys::{name_of, scan};
 use crate::job_state::Job;
 use crate::output::{errln, outln};
 use crate::prefix::Prefix;
-use crate::text::{ago, date, shown};
+use crate::text::{ago, date, shown_key};
 use crate::{AT_A_TIME, Result};
 
 type Row = [String; 8];
@@ -37,7 +37,7 @@ fn row(key: &LockKey, job: &Job) -> Row {
     let (text, by) = name_of(key.as_bytes()).map_or((key.as_bytes(), "key"), |name| (name, "name"));
     let label = |holder: &Holder| holder.label().map_or_else(|| holder.to_string(), str::to_owned);
     [
-        Some(shown(text)),
+        Some(shown_key(text)),
         Some(by.to_owned()),
         Some(job.state_text()),
         job.tick.map(date),

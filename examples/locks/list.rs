@@ -9,9 +9,10 @@ use tower_redis_lock::{Holder, LockKey, Locker, RedisStore};
 
 use crate::inspection::{TOKEN_SHOWN, ages_at};
 use crate::job_keys::is_mark_or_record;
+use crate::length::is_too_long;
 use crate::output::{errln, outln};
 use crate::prefix::Prefix;
-use crate::text::{seconds, shown, time_left};
+use crate::text::{key_text, seconds, shown, time_left};
 use crate::{AT_A_TIME, Result, TIMEOUT};
 
 pub(crate) async fn list(
@@ -46,12 +47,12 @@ pub(crate) async fn list(
             Some((digest, age)) => (digest.clone(), Some(*age)),
             // Logs show a digest of the whole key. It is unknown if the key was shortened or is an
             // additional place of a limit.
-            None if key.as_bytes().len() <= 256 && !key.as_bytes().starts_with(b"place:") => {
+            None if !is_too_long(&key) && !key.as_bytes().starts_with(b"place:") => {
                 (locker.shown_key(&key), None)
             }
             None => ("-".to_owned(), None),
         };
-        rows.push((age, digest, shown(&stored.as_bytes()[prefix.len()..]), holder));
+        rows.push((age, digest, key_text(&key), holder));
     }
     rows.sort_by(|a, b| b.0.cmp(&a.0).then_with(|| a.2.cmp(&b.2)));
     outln!("{:16}  {:>9}  {:>9}  {:32}  HOLDER", "DIGEST", "TIME LEFT", "HELD FOR", "KEY");

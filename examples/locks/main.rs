@@ -35,6 +35,7 @@ mod job_keys;
 mod job_record;
 mod job_state;
 mod jobs;
+mod length;
 mod list;
 mod output;
 mod prefix;
@@ -55,6 +56,7 @@ use hyper::Uri;
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
 use self::escapes::readings;
+use self::length::{TOO_LONG, is_too_long};
 use self::prefix::Prefix;
 use self::spellings::meant;
 
@@ -148,13 +150,10 @@ enum Command {
 
 /// A key need not be UTF-8.
 fn lock_key(text: OsString) -> std::result::Result<LockKey, String> {
-    const TOO_LONG: &str = "this tool cannot look up a key of over 256 bytes: use redis-cli with the full \
-        Redis key, including its prefix";
     let text = LockKey::exact(text.as_encoded_bytes())
         .map_err(|error| if text.is_empty() { error.to_string() } else { TOO_LONG.to_owned() })?;
-    // A service shortens a longer key. Escapes can make the text of a short key longer than this.
-    let fits = readings(&text).iter().any(|key| key.as_bytes().len() <= 256);
-    if fits { Ok(text) } else { Err(TOO_LONG.to_owned()) }
+    // Escapes can make the text of a short key too long. `meant` refuses it if it names no lock.
+    if readings(&text).iter().all(is_too_long) { Err(TOO_LONG.to_owned()) } else { Ok(text) }
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -8,7 +8,7 @@ use crate::job_keys::{keys_of_name, name_of, scan};
 use crate::job_state::Job;
 use crate::output::{errln, outln};
 use crate::prefix::Prefix;
-use crate::spellings::{explain_free, has_record, meant};
+use crate::spellings::{explain_free, has_record, meant, name_other_spelling};
 use crate::text::{ago, date, key_text, shown, time_left};
 use crate::{Result, TIMEOUT};
 
@@ -29,6 +29,7 @@ pub(crate) async fn show(store: &RedisStore, prefix: &Prefix, locker: &Locker, g
             // keys of the database, so a text that looks like an ordinary key does not start it.
             marks = marks_of(store, prefix, &named).await;
             if !marks.is_empty() {
+                name_other_spelling(prefix, &given, &named);
                 (key, is_job) = (named, true);
             }
         }

@@ -8,6 +8,7 @@ use crate::Result;
 use crate::digest::name_digest;
 use crate::escapes::{from_url, readings};
 use crate::job_keys::{keys_of_name, record_key};
+use crate::length::{is_too_long, refuse_as_too_long};
 use crate::output::errln;
 use crate::prefix::Prefix;
 use crate::text::{key_text, name_invisible};
@@ -16,15 +17,39 @@ pub(crate) fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
     LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
 }
 
-/// The key that the operator means. Backslashes, quotes and the escapes of a URL are removed only
-/// if the text, as it is given, names no lock or job.
+/// The key that the operator means: that of the lock or job which `text` names, or else a free one.
 pub(crate) async fn meant(locker: &Locker, prefix: &str, text: LockKey) -> Result<LockKey> {
-    for reading in readings(&text).into_iter().chain(from_url(&text)) {
+    if let Some(key) = find(locker, prefix, &text).await? {
+        name_other_spelling(prefix, &text, &key);
+        return Ok(key);
+    }
+    let free = without(prefix, &text).unwrap_or(text);
+    if is_too_long(&free) {
+        refuse_as_too_long();
+    }
+    Ok(free)
+}
+
+/// Warns if `key` differs from the `given` text by more than the prefix. The operator may mean a free
+/// key, and would otherwise release another lock without noticing.
+pub(crate) fn name_other_spelling(prefix: &str, given: &LockKey, key: &LockKey) {
+    if key == given || without(prefix, given).as_ref() == Some(key) {
+        return;
+    }
+    let (given, key) = (key_text(given), key_text(key));
+    let other = if given == key { "the key that its escapes stand for" } else { &key };
+    errln!("Nothing was found under {given} as it is written. This answer is for {other}.");
+}
+
+/// The lock or job that `text` names. Backslashes, quotes and the escapes of a URL are removed only
+/// if the text, as it is given, names none.
+async fn find(locker: &Locker, prefix: &str, text: &LockKey) -> Result<Option<LockKey>> {
+    for reading in readings(text).into_iter().chain(from_url(text)) {
         if let Some(key) = named_by(locker, prefix, &reading).await? {
-            return Ok(key);
+            return Ok(Some(key));
         }
     }
-    Ok(without(prefix, &text).unwrap_or(text))
+    Ok(None)
 }
 
 /// The lock or job that `key` names. A key that is copied from Redis has the prefix, one that is
@@ -57,7 +82,7 @@ async fn named_by(locker: &Locker, prefix: &str, key: &LockKey) -> Result<Option
 /// Prints why a key may be free although the operator expects a lock.
 pub(crate) async fn explain_free(locker: &Locker, prefix: &Prefix, key: &LockKey) {
     if let Some(visible) = name_invisible(key)
-        && let Ok(visible) = meant(locker, prefix, visible).await
+        && let Ok(Some(visible)) = find(locker, prefix, &visible).await
         && exists(locker, &visible).await.unwrap_or(false)
     {
         errln!("Did you mean {}? That key is held.", key_text(&visible));

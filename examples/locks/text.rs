@@ -7,20 +7,35 @@ use tower_redis_lock::{Holder, LockKey};
 
 use crate::output::errln;
 
-/// The one form in which the tool prints a key.
 pub(crate) fn key_text(key: &LockKey) -> String {
-    shown(key.as_bytes())
+    shown_key(key.as_bytes())
 }
 
-/// A key or token as it is given to the other commands. Characters that could confuse a terminal,
-/// and bytes that are not UTF-8, are escaped. In a text with such escapes, each backslash is doubled
-/// too, or `unescaped` could take it for the start of another escape.
-pub(crate) fn shown(bytes: &[u8]) -> String {
-    if let Ok(plain) = str::from_utf8(bytes)
-        && !plain.contains(changes_the_layout)
-    {
-        return plain.to_owned();
+/// The one form in which the tool prints a key or a job's name. Unlike [`shown`], it also escapes
+/// the spaces at both ends, which an operator cannot tell from the padding of a table.
+pub(crate) fn shown_key(bytes: &[u8]) -> String {
+    const SPACE: &str = r"\u{20}";
+    if !bytes.starts_with(b" ") && !bytes.ends_with(b" ") {
+        return shown(bytes);
     }
+    let text = escaped(bytes);
+    let after_start = text.trim_start_matches(' ');
+    let inner = after_start.trim_end_matches(' ');
+    let (leading, trailing) = (text.len() - after_start.len(), after_start.len() - inner.len());
+    format!("{}{inner}{}", SPACE.repeat(leading), SPACE.repeat(trailing))
+}
+
+/// A text as it is, or [`escaped`] if it could confuse a terminal.
+pub(crate) fn shown(bytes: &[u8]) -> String {
+    match str::from_utf8(bytes) {
+        Ok(plain) if !plain.contains(changes_the_layout) => plain.to_owned(),
+        _ => escaped(bytes),
+    }
+}
+
+/// Escapes characters that could confuse a terminal, and bytes that are not UTF-8. Each backslash is
+/// doubled too, or `unescaped` could take it for the start of another escape.
+fn escaped(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -62,8 +77,8 @@ pub(crate) fn name_invisible(key: &LockKey) -> Option<LockKey> {
         '\u{a0}' => "a no-break space".to_owned(),
         other => format!("the invisible character U+{:04X}", u32::from(other)),
     };
-    let escaped = |c: char| if is_invisible(c) { c.escape_default().to_string() } else { c.to_string() };
-    let quoted: String = text.chars().map(escaped).collect();
+    let visible = |c: char| if is_invisible(c) { c.escape_default().to_string() } else { c.to_string() };
+    let quoted: String = text.chars().map(visible).collect();
     errln!("The key \"{quoted}\" {place} {name}, which counts as a part of it.");
     LockKey::new(text.replace(is_invisible, "")).ok()
 }

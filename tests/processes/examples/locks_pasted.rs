@@ -15,7 +15,7 @@ use super::locks::locks;
 use super::{command, failure, output};
 
 /// Keys that a log, `redis-cli` or a shell treats specially, each with the form that `list` prints.
-const KEYS: [(&[u8], &str); 11] = [
+const KEYS: [(&[u8], &str); 14] = [
     ("order:müller".as_bytes(), "order:müller"),
     (b"order:o'brien", "order:o'brien"),
     (br#""quoted""#, r#""quoted""#),
@@ -25,6 +25,9 @@ const KEYS: [(&[u8], &str); 11] = [
     (b"C:\\new\xff", r"C:\\new\xff"),
     ("rtl:\u{202e}".as_bytes(), r"rtl:\u{202e}"),
     (b"new york;$HOME `id` *", "new york;$HOME `id` *"),
+    (b"order:42 ", r"order:42\u{20}"),
+    (b"  a b  ", r"\u{20}\u{20}a b\u{20}\u{20}"),
+    (br"C:\new ", r"C:\\new\u{20}"),
     (b"~", "~"),
     (b"-1", "-1"),
 ];
@@ -126,6 +129,75 @@ async fn text_with_a_malformed_escape_is_free_and_a_text_that_stays_too_long_is_
         assert_eq!(refused.status.code(), Some(2));
         assert!(String::from_utf8(refused.stderr).unwrap().contains("over 256 bytes"));
     }
+}
+
+#[tokio::test]
+async fn long_key_with_a_backslash_is_refused_unless_its_unescaped_form_names_a_lock() {
+    let redis = RedisServer::start().await;
+    let locker = tolerant_locker(&redis.url(), "shop");
+    for (escape, byte) in [(r"\n", "\n"), (r#"\""#, "\"")] {
+        let start = format!("{{{}", "x".repeat(254));
+        let (text, unescaped) = (format!("{start}{escape}"), key(format!("{start}{byte}").as_bytes()));
+        assert_eq!(text.len(), 257);
+        let _shortened = locker.acquire(&key(text.as_bytes())).await.unwrap();
+        for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"]] {
+            let refused = output_of(&mut locks(&redis, arguments));
+            assert_eq!((refused.status.code(), &*refused.stdout), (Some(2), &b""[..]), "{refused:?}");
+            assert!(String::from_utf8(refused.stderr).unwrap().contains("over 256 bytes"));
+        }
+        let (_, notes) = digest(&text);
+        assert!(notes.contains("over 256 bytes") && notes.contains(&locker.shown_key(&unescaped)), "{notes}");
+
+        let _unescaped = locker.acquire(&unescaped).await.unwrap();
+        let (shown, notes) = streams(&mut locks(&redis, &["show", &text]));
+        assert_eq!(field(&shown, "digest"), locker.shown_key(&unescaped));
+        assert!(notes.contains(OTHER_SPELLING), "{notes}");
+
+        // Without the prefix, both texts have at most 256 bytes.
+        for fits in [text[1..].to_owned(), format!("shop:{}", &text[5..])] {
+            assert!(streams(&mut locks(&redis, &["show", &fits])).0.ends_with(" is free\n"), "{fits}");
+            assert!(!digest(&fits).1.contains("over 256 bytes"), "{fits}");
+        }
+    }
+}
+
+const OTHER_SPELLING: &str = "This answer is for";
+
+#[tokio::test]
+async fn answer_for_another_spelling_is_pointed_out_but_a_removed_prefix_is_not() {
+    let redis = RedisServer::start().await;
+    for (given, held, is_other) in [
+        ("/a%20b", "/a b", true),
+        ("shop:/a%20b", "/a b", true),
+        (r"m\xc3\xbcller", "müller", true),
+        (r"a\n", "a\n", true),
+        ("\"quoted\"", "quoted", true),
+        ("order:urn:1", "order:urn%3A1", true),
+        ("bills", "job::bills", true),
+        ("/a%20b", "/a%20b", false),
+        ("shop:/a b", "/a b", false),
+    ] {
+        let () = redis.command(&["SET", &format!("shop:{held}"), "token"]).await;
+        let commands =
+            [&["show", given][..], &["release", given, "token"], &["release", given, "token", "--yes"]];
+        for arguments in commands {
+            let (_, notes) = streams(&mut locks(&redis, arguments));
+            let is_noted = notes.contains(OTHER_SPELLING) && notes.contains(given);
+            assert!(if is_other { is_noted } else { notes.is_empty() }, "{arguments:?}: {notes}");
+        }
+        assert_eq!(redis.keys("*").await, []);
+        let (_, notes) = streams(&mut locks(&redis, &["show", given]));
+        assert!(!notes.contains(OTHER_SPELLING), "{notes}");
+    }
+}
+
+#[tokio::test]
+async fn token_that_ends_with_a_space_is_printed_as_release_needs_it() {
+    let redis = RedisServer::start().await;
+    let () = redis.command(&["SET", "shop:k", "token "]).await;
+    let (shown, _) = streams(&mut locks(&redis, &["show", "k"]));
+    streams(&mut locks(&redis, &["release", "k", field(&shown, "token"), "--yes"]));
+    assert_eq!(redis.get("shop:k").await, None);
 }
 
 /// Runs the command that `message` has between backticks, in a shell with only these `variables`.
