@@ -65,6 +65,23 @@ async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     check_no_orphans(&redis, secs(30)).await;
 }
 
+#[tokio::test]
+async fn redis_cli_command_finds_the_lock_of_an_id_with_braces_under_the_key_that_the_runbook_gives() {
+    let redis = RedisServer::start().await;
+    let orders = Orders::at(&redis.url()).instance("orders-1").start().await;
+    let _shipping = orders.start_to_ship("%7B3f25%7D", 60_000);
+    eventually("the lock", secs(20), async || orders.inspection().await["held"][0]["state"] == "held").await;
+
+    let page = include_str!("../../../dashboards/RUNBOOK.md");
+    let (_, after) = page.split_once("the id `{3f25}` has the key `").unwrap();
+    let (key, _) = after.split_once('`').unwrap();
+    let command = blocks(page, "sh").into_iter().find(|block| block.contains(" GET \"")).unwrap();
+    let mut shell = shell_with_locks(&command.replace("order:42", key));
+    shell.env("ADMIN_URL", redis.url()).env("LOCK_PREFIX", "orders:");
+    let output = tokio::task::spawn_blocking(move || output_of(&mut shell)).await.unwrap();
+    assert!(String::from_utf8_lossy(&output.stdout).contains("orders-1"), "{output:?}");
+}
+
 /// `redis-cli` writes an error reply to its standard output, where a filter can hide it.
 #[tokio::test]
 async fn each_redis_cli_command_of_the_runbook_prints_a_refusal() {
