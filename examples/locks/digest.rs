@@ -7,12 +7,13 @@ use crate::hint::list_command;
 use crate::length::is_too_long;
 use crate::output::{errln, outln};
 use crate::spellings::without;
-use crate::text::{key_text, name_invisible};
+use crate::text::{key_text, name_invisible, other_key_text};
 
 /// Prints the digest of `key` as it is given. Only Redis could show which spelling the operator
 /// means, so the other spellings go to stderr.
 pub(crate) fn digest(locker: &Locker, prefix: &str, key: &LockKey) {
-    let digest_of = |key: &LockKey| format!("digest of {} is {}", key_text(key), locker.shown_key(key));
+    let digest_of =
+        |other: &LockKey| format!("digest of {} is {}", other_key_text(key, other), locker.shown_key(other));
     for reading in readings(key) {
         let bare = without(prefix, &reading).unwrap_or_else(|| reading.clone());
         if reading != *key {

@@ -11,7 +11,7 @@ use crate::job_keys::{keys_of_name, record_key};
 use crate::length::{is_too_long, refuse_as_too_long};
 use crate::output::errln;
 use crate::prefix::Prefix;
-use crate::text::{key_text, name_invisible};
+use crate::text::{key_text, name_invisible, other_key_text};
 
 pub(crate) fn without(prefix: &str, key: &LockKey) -> Option<LockKey> {
     LockKey::exact(key.as_bytes().strip_prefix(prefix.as_bytes()).filter(|_| !prefix.is_empty())?).ok()
@@ -36,8 +36,7 @@ pub(crate) fn name_other_spelling(prefix: &str, given: &LockKey, key: &LockKey) 
     if key == given || without(prefix, given).as_ref() == Some(key) {
         return;
     }
-    let (given, key) = (key_text(given), key_text(key));
-    let other = if given == key { "the key that its escapes stand for" } else { &key };
+    let (other, given) = (other_key_text(given, key), key_text(given));
     errln!("Nothing was found under {given} as it is written. This answer is for {other}.");
 }
 

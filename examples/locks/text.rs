@@ -12,17 +12,22 @@ pub(crate) fn key_text(key: &LockKey) -> String {
 }
 
 /// The one form in which the tool prints a key or a job's name. Unlike [`shown`], it also escapes
-/// the spaces at both ends, which an operator cannot tell from the padding of a table.
+/// the whitespace at both ends, which an operator cannot tell from the padding of a table.
 pub(crate) fn shown_key(bytes: &[u8]) -> String {
-    const SPACE: &str = r"\u{20}";
-    if !bytes.starts_with(b" ") && !bytes.ends_with(b" ") {
-        return shown(bytes);
+    let usual = shown(bytes);
+    if usual.trim() == usual {
+        return usual;
     }
     let text = escaped(bytes);
-    let after_start = text.trim_start_matches(' ');
-    let inner = after_start.trim_end_matches(' ');
-    let (leading, trailing) = (text.len() - after_start.len(), after_start.len() - inner.len());
-    format!("{}{inner}{}", SPACE.repeat(leading), SPACE.repeat(trailing))
+    let (leading, rest) = text.split_at(text.len() - text.trim_start().len());
+    let (inner, trailing) = rest.split_at(rest.trim_end().len());
+    format!("{}{inner}{}", leading.escape_unicode(), trailing.escape_unicode())
+}
+
+/// Names `key` in a note that sets it apart from the `given` text, even if both are printed alike.
+pub(crate) fn other_key_text(given: &LockKey, key: &LockKey) -> String {
+    let text = key_text(key);
+    if text == key_text(given) { "the key that its escapes stand for".to_owned() } else { text }
 }
 
 /// A text as it is, or [`escaped`] if it could confuse a terminal.

@@ -15,7 +15,7 @@ use super::locks::locks;
 use super::{command, failure, output};
 
 /// Keys that a log, `redis-cli` or a shell treats specially, each with the form that `list` prints.
-const KEYS: [(&[u8], &str); 14] = [
+const KEYS: [(&[u8], &str); 15] = [
     ("order:müller".as_bytes(), "order:müller"),
     (b"order:o'brien", "order:o'brien"),
     (br#""quoted""#, r#""quoted""#),
@@ -28,6 +28,7 @@ const KEYS: [(&[u8], &str); 14] = [
     (b"order:42 ", r"order:42\u{20}"),
     (b"  a b  ", r"\u{20}\u{20}a b\u{20}\u{20}"),
     (br"C:\new ", r"C:\\new\u{20}"),
+    ("\u{3000}a\u{a0}b\u{a0}".as_bytes(), "\\u{3000}a\u{a0}b\\u{a0}"),
     (b"~", "~"),
     (b"-1", "-1"),
 ];
@@ -143,7 +144,8 @@ async fn long_key_with_a_backslash_is_refused_unless_its_unescaped_form_names_a_
         for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"]] {
             let refused = output_of(&mut locks(&redis, arguments));
             assert_eq!((refused.status.code(), &*refused.stdout), (Some(2), &b""[..]), "{refused:?}");
-            assert!(String::from_utf8(refused.stderr).unwrap().contains("over 256 bytes"));
+            let error = String::from_utf8(refused.stderr).unwrap();
+            assert!(error.contains("over 256 bytes") && error.contains("added the escapes"), "{error}");
         }
         let (_, notes) = digest(&text);
         assert!(notes.contains("over 256 bytes") && notes.contains(&locker.shown_key(&unescaped)), "{notes}");
@@ -189,6 +191,14 @@ async fn answer_for_another_spelling_is_pointed_out_but_a_removed_prefix_is_not(
         let (_, notes) = streams(&mut locks(&redis, &["show", given]));
         assert!(!notes.contains(OTHER_SPELLING), "{notes}");
     }
+}
+
+#[tokio::test]
+async fn digest_does_not_print_one_text_for_two_keys() {
+    let locker = tolerant_locker("redis://127.0.0.1:1", "shop");
+    let (_, notes) = digest(r"a\u{20}");
+    let expected = format!("the key that its escapes stand for is {}", locker.shown_key(&key(b"a ")));
+    assert!(notes.contains(&expected), "{notes}");
 }
 
 #[tokio::test]
