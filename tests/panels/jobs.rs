@@ -88,7 +88,9 @@ fn dashboard_counts_a_caller_once_if_it_times_out_while_another_process_fills_th
 #[test]
 fn dashboard_counts_callers_waiting_for_a_cache_fill_as_requests_but_not_cache_hits() {
     let cache = Cache::default();
-    let service = Service::of(async move |turn| cache.read(&turn, secs(28), secs(40)).await);
+    // One acquisition a minute is slow, so a longer run would raise `TowerLockLatencyBudgetBurn`.
+    let client = async move |turn: Turn| cache.read(&turn, secs(28), secs(40)).await;
+    let service = Service::default().process("a", 0..13, client);
     service.clients_saw(45, Skipped).requests().assert_with_alerts(&[]);
 }
 
