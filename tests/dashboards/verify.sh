@@ -55,7 +55,8 @@ print(*(x.getsockname()[1] for x in s))' "$1"
 }
 
 install_missing() {
-    "$root/tests/install.sh" promtool=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm
+    "$root/tests/install.sh" promtool=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm \
+        prometheus-alertmanager=prometheus-alertmanager
     if ! cmp -s "$tools/package-lock.json" "$tools/node_modules/.installed"; then
         npm --prefix "$tools" ci --ignore-scripts --no-audit --no-fund
         cp "$tools/package-lock.json" "$tools/node_modules/.installed"
@@ -76,6 +77,7 @@ check "promtool check rules" promtool check rules --lint=all --lint-fatal "$dash
 check "promtool test rules" promtool test rules "$here"/rules/*.yml
 check "short and lasting failures" python3 "$tools/durations.py" "$dashboards/tower-lock.alerts.yml"
 check "latency objective of 1 s" python3 "$tools/whole_edge.py" "$dashboards/tower-lock.latency-slo.yml"
+check "Alertmanager's routes" python3 "$tools/paging.py" "$dashboards"
 check "Grafana's types" node "$tools/typecheck.mjs" "${boards[@]}"
 check "compose stack" node "$tools/compose.mjs" "$root/examples/observability" "$work"
 

@@ -20,6 +20,7 @@ install_programs_for() { # STEP...
       members) programs+=("${redis[@]}" pg_virtualenv=postgresql prometheus=prometheus python3=python3) ;;
       dashboards | incidents)
         programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm)
+        [ "$step" != dashboards ] || programs+=(prometheus-alertmanager=prometheus-alertmanager)
         ;;
       package | upgrade | older-releases) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
       applications | own-exporter)
