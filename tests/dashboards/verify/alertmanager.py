@@ -19,6 +19,7 @@ Alert = dict[str, str]
 
 WAITS = {"group_wait": "200ms", "group_interval": "200ms"}
 TIMEOUT = 60  # seconds; only a failing check waits this long
+WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @dataclass
@@ -57,17 +58,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         pass
 
 
-def wait_until(condition: Callable[[], object], failure: Callable[[], str]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, failure()
-        time.sleep(0.1)
-
-
 @dataclass
 class Alertmanager:
     """Checks run concurrently on one Alertmanager, so each uses its own `job` label."""
     url: str
+    process: subprocess.Popen[bytes]
     webhook: Webhook
 
     def notifications(self, job: str, integration: str = "/pager") -> list[Notification]:
@@ -91,15 +86,15 @@ class Alertmanager:
         """Returns when all alerts were delivered, and fails if one of `inhibited` was delivered too."""
         inhibited = list(inhibited)
         self.post([{"labels": alert} for alert in [*alerts, *inhibited]])
-        wait_until(lambda: self.reported(alerts) == alerts,
-                   lambda: f"not delivered: {[alert for alert in alerts if not self.reported([alert])]}")
+        self.wait_until(lambda: self.reported(alerts) == alerts,
+                        lambda: f"not delivered: {[alert for alert in alerts if not self.reported([alert])]}")
         self.settle()
         assert not self.reported(inhibited), f"not inhibited: {self.reported(inhibited)}"
 
     def resolve(self, alerts: list[Alert]) -> None:
         now = datetime.datetime.now(datetime.timezone.utc).isoformat()
         self.post([{"labels": alert, "endsAt": now} for alert in alerts])
-        wait_until(lambda: not self.reported(alerts), lambda: f"not resolved: {self.reported(alerts)}")
+        self.wait_until(lambda: not self.reported(alerts), lambda: f"not resolved: {self.reported(alerts)}")
         self.settle()
 
     def reported(self, alerts: list[Alert]) -> list[Alert]:
@@ -111,14 +106,21 @@ class Alertmanager:
         that group's timer, so a notification that must not be sent has had its chance."""
         job = uuid.uuid4().hex
         self.post([{"labels": {"alertname": "Marker", "job": job}}])
-        wait_until(lambda: self.notifications(job), lambda: "an alert without a severity is not delivered")
+        self.wait_until(lambda: self.notifications(job), lambda: "an alert without a severity is not delivered")
+
+    def wait_until(self, condition: Callable[[], object], failure: Callable[[], str]) -> None:
+        deadline = time.monotonic() + TIMEOUT
+        while not condition():
+            assert self.process.poll() is None, "Alertmanager has exited"
+            assert time.monotonic() < deadline, failure()
+            time.sleep(0.1)
 
     def post(self, alerts: list[dict]) -> None:
         request = urllib.request.Request(f"{self.url}/api/v2/alerts", json.dumps(alerts).encode(), {"Content-Type": "application/json"})
-        urllib.request.urlopen(request, timeout=TIMEOUT).close()
+        WITHOUT_PROXY.open(request, timeout=TIMEOUT).close()
 
     def is_ready(self) -> bool:
-        with contextlib.suppress(OSError), urllib.request.urlopen(f"{self.url}/-/ready", timeout=TIMEOUT):
+        with contextlib.suppress(OSError), WITHOUT_PROXY.open(f"{self.url}/-/ready", timeout=TIMEOUT):
             return True
         return False
 
@@ -136,9 +138,8 @@ def alertmanager_with(config: dict) -> Iterator[Alertmanager]:
         with subprocess.Popen(["prometheus-alertmanager", f"--config.file={file}", f"--storage.path={folder}/data",
                                f"--web.listen-address={address}", "--cluster.listen-address=", "--log.level=error"]) as server:
             try:
-                alertmanager = Alertmanager(f"http://{address}", webhook)
-                wait_until(lambda: server.poll() is not None or alertmanager.is_ready(), lambda: "Alertmanager does not start")
-                assert server.poll() is None, "Alertmanager has exited"
+                alertmanager = Alertmanager(f"http://{address}", server, webhook)
+                alertmanager.wait_until(alertmanager.is_ready, lambda: "Alertmanager does not start")
                 yield alertmanager
             finally:
                 server.kill()

@@ -26,10 +26,17 @@ def parse_yaml(text: str) -> dict:
     return json.loads(subprocess.run([program, "--json", "--single"], input=text, stdout=subprocess.PIPE, text=True, check=True).stdout)
 
 
+def labels_of(alert_rule: dict) -> Alert:
+    """The rule's own labels, and those of its series that its description shows."""
+    shown = re.findall(r"\$labels\.(\w+)", alert_rule["annotations"]["description"])
+    return {"alertname": alert_rule["alert"]} | alert_rule["labels"] | dict.fromkeys(shown, ANY_VALUE)
+
+
+ANY_VALUE = "a"
 FOLDER = pathlib.Path(sys.argv[1])
 [PRINTED] = [block for block in re.findall(r"```yaml\n(.*?)```", (FOLDER / "README.md").read_text(), re.DOTALL)
              if re.search(r"^route:", block, re.MULTILINE)]
-RULES = [{"alertname": rule["alert"], **rule["labels"]} for path in sorted(FOLDER.glob("tower-lock.*.yml"))
+RULES = [labels_of(rule) for path in sorted(FOLDER.glob("tower-lock.*.yml"))
          for group in parse_yaml(path.read_text())["groups"] for rule in group["rules"] if "alert" in rule]
 
 
@@ -58,9 +65,9 @@ EXISTING = {
 
 
 def added_to_existing(printed: dict) -> dict:
-    """Follows the README: the entry in `routes` comes first, and the inhibit rules are added."""
+    """Follows the README: the entry for the lock alerts comes first, and the inhibit rules are added."""
     config = copy.deepcopy(EXISTING)
-    config["route"]["routes"][:0] = printed["route"].get("routes", [])
+    config["route"]["routes"][:0] = printed["route"].get("routes", [])[:1]
     return config | {"inhibit_rules": printed["inhibit_rules"]}
 
 
@@ -70,7 +77,13 @@ def with_env(printed: dict) -> dict:
 
 
 def alerts(job: str, /, *rules: Alert, **labels: str) -> list[Alert]:
-    return [{"cluster": "eu", "namespace": "prod", "job": job, "instance": "a", "lock": "orders"} | each | labels for each in rules]
+    return [each | {"cluster": "eu", "namespace": "prod", "job": job} | labels for each in rules]
+
+
+def from_a_fleet(job: str, rules: list[Alert]) -> list[Alert]:
+    """Each alert 20 times, with different instances, locks, reasons and so on."""
+    return [{label: str(i) if value == ANY_VALUE else value for label, value in alert.items()}
+            for i in range(20) for alert in alerts(job, *rules)]
 
 
 def pages(server: Alertmanager, job: str) -> int:
@@ -87,7 +100,8 @@ def expect(what: str, found: object, expected: object) -> None:
 
 def severity_selects_the_receiver(alert_rule: Alert, server: Alertmanager, job: str) -> None:
     server.fire(alerts(job, alert_rule))
-    expect("receivers", [each.receiver for each in server.notifications(job)], ["on-call" if alert_rule in CRITICAL else "tickets"])
+    expected = "tickets" if alert_rule["severity"] == "warning" else "on-call"
+    expect("receivers", [each.receiver for each in server.notifications(job)], [expected])
 
 
 def each_loss_pages(lasting: Alert, server: Alertmanager, job: str) -> None:
@@ -120,13 +134,17 @@ def each_outage_pages_once(server: Alertmanager, job: str) -> None:
 
 def large_outage_opens_three_incidents(server: Alertmanager, job: str) -> None:
     """One is for all losses, one for all overdue jobs, and one for the other critical alerts."""
-    everything = [alert for i in range(20) for alert in
-                  alerts(job, *CRITICAL, instance=f"pod-{i}", lock=f"lock-{i % 6}", reason=f"reason-{i % 2}", store=f"store-{i % 2}")]
+    everything = from_a_fleet(job, CRITICAL)
     sources = [alert for alert in everything if alert.get("long") == "1h"]
     inhibited = [alert for alert in everything if any(inhibits(source, alert) for source in sources)]
     server.fire(sources)
     server.fire([alert for alert in everything if alert not in inhibited], inhibited)
     expect("incidents", pages(server, job), 3)
+
+
+def warnings_share_one_ticket(server: Alertmanager, job: str) -> None:
+    server.fire(from_a_fleet(job, WARNINGS))
+    expect("tickets", len(server.incidents(job, "tickets")), 1)
 
 
 def each_service_pages(alert_rule: Alert, label: str, server: Alertmanager, job: str) -> None:
@@ -137,7 +155,7 @@ def each_service_pages(alert_rule: Alert, label: str, server: Alertmanager, job:
 
 
 def inhibits(source: Alert, target: Alert) -> bool:
-    """What the README promises, written without its matchers."""
+    """Which alert must mute which, written without the matchers of the README."""
     def is_same(*labels: str) -> bool:
         return all(source.get(label) == target.get(label) for label in labels)
 
@@ -160,6 +178,11 @@ def inhibits_only_its_targets(source_rule: Alert, target_rules: list[Alert], oth
     server.fire([target for target in targets if target not in inhibited], inhibited)
 
 
+def is_not_inhibited(alert_rule: Alert, earlier_rules: list[Alert], server: Alertmanager, job: str) -> None:
+    server.fire(alerts(job, *earlier_rules))
+    server.fire(alerts(job, alert_rule))
+
+
 def outage_in_staging_does_not_hide_production(server: Alertmanager, job: str) -> None:
     server.fire(alerts(job, BURN, LOST, env="staging"))
     server.fire(alerts(job, STORE_DOWN, LOST, env="production"), inhibited=alerts(job, STORE_DOWN, env="staging"))
@@ -173,17 +196,20 @@ def checks() -> Iterator[Check]:
     yield from (case(outage_pages, lasting) for lasting in (*WARNINGS, OVERDUE, LOST, *FOREIGN))
     yield each_outage_pages_once
     yield large_outage_opens_three_incidents
-    yield from (case(each_service_pages, each, label) for each in (STORE_DOWN, LOST, rule("WatchDown"))
+    yield warnings_share_one_ticket
+    yield from (case(each_service_pages, each, label) for each in (STORE_DOWN, LOST, OVERDUE, rule("WatchDown"))
                 for label in ("cluster", "namespace", "job"))
     # The targets of one check must not inhibit each other, so each source is a target on its own.
     sources = [each for each in RULES if any(inhibits(each, target) for target in RULES)]
     others = [each for each in RULES if each not in sources] + FOREIGN
+    yield from (case(is_not_inhibited, source, others) for source in sources)
     for source, label in itertools.product(sources, ("instance", "lock", "cluster", "namespace", "job")):
         yield from (case(inhibits_only_its_targets, source, targets, label) for targets in (others, *([each] for each in sources)))
 
 
 def problems(placement: str, config: dict, selected: list[Check]) -> list[str]:
-    with alertmanager_with(config) as server, concurrent.futures.ThreadPoolExecutor(40) as threads:
+    # After a signal, Alertmanager is stopped first, so that the remaining checks fail immediately.
+    with concurrent.futures.ThreadPoolExecutor(40) as threads, alertmanager_with(config) as server:
         runs = [threads.submit(check, server, f"service {i}") for i, check in enumerate(selected)]
         return [f"{placement}, {describe(check)}: {run.exception()}"[:400] for check, run in zip(selected, runs) if run.exception()]
 
@@ -208,7 +234,8 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that Alertmanager is stopped too
     subprocess.run(["amtool", "check-config", "/dev/stdin"], input=PRINTED, text=True, stdout=subprocess.DEVNULL, check=True)
     printed, selected = parse_yaml(PRINTED), list(checks())
-    found = [*problems("at the top level", printed, selected),
+    foreign = [functools.partial(severity_selects_the_receiver, each) for each in FOREIGN]
+    found = [*problems("at the top level", printed, selected + foreign),
              *problems("below another route", added_to_existing(printed), selected),
              *problems("with env", with_env(printed), [outage_in_staging_does_not_hide_production])]
     before, after = routes_of_foreign_alerts(EXISTING), routes_of_foreign_alerts(added_to_existing(printed))
