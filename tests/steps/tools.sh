@@ -29,6 +29,7 @@ releases=(
   c692e2d18c461233c406ca10e38cde52af1d6663 # 0.1.22
   206576a734a00c98d7287404a5b170bd49474144 # 0.1.23
   72da641ad2fa468136e981999c68f40be02e15ba # 0.1.24
+  57224ff1bc5ccefb2ea74bfc41fddf90e1ce234b # 0.1.25
 )
 # Most tests wait most of the time, so more of them run at once than there are cores.
 threads=${TEST_THREADS:-6}
