@@ -17,6 +17,8 @@ use tower_redis_lock::{AcquireError, Locker};
 const KEYS: usize = 100;
 /// Far above any reply time that a busy machine causes in the fastest of several commands.
 const SLOW: Duration = ms(200);
+/// A timer adds up to 1 ms, so the waiters spread over most of the 330 ms between two polls.
+const BETWEEN_ARRIVALS: Duration = ms(2);
 const LOG_LINE: &str = "lock queue suspended";
 
 /// One process, whose requests wait for keys that another program holds.
@@ -44,8 +46,17 @@ impl Waiting {
             let (locker, key) = (locker.clone(), key(&(number % keys).to_string()));
             Running::start(async move { locker.acquire(&key).await.unwrap().release().await.unwrap() })
         };
-        let requests = (0..requests).map(start).collect();
-        Self { redis, proxy, locker, logged, requests }
+        // The first waiter makes Redis cache the script. Without it, the first attempt of every
+        // waiter would take two round trips, and count as slow.
+        let mut started = vec![start(0)];
+        redis.until_key("p:queue:{p:0}").await;
+        for number in 1..requests {
+            // Waiters that arrive together also poll together. Their slow attempts would then fall
+            // into one interval, and an overload needs two in a row.
+            sleep(BETWEEN_ARRIVALS).await;
+            started.push(start(number));
+        }
+        Self { redis, proxy, locker, logged, requests: started }
     }
 
     /// Returns when every waiter has left its queue.
