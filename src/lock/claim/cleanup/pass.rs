@@ -119,6 +119,13 @@ impl<'a> Pass<'a> {
     ///
     /// A cleanup for each place can overload the store after a stall: its commands delay other
     /// attempts, which time out and need such cleanups too.
+    ///
+    /// The single cleanup has a price in two rare cases. Both can block a place until its TTL ends:
+    ///
+    /// - If a place must stay held, the other places are released only after the reply to its
+    ///   handover. A place that a late attempt has taken stays blocked while that reply is missing.
+    /// - If place 1 is a key of another type without an expiry, a release that finds no token fails.
+    ///   That error ends the repeated releases, so an attempt that arrives later keeps its place.
     async fn remove_from_all(&self, semaphore: &LockKey) -> Result<(), StoreError> {
         // A place that must stay held gets its new token first, or the release would free it.
         let held = self.cleanup.key();

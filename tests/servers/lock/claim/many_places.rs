@@ -1,5 +1,6 @@
 //! The cleanup of a semaphore's token: one command for all places, and no token stays.
 
+use std::collections::BTreeMap;
 use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use test_support::cluster::Cluster;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, eventually_some, ms, secs};
 use test_support::front::{Verdict, front};
-use test_support::instances::take_turn;
+use test_support::instances::{acquire_when_available, take_turn};
 use test_support::lockers::{builder_on, patient_locker, redis_locker, ttl_and_wait};
 use test_support::proxy::{Connection, Proxy};
 use test_support::redis_monitor::{Command, Monitor};
@@ -19,7 +20,7 @@ use test_support::sentinels::Sentinel;
 use tokio::time::sleep;
 use tower_redis_lock::store::custom::*;
 use tower_redis_lock::store::{Holder, OwnerToken, StoreError};
-use tower_redis_lock::{LockKey, Locker, RedisStore};
+use tower_redis_lock::{LockError, LockKey, Locker, RedisStore};
 
 const LIMIT: u8 = 50;
 const QUEUE: &str = "p:queue:{p:k}";
@@ -78,9 +79,19 @@ async fn cancel_unanswered(locker: &Locker, redis: &RedisServer, proxy: &Proxy) 
     token
 }
 
+fn url_without_queue(redis: &RedisServer) -> String {
+    front(redis, |words, _| match words.contains(&QUEUE) {
+        true => Verdict::Refuse("NOPERM no permissions to access one of the keys".to_owned()),
+        false => Verdict::Pass,
+    })
+}
+
+async fn proxy_to(url: &str) -> Proxy {
+    Proxy::to(url.trim_start_matches("redis://").trim_end_matches('/').parse().unwrap()).await
+}
+
 async fn check_unanswered_attempt(redis: &RedisServer, url: &str) {
-    let address = url.trim_start_matches("redis://").trim_end_matches('/');
-    let proxy = Proxy::to(address.parse().unwrap()).await;
+    let proxy = proxy_to(url).await;
     let locker = patient_locker(&proxy.url());
     take_turn(&locker, &semaphore()).await;
     let before = scripts(redis).await;
@@ -100,11 +111,64 @@ async fn unanswered_attempt_on_50_places_costs_at_most_6_scripts() {
 #[tokio::test]
 async fn unanswered_attempt_on_50_places_costs_at_most_6_scripts_if_the_queue_is_refused() {
     let redis = RedisServer::start().await;
-    let url = front(&redis, |words, _| match words.contains(&QUEUE) {
-        true => Verdict::Refuse("NOPERM no permissions to access one of the keys".to_owned()),
-        false => Verdict::Pass,
-    });
-    check_unanswered_attempt(&redis, &url).await;
+    check_unanswered_attempt(&redis, &url_without_queue(&redis)).await;
+}
+
+#[tokio::test]
+async fn first_cleanup_frees_its_place_although_no_noscript_reply_can_arrive() {
+    let redis = RedisServer::start().await;
+    fill(&redis).await;
+    let proxy = Proxy::to(redis.addr()).await;
+    let locker = patient_locker(&proxy.url());
+    let cancelled = request(&locker);
+    let token = last_of_waiters(&redis, 1).await;
+    proxy.freeze();
+    proxy.swallow_replies_to("EVALSHA", usize::MAX);
+    drop(cancelled);
+    let () = redis.command(&["SET", &place(9), &token, "PX", "600000"]).await;
+    proxy.unfreeze();
+    redis.until_no_key(&place(9), secs(20)).await;
+}
+
+/// An attempt whose connection closes makes the cleanup repeat its release every second.
+async fn check_source_is_sent_once_on_each_connection(redis: &RedisServer, url: &str) {
+    let proxy = proxy_to(url).await;
+    let locker = patient_locker(&proxy.url());
+    take_turn(&locker, &semaphore()).await;
+    let monitor = redis.monitor().await;
+    proxy.hold_back("p:k", Connection::Closes);
+    take_turn(&locker, &semaphore()).await;
+
+    let names_by_connection = || {
+        let mut names = BTreeMap::<String, Vec<String>>::new();
+        for script in monitor.naming(&place(LIMIT)) {
+            // An attempt ends with a number, and a cleanup with its token.
+            if script.words.last().unwrap().parse::<u64>().is_err() {
+                names.entry(script.from).or_default().push(script.words[0].clone());
+            }
+        }
+        names
+    };
+    for connections in 1..=2 {
+        let repeated = || names_by_connection().values().filter(|names| names.len() >= 2).count();
+        eventually("a repeated release", secs(30), async || repeated() >= connections).await;
+        proxy.close_all();
+    }
+    for names in names_by_connection().values() {
+        assert!(names[0] == "EVAL" && names[1..].iter().all(|name| name == "EVALSHA"), "{names:?}");
+    }
+}
+
+#[tokio::test]
+async fn each_connection_sends_the_source_of_the_cleanup_script_once() {
+    let redis = RedisServer::start().await;
+    check_source_is_sent_once_on_each_connection(&redis, &redis.url()).await;
+}
+
+#[tokio::test]
+async fn each_connection_sends_the_source_of_the_cleanup_script_once_if_the_queue_is_refused() {
+    let redis = RedisServer::start().await;
+    check_source_is_sent_once_on_each_connection(&redis, &url_without_queue(&redis)).await;
 }
 
 #[tokio::test]
@@ -200,7 +264,9 @@ async fn place_that_a_cleanup_freed_is_released_again_on_the_next_master() {
     sentinel.repoint(of_new.addr());
     sentinel.close_all();
     let is_released = async || {
-        take_turn(&locker, &key("other")).await;
+        // This lock is lost if the old master grants it, and the new one gets the release.
+        let released = acquire_when_available(&locker, &key("other")).await.release().await;
+        assert!(matches!(released, Ok(()) | Err(LockError::Lost(_))), "{released:?}");
         new.get(&place(9)).await.is_none()
     };
     eventually("the repeated release", secs(30), is_released).await;
