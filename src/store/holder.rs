@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::OwnerToken;
+use super::queue::Suspension;
 use crate::key::LockKey;
 
 /// The holder of a lock, as the store reports it. For logs and operators, not for clients.
@@ -22,9 +23,9 @@ pub struct Holder {
     /// The waiting caller's 1-based position in the store's wait queue, as reported by the attempt
     /// that found the lock held. Zero if the caller is not queued.
     pub(crate) position: u8,
-    /// Whether the store that reported this holder is overloaded, so that the refused request must
-    /// not watch the key.
-    pub(crate) is_store_overloaded: bool,
+    /// Set if the store that reported this holder has suspended its queue. The refused request must
+    /// then not watch the key.
+    pub(crate) suspension: Option<Suspension>,
 }
 
 /// If another program stored its own text in a lock's key, logs show at most this many characters
@@ -42,7 +43,7 @@ impl Holder {
             is_assumed: false,
             key: None,
             position: 0,
-            is_store_overloaded: false,
+            suspension: None,
         }
     }
 
@@ -57,7 +58,7 @@ impl Holder {
             is_assumed: false,
             key: None,
             position: 0,
-            is_store_overloaded: false,
+            suspension: None,
         }
     }
 

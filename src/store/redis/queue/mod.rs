@@ -10,7 +10,7 @@
 //! **Mutual exclusion never depends on the queue.** Even with an offer, a waiter starts work only
 //! after its own acquire attempt succeeds. If Redis or a proxy rejects a queue script, the store
 //! falls back to the *plain* script, which performs the same operation without the queue. The
-//! store does the same during an [`overload`].
+//! store does the same during an [`overload`] or a stall.
 
 mod overload;
 
@@ -29,7 +29,7 @@ use super::routing::router::Router;
 use crate::clock::{Clock, Moment};
 use crate::key::{LockKey, slot};
 use crate::log;
-use crate::store::queue::{PassOn, QueueEntry};
+use crate::store::queue::{PassOn, QueueEntry, Suspension};
 use crate::store::{Attempt, Evidence, Owned, OwnerToken, StoreError, StoreErrorKind};
 
 /// How long a released lock stays reserved for the next waiting process. `acquire` adds three round
@@ -113,27 +113,32 @@ impl Queue {
     }
 
     /// Returns the parameters for a release through the queue, or `None` if the release must use
-    /// the plain script. During an overload, only a token that has an entry uses the queue, to
+    /// the plain script. During a suspension, only a token that has an entry uses the queue, to
     /// remove that entry.
     pub(super) fn pass_on<'a>(&self, owned: Owned<'a>) -> Option<&'a PassOn> {
-        owned.pass_on.filter(|pass_on| self.is_used() && (pass_on.is_queued || !self.is_overloaded()))
+        owned.pass_on.filter(|pass_on| self.is_used() && (pass_on.is_queued || !self.is_suspended()))
     }
 
     /// Returns the parameters for an attempt through the queue, or `None` if the attempt must use
     /// the plain script.
     ///
-    /// During an overload, a request that has an entry removes it with one more queue script.
+    /// During a suspension, a request that has an entry removes it with one more queue script.
     /// Otherwise other processes would offer the lock to that entry after its request has ended.
     pub(super) fn entry(&self, attempt: &Attempt<'_>) -> Option<QueueEntry> {
         let waiter = *attempt.waiter.filter(|_| self.is_used())?;
-        if self.is_overloaded() {
+        if self.is_suspended() {
             waiter.is_queued.then_some(QueueEntry { left: Duration::ZERO, ..waiter })
         } else {
             Some(waiter)
         }
     }
 
-    pub(super) fn is_overloaded(&self) -> bool {
+    pub(super) fn suspension(&self) -> Option<Suspension> {
+        let is_confirmed = || self.overload.is_confirmed(Clock::system().now());
+        self.is_suspended().then(|| if is_confirmed() { Suspension::Overload } else { Suspension::Stall })
+    }
+
+    fn is_suspended(&self) -> bool {
         self.overload.is_active(|| Clock::system().now())
     }
 
@@ -148,14 +153,22 @@ impl Queue {
             Ok(reply) => reply,
             Err(error) => return self.note_error(attempt, error),
         };
-        let now = Clock::system().now();
-        reply.link.server.latency.note(sent, now);
+        let took = self.note_reply(reply, sent);
         if attempt.waiter.is_some() && reply.is_refusal() {
-            self.note_held(attempt.key, reply, now.since(sent));
+            self.note_held(attempt.key, reply, took);
         }
     }
 
-    /// Records a timeout as a sign of an overload. A cluster node that hangs while the others work
+    /// Records the reply to any attempt that was sent at `sent`, and returns how long it took.
+    pub(super) fn note_reply(&self, reply: &Reply, sent: Moment) -> Duration {
+        let (latency, now) = (&reply.link.server.latency, Clock::system().now());
+        latency.note(sent, now);
+        let took = now.since(sent);
+        self.overload.note_reply(Timing { took, network: latency.fastest() });
+        took
+    }
+
+    /// Records a timeout as a sign of a stall or an overload. A cluster node that hangs while the others work
     /// is no such sign, or the keys of all nodes would lose their order until it is replaced.
     #[cold]
     pub(super) fn note_error(&self, attempt: &Attempt<'_>, error: &StoreError) {

@@ -5,15 +5,20 @@
 //! take longer, so the queues never become empty, although Redis could easily serve the traffic.
 //! Without the queue, each process passes a lock among its own waiters with one script per turn.
 //!
-//! **The store counts as overloaded while most failed attempts are slow, and many of them are in
-//! flight, for many different keys.** An attempt fails if it is refused or times out. No single sign
-//! is enough: the cost of one busy key is limited however slow Redis is, and many busy keys are
-//! harmless while Redis keeps up.
+//! **The store counts as overloaded while most refused attempts are slow, and many of them are in
+//! flight, for many different keys.** No single sign is enough: the cost of one busy key is limited
+//! however slow Redis is, and many busy keys are harmless while Redis keeps up. Timeouts extend such
+//! a suspension, because too few replies arrive in a severe overload.
+//!
+//! **Timeouts alone show only a stall, and suspend the queue until the first fast reply.** A busy
+//! service needs that suspension, so that Redis finds cheap scripts when it continues. A service
+//! with spare capacity gets a fast reply immediately, and a longer suspension would only let later
+//! requests overtake its waiters until they are refused.
 
 #[cfg(test)]
 mod tests;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -43,18 +48,33 @@ const LOG_EVERY: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Overload {
-    /// The [`Moment`] until which the queue is suspended. Zero before the first overload.
+    /// The [`Moment`] until which an overload suspends the queue. Zero before the first overload.
     until: AtomicU64,
+    /// The [`Moment`] until which a stall suspends the queue. A fast reply resets it to zero.
+    stalled_until: AtomicU64,
+    /// Whether an attempt has timed out since the last fast reply. With this flag, the replies of a
+    /// healthy store do not need the mutex.
+    has_timeouts: AtomicBool,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
+    /// The refusals, and the timeouts during an overload.
+    overload: Detector,
+    /// The timeouts since the last fast reply. They have intervals of their own, or the late replies
+    /// of every stall would be the second slow interval of an overload.
+    stall: Detector,
+    /// The earliest time for the next log line.
+    log_from: Moment,
+}
+
+/// Looks for two slow intervals in a row.
+#[derive(Default)]
+struct Detector {
     interval: Interval,
     /// When the interval before `interval` ended, if it was slow.
     was_slow_until: Option<Moment>,
-    /// The earliest time for the next log line.
-    log_from: Moment,
 }
 
 /// The failed attempts of one [`INTERVAL`].
@@ -69,11 +89,17 @@ struct Interval {
     slow_keys: Vec<LockKey>,
 }
 
-/// How long a refused attempt took, and how much of that time the network explains.
+/// How long an attempt took, and how much of that time the network explains.
 #[derive(Clone, Copy)]
 pub(super) struct Timing {
     pub(super) took: Duration,
     pub(super) network: Duration,
+}
+
+impl Timing {
+    fn is_slow(self) -> bool {
+        self.took > self.network * 3 / 2 + SLOW_MARGIN
+    }
 }
 
 impl Interval {
@@ -90,32 +116,70 @@ impl Interval {
     }
 }
 
+impl Detector {
+    /// If the current interval has ended, judges it and starts the next one. Sets `until` to the end
+    /// of the suspension if that interval was the second slow one in a row.
+    fn advance(&mut self, now: Moment, until: &AtomicU64) {
+        if now < self.interval.ends {
+            return;
+        }
+        let next = Interval { ends: now + INTERVAL, ..Interval::default() };
+        let ended = std::mem::replace(&mut self.interval, next);
+        let follows_slow = self.was_slow_until.is_some_and(|at| ended.ends.since(at) <= LONGEST_GAP);
+        if ended.is_slow() && follows_slow {
+            until.store((ended.ends + SUSPEND_FOR).0, Ordering::Relaxed);
+        }
+        self.was_slow_until = ended.is_slow().then_some(ended.ends);
+    }
+
+    fn has_slow_interval(&self) -> bool {
+        self.was_slow_until.is_some() || self.interval.is_slow()
+    }
+}
+
 impl Overload {
-    /// Calls `now` only after a first overload, so that a healthy store reads no clock.
+    /// Whether an overload or a stall suspends the queue. Calls `now` only during a stall or after a
+    /// first overload, so that a healthy store reads no clock.
     pub(super) fn is_active(&self, now: impl FnOnce() -> Moment) -> bool {
-        let until = self.until.load(Ordering::Relaxed);
+        let until = self.until.load(Ordering::Relaxed).max(self.stalled_until.load(Ordering::Relaxed));
         until != 0 && now() < Moment(until)
+    }
+
+    /// Whether slow refusals have suspended the queue, and not only timeouts.
+    pub(super) fn is_confirmed(&self, now: Moment) -> bool {
+        now < Moment(self.until.load(Ordering::Relaxed))
     }
 
     /// Whether the latest attempts were slow for many keys, even if not yet for long enough to
     /// suspend the queue.
     pub(super) fn is_suspected(&self) -> bool {
         let state = self.state.lock();
-        state.was_slow_until.is_some() || state.interval.is_slow()
+        state.overload.has_slow_interval() || state.stall.has_slow_interval()
+    }
+
+    /// Records the reply to an attempt, whatever its result. A fast reply ends a stall.
+    pub(super) fn note_reply(&self, timing: Timing) {
+        if self.has_timeouts.load(Ordering::Relaxed) && !timing.is_slow() {
+            let mut state = self.state.lock();
+            state.stall = Detector::default();
+            self.stalled_until.store(0, Ordering::Relaxed);
+            self.has_timeouts.store(false, Ordering::Relaxed);
+        }
     }
 
     /// Records an attempt that found `key` held, with or without the queue. Slow refusals without
     /// the queue extend the suspension, so a lasting overload is not made worse every few seconds.
-    pub(super) fn note_refusal(&self, key: &LockKey, Timing { took, network }: Timing, now: Moment) {
+    pub(super) fn note_refusal(&self, key: &LockKey, timing: Timing, now: Moment) {
+        self.note_reply(timing);
         let mut state = self.state.lock();
-        self.advance(&mut state, now);
-        if took > network * 3 / 2 + SLOW_MARGIN {
-            state.interval.add_slow(key, took - network);
+        state.overload.advance(now, &self.until);
+        if timing.is_slow() {
+            state.overload.interval.add_slow(key, timing.took - timing.network);
         } else {
-            state.interval.fast += 1;
+            state.overload.interval.fast += 1;
         }
         // Only a refusal writes the line, because the suspension changes nothing for free keys.
-        if now >= state.log_from && self.is_active(|| now) {
+        if now >= state.log_from && self.is_confirmed(now) {
             state.log_from = now + LOG_EVERY;
             drop(state);
             log::write(move || {
@@ -127,25 +191,15 @@ impl Overload {
         }
     }
 
-    /// Records an attempt that got no reply within `timeout`. In a severe overload, too few replies
-    /// arrive to keep the queue suspended. In a stall, timeouts suspend it before Redis continues.
+    /// Records an attempt that got no reply within `timeout`.
     pub(super) fn note_timeout(&self, key: &LockKey, timeout: Duration, now: Moment) {
         let mut state = self.state.lock();
-        self.advance(&mut state, now);
-        state.interval.add_slow(key, timeout);
-    }
-
-    /// If the current interval has ended, judges it and starts the next one.
-    fn advance(&self, state: &mut State, now: Moment) {
-        if now < state.interval.ends {
-            return;
+        self.has_timeouts.store(true, Ordering::Relaxed);
+        state.stall.advance(now, &self.stalled_until);
+        state.stall.interval.add_slow(key, timeout);
+        if self.is_confirmed(now) {
+            state.overload.advance(now, &self.until);
+            state.overload.interval.add_slow(key, timeout);
         }
-        let next = Interval { ends: now + INTERVAL, ..Interval::default() };
-        let ended = std::mem::replace(&mut state.interval, next);
-        let follows_slow = state.was_slow_until.is_some_and(|at| ended.ends.since(at) <= LONGEST_GAP);
-        if ended.is_slow() && follows_slow {
-            self.until.store((ended.ends + SUSPEND_FOR).0, Ordering::Relaxed);
-        }
-        state.was_slow_until = ended.is_slow().then_some(ended.ends);
     }
 }

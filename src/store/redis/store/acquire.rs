@@ -89,7 +89,7 @@ impl RedisStore {
     ) -> Result<Result<usize, Holder>, StoreError> {
         let mut place = note_if_unanswered(attempt, reply, reply.place(places))?;
         if let Err(holder) = &mut place {
-            holder.is_store_overloaded = attempt.waiter.is_some() && self.queue.is_overloaded();
+            holder.suspension = attempt.waiter.and_then(|_| self.queue.suspension());
         }
         Ok(place)
     }

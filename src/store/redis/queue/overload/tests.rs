@@ -46,6 +46,19 @@ impl Store {
         self.overload.is_active(|| self.now)
     }
 
+    fn has_logged(&self) -> bool {
+        self.overload.state.lock().log_from > self.now
+    }
+
+    /// Lets one attempt time out in each of `span` ms.
+    fn stall(&mut self, span: usize) {
+        for _ in 0..span {
+            self.now = self.now + ms(1);
+            let key = self.next_key();
+            self.overload.note_timeout(&key, ms(500), self.now);
+        }
+    }
+
     /// Refuses attempts for `span` ms, whose replies take each of `times` in turn. Returns for how
     /// many ms the queue was suspended.
     fn run(&mut self, span: usize, times: &[u64]) -> usize {
@@ -120,11 +133,49 @@ fn network_that_becomes_slower_suspends_the_queue_for_at_most_8_s() {
 fn timeouts_for_many_keys_suspend_the_queue_but_those_for_one_key_do_not() {
     for (keys, is_suspended) in [(199, true), (1, false)] {
         let mut store = Store::new(0, keys);
-        for _ in 0..300 {
-            store.now = store.now + ms(1);
-            let key = store.next_key();
-            store.overload.note_timeout(&key, ms(500), store.now);
-        }
+        store.stall(300);
         assert_eq!(store.is_suspended(), is_suspended, "{keys} keys");
     }
+}
+
+#[test]
+fn suspension_by_timeouts_ends_with_the_first_fast_reply_near_and_far() {
+    for network in [0, 50] {
+        let mut store = Store::new(network, 199);
+        store.stall(300);
+        assert_eq!(store.run(50, &[400]), 50, "late replies on a network of {network} ms");
+        assert_eq!(store.run(3_000, &[network + 1]), 0, "fast replies on a network of {network} ms");
+    }
+}
+
+/// The late replies can arrive at any point of an interval that the timeouts have started.
+#[test]
+fn stall_of_any_length_and_its_late_replies_neither_log_nor_outlast_a_fast_reply() {
+    for span in (10..500).step_by(7) {
+        let mut store = Store::new(0, 199);
+        store.stall(span);
+        store.run(40, &[400]);
+        for _ in 0..50 {
+            store.now = store.now + ms(20);
+            assert_eq!(store.run(1, &[1]), 0, "timeouts for {span} ms");
+        }
+        assert!(!store.has_logged(), "timeouts for {span} ms");
+    }
+}
+
+#[test]
+fn slow_refusals_after_a_stall_are_logged_and_keep_the_queue_suspended_despite_a_fast_reply() {
+    let mut store = Store::new(0, 199);
+    store.stall(300);
+    assert_eq!(store.run(300, &[100]), 300);
+    assert_eq!(store.run(1_500, &[1]), 1_500);
+    assert!(store.has_logged());
+}
+
+#[test]
+fn timeouts_extend_a_suspension_by_slow_refusals_despite_a_fast_reply() {
+    let mut store = Store::new(0, 199);
+    store.run(300, &[100]);
+    store.stall(5_000);
+    assert_eq!(store.run(1_500, &[1]), 1_500);
 }

@@ -4,5 +4,6 @@ mod across_processes;
 mod fairness;
 mod overload;
 mod pause_for_rivals;
+mod stall;
 mod time_of_arrival;
 mod under_faults;
