@@ -6,17 +6,19 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared, select_ok};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tower_redis_lock::redis::aio::MultiplexedConnection;
 use tower_redis_lock::redis::io::AsyncDNSResolver;
 use tower_redis_lock::redis::io::tcp::TcpSettings;
 use tower_redis_lock::redis::{
     self, AsyncConnectionConfig, Cmd, ConnectionAddr, ConnectionInfo, FromRedisValue, IntoConnectionInfo,
-    RedisConnectionInfo, RedisFuture, RedisResult,
+    RedisConnectionInfo, RedisError, RedisFuture, RedisResult,
 };
 
 use crate::options::Options;
@@ -26,6 +28,9 @@ use crate::options::Options;
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// For a broken connection, and the redirects of a cluster.
 const RETRIES: usize = 3;
+/// The shortest time between two connections to a host. With a new connection for each failed command,
+/// the handshakes could keep Redis overloaded after a stall.
+const RECONNECT_EVERY: Duration = Duration::from_secs(1);
 
 pub(crate) struct Client {
     /// The URL of a server consists of `before`, its host, and `after`.
@@ -36,7 +41,21 @@ pub(crate) struct Client {
     sentinels: Option<(String, RedisConnectionInfo)>,
     options: Options,
     /// By the host that a redirect has named. Each command starts at `None`.
-    connections: Mutex<HashMap<Option<String>, MultiplexedConnection>>,
+    connections: Mutex<HashMap<Option<String>, Connection>>,
+}
+
+/// One attempt to connect. All commands for its host share its result.
+#[derive(Clone)]
+struct Connection {
+    opened: Shared<BoxFuture<'static, RedisResult<MultiplexedConnection>>>,
+    starts: Instant,
+    is_retired: bool,
+}
+
+impl Connection {
+    fn has_failed(&self) -> bool {
+        self.is_retired || matches!(self.opened.peek(), Some(Err(_)))
+    }
 }
 
 impl Client {
@@ -76,14 +95,15 @@ impl Client {
     }
 
     /// Sends a command that may be repeated.
-    pub(crate) async fn query<T: FromRedisValue>(&self, command: &Cmd) -> RedisResult<T> {
+    pub(crate) async fn query<T: FromRedisValue>(self: &Arc<Self>, command: &Cmd) -> RedisResult<T> {
         timeout(TIMEOUT, Box::pin(self.follow_redirects(command))).await.map_err(io::Error::from)?
     }
 
-    async fn follow_redirects<T: FromRedisValue>(&self, command: &Cmd) -> RedisResult<T> {
+    async fn follow_redirects<T: FromRedisValue>(self: &Arc<Self>, command: &Cmd) -> RedisResult<T> {
         let (mut host, mut is_asking, mut retries) = (None, false, 0..RETRIES);
         loop {
-            let mut connection = self.connection(&host).await?;
+            let Connection { opened, starts, .. } = self.connection(&host).await;
+            let mut connection = opened.await?;
             let result = if is_asking {
                 let mut both = redis::pipe();
                 both.cmd("ASKING").ignore().add_command(command.clone());
@@ -96,7 +116,7 @@ impl Client {
                 result => return result,
             };
             if error.redirect_node().is_none() {
-                self.connections.lock().await.remove(&host);
+                self.retire(&host, starts, &error).await;
             }
             let node = error.redirect_node().and_then(|(node, _slot)| node.rsplit_once(':'));
             host = node.map(|(name, port)| host_in_url(name, port));
@@ -104,21 +124,45 @@ impl Client {
         }
     }
 
-    async fn connection(&self, host: &Option<String>) -> RedisResult<MultiplexedConnection> {
+    /// Returns the connection to `host`, or replaces it if it has failed. A replacement waits for
+    /// `RECONNECT_EVERY` to pass, so a request can take that long to learn that Redis is down.
+    async fn connection(self: &Arc<Self>, host: &Option<String>) -> Connection {
         let mut connections = self.connections.lock().await;
-        if let Some(connection) = connections.get(host) {
-            return Ok(connection.clone());
+        let starts = match connections.get(host) {
+            Some(connection) if !connection.has_failed() => return connection.clone(),
+            Some(failed) => Instant::now().max(failed.starts + RECONNECT_EVERY),
+            None => Instant::now(),
+        };
+        let opened = Arc::clone(self).open(host.clone(), starts).boxed().shared();
+        // The task finishes the handshake even if all requests are cancelled. Otherwise a much later
+        // request would continue that handshake, and get its timeout.
+        tokio::spawn(opened.clone());
+        let connection = Connection { opened, starts, is_retired: false };
+        connections.insert(host.clone(), connection.clone());
+        connection
+    }
+
+    /// Makes the next command replace the connection that started at `starts`. A connection that is
+    /// still open stays in use until it may be replaced, because other commands can succeed on it.
+    async fn retire(&self, host: &Option<String>, starts: Instant, error: &RedisError) {
+        if let Some(connection) = self.connections.lock().await.get_mut(host)
+            && connection.starts == starts
+            && (error.is_unrecoverable_error() || starts.elapsed() >= RECONNECT_EVERY)
+        {
+            connection.is_retired = true;
         }
-        let connection = match host {
-            Some(host) => self.connect(self.server(host)?).await?,
+    }
+
+    async fn open(self: Arc<Self>, host: Option<String>, at: Instant) -> RedisResult<MultiplexedConnection> {
+        sleep_until(at).await;
+        match host {
+            Some(host) => self.connect(self.server(&host)?).await,
             None => {
                 let attempts: Vec<_> =
                     self.hosts.split(',').map(|host| Box::pin(self.enter_at(host))).collect();
-                select_ok(attempts).await?.0
+                Ok(select_ok(attempts).await?.0)
             }
-        };
-        connections.insert(host.clone(), connection.clone());
-        Ok(connection)
+        }
     }
 
     /// Connects to a host of the URL or, if it is a sentinel, to its master.

@@ -3,6 +3,7 @@
 mod client;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
@@ -15,7 +16,7 @@ const LIFETIME: Duration = Duration::from_secs(10);
 
 pub(crate) enum Cache {
     Memory(Mutex<HashMap<Vec<u8>, (u64, Instant)>>),
-    Redis { client: Box<Client>, prefix: String },
+    Redis { client: Arc<Client>, prefix: String },
 }
 
 impl Cache {
@@ -27,7 +28,7 @@ impl Cache {
         let colon =
             if options.prefix.ends_with(|last: char| last.is_ascii_alphanumeric()) { ":" } else { "" };
         Self::Redis {
-            client: Box::new(Client::new(url, options)),
+            client: Arc::new(Client::new(url, options)),
             prefix: format!("{}{colon}cache:", options.prefix),
         }
     }

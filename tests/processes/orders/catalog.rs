@@ -1,7 +1,7 @@
 //! `GET /catalog/{id}`: one fill of a cache for all instances.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
@@ -105,6 +105,32 @@ async fn cache_answers_503_without_redis_and_recovers() {
     orders.log().until("cache failed").await;
     redis.restart().await;
     assert!(filled_at(&orders.http, 1, 0).await > first);
+}
+
+#[tokio::test]
+async fn cache_reconnects_at_most_once_a_second_while_its_commands_fail() {
+    let redis = RedisServer::start().await;
+    let orders = Orders::on(&redis).start().await;
+    let () = redis.command(&["RPUSH", "orders:cache:catalog:1", "a list"]).await;
+    let (before, started) = (redis.connections_received().await, Instant::now());
+    for _ in 0..100 {
+        assert_eq!(orders.http.get("/catalog/1").await.status, StatusCode::SERVICE_UNAVAILABLE);
+    }
+    // The first connection of the cache, that of the count, and those of the lock store.
+    let others = 7;
+    let opened = redis.connections_received().await - before;
+    assert!(opened <= others + started.elapsed().as_secs(), "{opened} in {:?}", started.elapsed());
+}
+
+#[tokio::test]
+async fn cache_serves_the_next_request_after_each_closed_connection() {
+    let redis = RedisServer::start().await;
+    let orders = Orders::on(&redis).start().await;
+    let () = redis.command(&["SET", "orders:cache:catalog:1", "7"]).await;
+    for _ in 0..3 {
+        assert_eq!(filled_at(&orders.http, 1, 0).await, 7);
+        let _closed: usize = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
+    }
 }
 
 #[tokio::test]

@@ -4,12 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use redis::aio::ConnectionManagerConfig;
 use redis::{Client, Cmd, FromRedisValue, aio::ConnectionManager};
-use test_support::eventually::{eventually, secs};
+use test_support::endpoint::Endpoint;
+use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{default_locker, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
-use test_support::running::Running;
-use tokio::sync::Mutex;
+use test_support::running::{Running, ends};
+use tokio::{sync::Mutex, time::Instant};
 use tower_redis_lock::{LockError, LockSettings, Locker, lock_key};
 
 use super::single_flight::check_waiters_survive_a_late_crash;
@@ -24,7 +25,7 @@ async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error
     let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
     let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + 2 * FILL_LIMIT).build()?;
     let client = Client::open(url)?;
-    let manager = Arc::new(Mutex::new(client.get_connection_manager().await?));
+    let manager = Arc::new(Mutex::new((client.get_connection_manager().await?, Instant::now())));
     Ok((locker.with_name("prices").with_settings(settings), Cache { client, manager }))
 }
 
@@ -43,15 +44,19 @@ async fn prices(locker: &Locker, cache: &Cache) -> Result<String, Error> {
 #[derive(Clone)]
 struct Cache {
     client: Client,
-    manager: Arc<Mutex<ConnectionManager>>,
+    manager: Arc<Mutex<(ConnectionManager, Instant)>>, // and when it was created
 }
 
 impl Cache {
     async fn query<T: FromRedisValue>(&self, command: Cmd) -> Result<T, Error> {
-        let mut manager = self.manager.lock().await.clone();
+        let mut manager = self.manager.lock().await.0.clone();
         let result = command.query_async(&mut manager).await;
         if result.is_err() {
-            *self.manager.lock().await = self.client.get_connection_manager_lazy(Default::default())?;
+            let (manager, created) = &mut *self.manager.lock().await;
+            if created.elapsed() >= Duration::from_secs(1) {
+                *manager = self.client.get_connection_manager_lazy(Default::default())?;
+                *created = Instant::now();
+            }
         }
         Ok(result?)
     }
@@ -72,7 +77,7 @@ async fn instance_at(url: &str) -> (Locker, Cache) {
     let patient = ConnectionManagerConfig::new()
         .set_response_timeout(Some(secs(30)))
         .set_connection_timeout(Some(secs(30)));
-    *cache.manager.lock().await = cache.client.get_connection_manager_with_config(patient).await.unwrap();
+    cache.manager.lock().await.0 = cache.client.get_connection_manager_with_config(patient).await.unwrap();
     (locker, cache)
 }
 
@@ -143,6 +148,51 @@ async fn cache_recovers_after_its_master_has_become_a_replica() {
 #[tokio::test]
 async fn cache_recovers_after_its_master_has_stopped_answering() {
     check_recovers_from_a_failover(async |old, _| old.pause().await).await;
+}
+
+/// Reads the cache 200 times a second for 2 s. Redis fails from `fault` until `end_of_fault`.
+async fn check_opens_few_connections(
+    fault: impl AsyncFnOnce(&mut RedisServer),
+    end_of_fault: impl AsyncFnOnce(&mut RedisServer),
+) {
+    let mut redis = RedisServer::start().await;
+    let endpoint = Endpoint::to(redis.addr());
+    let (_, cache) = for_prices(&default_locker(&redis.url(), "shop:"), &endpoint.url(false)).await.unwrap();
+    let read = || {
+        let cache = cache.clone();
+        Running::start(async move { cache.query::<Option<String>>(Cmd::get("cache:prices")).await.is_ok() })
+    };
+    let (before, started) = (endpoint.counts().accepted, Instant::now());
+    fault(&mut redis).await;
+    let mut reads = Vec::new();
+    for _ in 0..400 {
+        reads.push(read());
+        tokio::time::sleep(ms(4)).await;
+    }
+    end_of_fault(&mut redis).await;
+    assert!(ends(reads).await.contains(&false), "no query failed");
+    eventually("a query that succeeds", secs(60), async || read().end().await).await;
+    // A `ConnectionManager` also reconnects by itself, after a failed handshake or a closed connection.
+    let (opened, seconds) = (endpoint.counts().accepted - before, started.elapsed().as_secs() as usize);
+    assert!(opened <= 3 * (seconds + 1), "{opened} connections in {seconds} s");
+}
+
+#[tokio::test]
+async fn cache_opens_few_connections_during_a_stall() {
+    check_opens_few_connections(async |redis| redis.pause().await, async |redis| redis.resume()).await;
+}
+
+#[tokio::test]
+async fn cache_opens_few_connections_while_redis_loads_its_data() {
+    let load_for_100_s = async |redis: &mut RedisServer| {
+        let fill = "for number = 1, 10000 do redis.call('SET', number, string.rep('x', 1024)) end";
+        let () = redis.command(&["EVAL", fill, "0"]).await;
+        redis.config_set("rdbcompression", "no").await;
+        let () = redis.command(&["SAVE"]).await;
+        let slowly = ["--key-load-delay", "10000", "--loading-process-events-interval-bytes", "1024"];
+        redis.restart_with_data(&slowly).await;
+    };
+    check_opens_few_connections(load_for_100_s, async |redis| redis.restart().await).await;
 }
 
 #[tokio::test]
