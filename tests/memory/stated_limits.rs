@@ -3,7 +3,7 @@
 use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use http::header::RETRY_AFTER;
@@ -11,7 +11,7 @@ use test_support::doubles::{key, locker, locker_builder, quick};
 use test_support::eventually::{ms, secs};
 use test_support::running::Running;
 use test_support::service::{by_path, done, post, send};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tower::{Layer, service_fn};
 use tower_redis_lock::{Clock, HeldLock, LockLayer, LockSettings, MemoryStore, Rejection, Schedule};
 
@@ -188,4 +188,59 @@ async fn running_request_without_a_lock_is_refused_from_a_tenth_of_the_shutdown_
         let status = result.unwrap().err().map(|error| Rejection::from(error).status().as_u16());
         assert_eq!(status, is_refused.then_some(503), "after a step of {step:?}");
     }
+}
+
+/// Two tenants send 20 exports of 300 ms each. Returns how long a third tenant's export then waits.
+async fn wait_of_a_third_tenant(export: impl AsyncFn(&'static str)) -> Duration {
+    let busy = join_all(["a", "b"].repeat(20).into_iter().map(|tenant| export(tenant)));
+    let third = async {
+        sleep(ms(10)).await;
+        let started = Instant::now();
+        export("c").await;
+        started.elapsed() - EXPORT
+    };
+    tokio::join!(busy, third).1
+}
+
+const EXPORT: Duration = ms(300);
+const PER_TENANT: NonZeroU8 = NonZeroU8::new(2).unwrap();
+const IN_TOTAL: NonZeroU8 = NonZeroU8::new(4).unwrap();
+
+#[tokio::test(start_paused = true)]
+async fn call_waits_first_for_the_semaphore_whose_key_sorts_first() {
+    for (common, first) in [("exports", "exports"), ("total", "exports:a")] {
+        let locker = locker(store(), quick().max_wait(secs(60)));
+        let keys = ["exports:a", common].map(|name| key(name).at_most(NonZeroU8::MIN));
+        let _both = locker.acquire_all(&keys).await.unwrap();
+        let waiter = locker.clone();
+        let _waiting = Running::start(async move { waiter.acquire_all(&keys).await });
+        sleep(ms(10)).await;
+        assert_eq!(Vec::from_iter(locker.inspect().waiting().iter().map(|seen| seen.key())), [key(first)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn third_tenant_waits_behind_all_exports_if_one_call_takes_the_common_key_first() {
+    let locker = locker(store(), quick().max_wait(secs(60)));
+    let export = async |tenant| {
+        let keys = [key(&format!("exports:{tenant}")).at_most(PER_TENANT), key("exports").at_most(IN_TOTAL)];
+        let guards = locker.acquire_all(&keys).await.unwrap();
+        sleep(EXPORT).await;
+        guards.release().await.unwrap();
+    };
+    let waited = wait_of_a_third_tenant(export).await;
+    assert!(waited > 9 * EXPORT, "{waited:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn third_tenant_waits_for_one_export_if_the_tenants_layer_is_outside_the_common_one() {
+    let locker = locker(store(), quick().max_wait(secs(60)));
+    let common = LockLayer::new(locker.clone(), key("/")).at_most(IN_TOTAL).layer(service_fn(async |_| {
+        sleep(EXPORT).await;
+        done()
+    }));
+    let service = LockLayer::new(locker, by_path).at_most(PER_TENANT).layer(common);
+    let export = async |tenant| assert_eq!(send(&service, post(&format!("/{tenant}"))).await.status, 200);
+    let waited = wait_of_a_third_tenant(export).await;
+    assert!(waited < 2 * EXPORT, "{waited:?}");
 }

@@ -78,6 +78,7 @@ impl<K: Clone> LockLayer<K> {
     /// The [guide](crate::guide::recipes#semaphores) has an example. **The layer's limit replaces the
     /// key's,** even a lower one, and applies to each key of a request. For a limit per tenant, or on
     /// only one of the keys, call `LockKey::at_most` in the extractor, and set no limit on the layer.
+    /// To add a limit for all tenants together, use a second layer inside the tenant's.
     #[must_use]
     #[doc(alias = "semaphore")]
     pub fn at_most(self, limit: NonZeroU8) -> Self {

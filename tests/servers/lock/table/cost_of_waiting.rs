@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::instances::instance_on_this_thread;
+use test_support::instances::{instance_on_this_thread, take_turn};
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
@@ -72,4 +72,22 @@ async fn acquisition_with_32_waiting_instances_costs_at_most_30_scripts_with_not
 async fn acquisition_with_32_waiting_instances_costs_at_most_35_scripts_with_polling() {
     let redis = RedisServer::start().await;
     check_scripts_for_a_turn(&redis, &redis.url_without_tracking().await, 35).await;
+}
+
+/// "Load and overload" in `guide/redis.md` states this. Keys with one hash tag share their mark.
+#[tokio::test]
+async fn free_key_costs_one_script_and_two_after_a_key_with_the_same_mark_had_a_waiter() {
+    let redis = RedisServer::start().await;
+    let locker = instance_on_this_thread(&redis.url());
+    take_turn(&locker, &key("first")).await;
+    let monitor = redis.monitor().await;
+    let scripts_of = async |name: &str| {
+        take_turn(&locker, &key(name)).await;
+        monitor.catch_up(&redis).await;
+        monitor.naming(&format!("p:{name}")).iter().filter(|sent| sent.words[0].starts_with("EVAL")).count()
+    };
+    assert_eq!(scripts_of("{a}before").await, 1);
+    redis.rival_takes("p:{a}busy").await;
+    locker.acquire_within(&key("{a}busy"), ms(1)).await.unwrap_err();
+    assert_eq!((scripts_of("{a}after").await, scripts_of("{b}after").await), (2, 1));
 }
