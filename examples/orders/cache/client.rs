@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared, select_ok};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tower_redis_lock::redis::aio::MultiplexedConnection;
 use tower_redis_lock::redis::io::AsyncDNSResolver;
 use tower_redis_lock::redis::io::tcp::TcpSettings;
@@ -103,7 +103,11 @@ impl Client {
         let (mut host, mut is_asking, mut retries) = (None, false, 0..RETRIES);
         loop {
             let Connection { opened, starts, .. } = self.connection(&host).await;
-            let mut connection = opened.await?;
+            let mut connection = match opened.await {
+                // The shared attempt can be much older than this command, which still has time.
+                Err(error) if error.is_timeout() && retries.next().is_some() => continue,
+                opened => opened?,
+            };
             let result = if is_asking {
                 let mut both = redis::pipe();
                 both.cmd("ASKING").ignore().add_command(command.clone());
@@ -155,8 +159,21 @@ impl Client {
 
     async fn open(self: Arc<Self>, host: Option<String>, at: Instant) -> RedisResult<MultiplexedConnection> {
         sleep_until(at).await;
+        // A handshake with a silent master hangs until `TIMEOUT`. A second one can find the new master
+        // while the waiting commands still have time.
+        let second = async {
+            sleep(TIMEOUT / 2).await;
+            self.handshake(&host).await
+        };
+        tokio::select! {
+            first = self.handshake(&host) => first,
+            Ok(second) = second => Ok(second),
+        }
+    }
+
+    async fn handshake(&self, host: &Option<String>) -> RedisResult<MultiplexedConnection> {
         match host {
-            Some(host) => self.connect(self.server(&host)?).await,
+            Some(host) => self.connect(self.server(host)?).await,
             None => {
                 let attempts: Vec<_> =
                     self.hosts.split(',').map(|host| Box::pin(self.enter_at(host))).collect();

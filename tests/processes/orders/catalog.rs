@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use http::{Method, StatusCode};
 use test_support::cluster::Cluster;
+use test_support::endpoint::Endpoint;
 use test_support::eventually::eventually;
 use test_support::http::{HttpClient, Version};
 use test_support::orders_process::Orders;
@@ -131,6 +132,22 @@ async fn cache_serves_the_next_request_after_each_closed_connection() {
         assert_eq!(filled_at(&orders.http, 1, 0).await, 7);
         let _closed: usize = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     }
+}
+
+#[tokio::test]
+async fn cache_finds_the_new_master_while_its_handshake_with_the_old_one_hangs() {
+    let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let () = new.command(&["SET", "orders:cache:catalog:1", "7"]).await;
+    let endpoint = Endpoint::to(old.addr());
+    let orders = Orders::at(&endpoint.url(false)).start().await;
+    old.pause().await;
+    let before = endpoint.counts().accepted;
+    let switch = async {
+        eventually("the handshake", Duration::from_secs(20), async || endpoint.counts().accepted > before)
+            .await;
+        endpoint.switch(new.addr(), Duration::ZERO);
+    };
+    assert_eq!(tokio::join!(filled_at(&orders.http, 1, 0), switch).0, 7);
 }
 
 #[tokio::test]
