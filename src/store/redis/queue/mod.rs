@@ -168,8 +168,9 @@ impl Queue {
         took
     }
 
-    /// Records a timeout as a sign of a stall or an overload. A cluster node that hangs while the others work
-    /// is no such sign, or the keys of all nodes would lose their order until it is replaced.
+    /// Records a timeout as a sign of a stall or an overload. A cluster node that hangs while the
+    /// others work is no such sign, or the keys of all nodes would lose their order until it is
+    /// replaced.
     #[cold]
     pub(super) fn note_error(&self, attempt: &Attempt<'_>, error: &StoreError) {
         let is_silent = error.kind() == StoreErrorKind::Timeout && error.evidence() != Evidence::KeyOnly;
