@@ -66,12 +66,13 @@ async fn request_lock_is_stored_under_the_extracted_key_with_instance_and_reques
     let redis = RedisServer::start().await;
     let builder = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop:", tolerant());
     let locker = builder.owner(OwnerLabel::new("new-1").unwrap()).build().unwrap();
-    let route = || RouteKey::new("order:{id}").unwrap();
-    let path = PathKey::new("/{id}", "order:{id}").unwrap();
-    let tenant = || HeaderKey::new("x-tenant").unwrap();
+    let route = || RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap();
+    let by_number = RouteKey::new("order:{id}").unwrap().typed::<u64>("id").unwrap();
+    let path = PathKey::new("/{id}", "order:{id}").unwrap().typed::<String>("id").unwrap();
+    let tenant = || HeaderKey::new("x-tenant").unwrap().typed::<String>();
     for (layer, id, expected) in [
         (LockLayer::new(locker.clone(), route()), "a%3ab%20c", "shop:order:a%3Ab c"),
-        (LockLayer::new(locker.clone(), route().typed::<u64>("id").unwrap()), "042", "shop:order:42"),
+        (LockLayer::new(locker.clone(), by_number), "042", "shop:order:42"),
         (LockLayer::new(locker.clone(), path), "x:y", "shop:order:x%3Ay"),
         (LockLayer::new(locker.clone(), tenant()), "1", "shop:ac%3Ame"),
         (LockLayer::new(locker.clone(), JoinedKey::new(tenant()).and(route())), "1", "shop:ac%3Ame:order:1"),

@@ -78,7 +78,8 @@ async fn end_with_request_in_flight(locker: Locker, path: &str, last_step: impl 
         started.send(()).unwrap();
         std::future::pending::<()>()
     };
-    let locks = LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap());
+    let locks =
+        LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap());
     let locks = locks.on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/{id}", post(handler).route_layer(locks));
     tokio::spawn(app.oneshot(Request::post(path).body(Body::empty()).unwrap()));

@@ -229,7 +229,8 @@ async fn requests_thread_keeps_the_lock_after_a_timeout_only_until_the_default_m
     let handler = move |held: HeldLock| async move {
         assert!(timeout(secs(30), send_next_batch(&db, held)).await.is_err());
     };
-    let locks = LockLayer::new(service.instance(), RouteKey::new("{name}").unwrap());
+    let locks =
+        LockLayer::new(service.instance(), RouteKey::new("{name}").unwrap().typed::<String>("name").unwrap());
     let app = Router::new().route("/{name}", post(handler).route_layer(locks));
     let request = Running::start(async move { send(&app, service::post("/outbox")).await.status });
     outbox.until_first_batch_continues(1).await;

@@ -88,7 +88,10 @@ async fn is_instance() -> bool {
         .route("/{id}/ship", post(async |held: HeldLock| work(&held, sleep(ms(20))).await))
         .route("/{id}/pack", post(async |held: HeldLock| work(&held, sleep(secs(3))).await))
         .route("/{id}/export", get(async move || Body::from_stream(endless())))
-        .route_layer(LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap()));
+        .route_layer(LockLayer::new(
+            locker.clone(),
+            RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
+        ));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let _tasks = (Running::start(lead(locker.clone())), Running::start(bill_again_and_again(locker.clone())));
