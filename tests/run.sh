@@ -16,13 +16,13 @@ source tests/steps/all.sh
 # `waiting` steps mostly wait. `compiling` steps have no time limits, and use the processor
 # meanwhile. `alone` steps need the processor and have time limits.
 waiting=(dashboards)
-compiling=(format lints scripts links docs api interleavings model)
+compiling=(format lints scripts links docs features interleavings model)
 alone=(members upgrade timing chaos)
 checks=("${waiting[@]}" "${compiling[@]}" "${alone[@]}")
 # A release needs more.
 release_waiting=(incidents own-exporter)
 release_compiling=(licences fuzz-targets oldest-rust other-systems package applications pages requirements)
-release_alone=(versions portable-clock older-releases)
+release_alone=(versions portable-clock)
 release=("${release_waiting[@]}" "${release_compiling[@]}" "${release_alone[@]}")
 
 run() {

@@ -31,7 +31,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0 # some steps compare with earlier releases
+          fetch-depth: 0 # some steps compare with earlier commits
           persist-credentials: false
       - run: rustup toolchain install stable --profile default && rustup default stable
       - uses: mamba-org/setup-micromamba@v3

@@ -7,6 +7,8 @@
 use std::iter::once;
 use std::sync::LazyLock;
 
+use crc16::{State, XMODEM};
+
 /// The number of hash slots in every Redis Cluster.
 const SLOTS: u16 = 16_384;
 
@@ -61,32 +63,8 @@ fn tag(key: &[u8]) -> Option<&[u8]> {
 
 /// The slot of a key in a Redis Cluster.
 pub(crate) fn slot(key: &[u8]) -> u16 {
-    crc16(tag(key).unwrap_or(key)) % SLOTS
+    State::<XMODEM>::calculate(tag(key).unwrap_or(key)) % SLOTS
 }
-
-/// Computes CRC-16/XMODEM, the checksum that Redis Cluster uses to assign slots.
-fn crc16(bytes: &[u8]) -> u16 {
-    bytes.iter().fold(0, |crc: u16, &byte| {
-        let [high, _] = crc.to_be_bytes();
-        (crc << 8) ^ CRC16[usize::from(high ^ byte)]
-    })
-}
-
-/// The CRC lookup table, indexed by byte value.
-static CRC16: [u16; 256] = {
-    let mut table = [0; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        let (mut crc, mut bit) = ((byte as u16) << 8, 0);
-        while bit < 8 {
-            crc = if crc & 0x8000 == 0 { crc << 1 } else { (crc << 1) ^ 0x1021 };
-            bit += 1;
-        }
-        table[byte] = crc;
-        byte += 1;
-    }
-    table
-};
 
 #[cfg(test)]
 mod tests {
@@ -97,7 +75,7 @@ mod tests {
 
     #[test]
     fn crc16_matches_the_cluster_specification() {
-        assert_eq!(crc16(b"123456789"), 0x31C3);
+        assert_eq!(slot(b"123456789"), 0x31C3);
     }
 
     #[test]

@@ -24,7 +24,6 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/jobs.md", "fn three_in_berlin", "tests/servers/guide/schedule.rs"),
     ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/leader.rs"),
     ("guide/jobs.md", "held().clone()", "tests/servers/guide/recipes/kept_lock.rs"),
-    ("guide/jobs.md", "redis = ", "Cargo.toml"),
     ("guide/jobs.md", "fn for_prices", "tests/servers/guide/recipes/cache.rs"),
     ("guide/jobs.md", "archive_order(42)", "tests/servers/guide/recipes/archive.rs"),
     ("guide/keys.md", "/orders/{id}/ship", "tests/memory/http/key_fn/guide.rs"),

@@ -22,7 +22,7 @@ install_programs_for() { # STEP...
         programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm)
         [ "$step" != dashboards ] || programs+=(prometheus-alertmanager=prometheus-alertmanager)
         ;;
-      package | upgrade | older-releases) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
+      package | upgrade) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
       applications | own-exporter)
         programs+=("${redis[@]}" openssl=openssl prometheus=prometheus python3=python3)
         programs+=(pkg-config=pkg-config /usr/include/openssl/ssl.h=libssl-dev)
@@ -85,9 +85,9 @@ cargo_with_lints() {
   RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings cargo "$@" --locked --all-targets
 }
 
-# The steps `lints`, `api` and `model` check the excluded packages.
+# The steps `lints` and `model` check the excluded packages.
 cargo_for_members() {
-  cargo_with_lints "$@" --workspace --exclude={tower-redis-lock,test-support,frozen-api,lock-model}
+  cargo_with_lints "$@" --workspace --exclude={tower-redis-lock,test-support,lock-model}
 }
 
 step_members() {
@@ -99,13 +99,11 @@ step_model() {
 }
 
 # The only step that compiles each feature alone.
-step_api() {
+step_features() {
   local feature
   for feature in "" $(sed -n '/^\[features\]/,/^$/s/^\([a-z0-9-]*\) = .*/\1/p' Cargo.toml | grep -vx default); do
     echo "with ${feature:-no} feature"
-    # The program does not know a feature that is newer than the last release.
-    [ -z "$feature" ] || grep -q "^$feature = " tests/api/Cargo.toml || feature=tower-redis-lock/$feature
-    cargo clippy --quiet --package frozen-api --features "$feature" -- -D warnings # lints the library too
+    cargo clippy --quiet --locked --lib --no-default-features --features "$feature" -- -D warnings
   done
 }
 
@@ -174,7 +172,7 @@ step_licences() {
 step_scripts() {
   local folder files status=0
   folder=$(from_conda_forge shellcheck=0.11.0 ruff=0.16.9 mypy=2.3.0 actionlint=1.7.12)
-  need_releases
+  need_history
   mapfile -t files < <(new_files '*.sh')
   "$folder/shellcheck" --external-sources .ci/run tests/run.sh "${files[@]}" || status=1
   mapfile -t files < <(new_files '*.py')

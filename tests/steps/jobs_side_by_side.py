@@ -90,7 +90,7 @@ def check_changed_schedule(old_program: str, new_program: str) -> None:
         old = stack.enter_context(worker(store, old_program, 3600))
         until("the old run", lambda: bool(old.runs))
         upgraded = stack.enter_context(worker(store, new_program, 3600))
-        # SIGTERM kills a worker that is still starting, and the old one may write the record itself.
+        # SIGTERM kills a worker that is still starting.
         until("the start of the new instance", lambda: upgraded.is_scheduled)
         until("the record of the old run", lambda: has_recorded_success(store))
         old.terminate()

@@ -84,8 +84,8 @@ build_release() { # COMMIT EXAMPLE...
   local source=$outside/$1 example
   [ ! -x "$target/releases/${*: -1}-$1" ] || return 0
   git archive --prefix "$1/" "$1" | tar -xm -C "$outside"
-  # Without what only its benchmarks need, and with a version that tells the builds apart.
-  sed -i -E "/^(plotters|rslock) /d; s/^version = .*/version = \"0.0.0-commit-$1\"/" "$source/Cargo.toml"
+  # With a version that tells the builds apart.
+  sed -i -E "s/^version = .*/version = \"0.0.0-commit-$1\"/" "$source/Cargo.toml"
   mkdir -p "$target/releases"
   for example in "${@:2}"; do
     (cd "$source" && cargo build --example "$example")
@@ -95,29 +95,11 @@ build_release() { # COMMIT EXAMPLE...
   done
 }
 
-upgrade_from() { # COMMIT...
-  local release examples waiting
-  need_releases
+step_upgrade() {
+  need_history
   build_examples
   build_outside
-  for release in "$@"; do
-    echo "beside commit $release"
-    examples=(orders)
-    ! git grep -q 'fn run_on_schedule' "$release" -- src || examples+=(worker)
-    build_release "$release" "${examples[@]}"
-    waiting=queues
-    git cat-file -e "$release:src/store/redis/scripts/queue.lua" 2>/dev/null || waiting=polls
-    python3 tests/steps/side_by_side.py "$target/releases/orders-$release" "$ORDERS" "$waiting"
-    if [ "${examples[-1]}" = worker ]; then
-      python3 tests/steps/jobs_side_by_side.py "$target/releases/worker-$release" "$target/debug/examples/worker"
-    fi
-  done
-}
-
-step_upgrade() {
-  upgrade_from "${releases[-1]:?}"
-}
-
-step_older_releases() {
-  upgrade_from "${releases[@]:0:${#releases[@]}-1}"
+  build_release "${last_release:?}" orders worker
+  python3 tests/steps/side_by_side.py "$target/releases/orders-$last_release" "$ORDERS"
+  python3 tests/steps/jobs_side_by_side.py "$target/releases/worker-$last_release" "$target/debug/examples/worker"
 }

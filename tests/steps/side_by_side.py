@@ -1,7 +1,4 @@
-"""Runs an OLD and a NEW `orders` on one Redis under load, as during an upgrade.
-
-The third argument says how the old one waits for a lock: it `polls`, or it `queues`.
-"""
+"""Runs an OLD and a NEW `orders` on one Redis under load, as during an upgrade."""
 
 import json
 import random
@@ -10,7 +7,6 @@ from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from itertools import accumulate, pairwise
-from threading import Event
 from time import monotonic, sleep
 from typing import NamedTuple
 
@@ -20,7 +16,6 @@ REQUESTS = 3000
 CLIENTS = 32
 ORDERS = "abcd"
 PLACES = 2
-OLD_REQUESTS = 20
 # Each version releases to itself and to the other one.
 ARRIVALS = ["old", "new", "new", "old", "old", "new"]
 LOCK = "orders:order:a"
@@ -107,36 +102,7 @@ def is_served_in_order(programs: dict[str, str]) -> bool:
     return holds == sorted(holds)
 
 
-def share_beside_overload(old_program: str, new_program: str, instances: int) -> int:
-    """Counts the refusals of an old instance, which has no entry in a queue that is never empty."""
-    is_done = Event()
-
-    def overload(port: int) -> list[Hold | None]:
-        holds = []
-        while not is_done.is_set():
-            holds.append(ship(port))
-        return holds
-
-    with redis() as store, ExitStack() as stack, ThreadPoolExecutor(CLIENTS) as pool:
-        old = stack.enter_context(service(store, old_program))
-        new = [stack.enter_context(service(store, new_program)) for _ in range(instances)]
-        clients = [pool.submit(overload, new[number % instances]) for number in range(16)]
-        of_old = []
-        try:
-            for number in range(OLD_REQUESTS):
-                sleep(0.05 + random.Random(number).random() / 4)
-                of_old.append(ship(old))
-        finally:
-            is_done.set()
-        of_new = [hold for client in clients for hold in client.result()]
-    refused = of_old.count(None)
-    print(f"beside {instances} overloaded: {refused} of {OLD_REQUESTS} old requests refused")
-    check("a", [hold for hold in of_old + of_new if hold], 1)
-    return refused
-
-
-def main(old_program: str, new_program: str, waiting: str) -> None:
-    assert waiting in ("polls", "queues"), waiting
+def main(old_program: str, new_program: str) -> None:
     options = ["--max-wait", "60s", "--reports-per-tenant", str(PLACES)]
     history = defaultdict(list)
     with (
@@ -151,14 +117,8 @@ def main(old_program: str, new_program: str, waiting: str) -> None:
     for order in ORDERS:
         check(order, history[order], 1)
     check("reports", history["reports"], PLACES)
-    if waiting == "queues":
-        # A waiter has 50 ms to take its turn, which a busy machine can take away.
-        assert any(is_served_in_order({"old": old_program, "new": new_program}) for _ in range(3))
-        return
-    for instances in (1, 4):
-        # The old instance has about 5 ms for each chance, which a busy machine can take away.
-        tries = (share_beside_overload(old_program, new_program, instances) for _ in range(3))
-        assert any(refused <= OLD_REQUESTS // 2 for refused in tries)
+    # A waiter has 50 ms to take its turn, which a busy machine can take away.
+    assert any(is_served_in_order({"old": old_program, "new": new_program}) for _ in range(3))
 
 
 if __name__ == "__main__":

@@ -160,3 +160,27 @@ async fn cache_fill_that_outlasts_all_waiting_clients_still_completes_for_later_
     })
     .await;
 }
+
+#[tokio::test]
+async fn cache_accepts_a_quoted_url_and_an_unverified_certificate() {
+    let (plain, encrypted) = tokio::join!(RedisServer::start(), RedisServer::start_over(true, &[]));
+    let insecure = format!("rediss://localhost:{}/#insecure", encrypted.announced().port());
+    for url in [format!("\"{}\"\r", plain.url()), insecure] {
+        let orders = Orders::at(&url).start().await;
+        eventually(&url, Duration::from_secs(20), async || orders.http.get("/catalog/1").await.is_served())
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn cache_leaves_a_demoted_master_without_failing_a_request_although_its_connection_is_new() {
+    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let endpoint = Endpoint::to(old.addr());
+    let orders = Orders::at(&endpoint.url(false)).max_wait("20s").start().await;
+    filled_at(&orders.http, 0, 0).await;
+    endpoint.switch(new.addr(), Duration::ZERO);
+    let () = old.command(&["REPLICAOF", "127.0.0.1", &new.addr().port().to_string()]).await;
+    for id in 1..=10 {
+        filled_at(&orders.http, id, 0).await;
+    }
+}
