@@ -8,7 +8,7 @@
 //!
 //! `NAME` is escaped, and so contains no colon. `TICK` is in milliseconds since 1970.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use tower_redis_lock::store::StoreError;
 use tower_redis_lock::{KeyError, LockKey, RedisStore};
@@ -43,35 +43,23 @@ fn beside(job: &LockKey, last: &str) -> Result<LockKey, KeyError> {
 }
 
 pub(crate) fn is_mark_or_record(key: &[u8]) -> bool {
-    job_and_tick(key).is_some()
+    job_of(key).is_some()
 }
 
-/// For a mark, returns the key of its job and its tick. For a record, the tick is `None`.
-fn job_and_tick(key: &[u8]) -> Option<(&[u8], Option<u64>)> {
+/// Returns the key of the job that a mark or a record belongs to.
+fn job_of(key: &[u8]) -> Option<&[u8]> {
     let colon = key.iter().rposition(|&byte| byte == b':')?;
-    let head = &key[..colon];
+    let (head, last) = (&key[..colon], str::from_utf8(&key[colon + 1..]).ok()?);
     let job = if name_of(head).is_some() { head } else { head.strip_prefix(KEYED)? };
-    match &key[colon + 1..] {
-        b"record" => Some((job, None)),
-        digits => Some((job, Some(str::from_utf8(digits).ok()?.parse().ok()?))),
-    }
+    (last == "record" || last.parse::<u64>().is_ok()).then_some(job)
 }
 
-/// The key of each job that has a key in Redis beginning with `start`, and the ticks of its marks.
-pub(crate) async fn scan(
-    store: &RedisStore,
-    prefix: &str,
-    start: &str,
-) -> Result<BTreeMap<LockKey, Vec<u64>>, StoreError> {
-    let mut jobs = BTreeMap::<_, Vec<_>>::new();
-    for stored in store.scan(&format!("{prefix}{start}")).await? {
-        let key = &stored.as_bytes()[prefix.len()..];
-        let found = if name_of(key).is_some() { Some((key, None)) } else { job_and_tick(key) };
-        if let Some((job, tick)) = found
-            && let Ok(job) = LockKey::exact(job)
-        {
-            jobs.entry(job).or_default().extend(tick);
-        }
-    }
-    Ok(jobs)
+/// The key of each job that has a record, or a name and a holder.
+pub(crate) async fn scan(store: &RedisStore, prefix: &str) -> Result<BTreeSet<LockKey>, StoreError> {
+    let stored = store.scan(&format!("{prefix}job::")).await?;
+    let jobs = stored.iter().filter_map(|stored| match &stored.as_bytes()[prefix.len()..] {
+        key if name_of(key).is_some() => Some(key),
+        key => job_of(key).filter(|_| key.ends_with(b":record")),
+    });
+    Ok(jobs.filter_map(|job| LockKey::exact(job).ok()).collect())
 }

@@ -1,20 +1,17 @@
-//! Finds the state of one scheduled job from its key, its record and its marks.
+//! Finds the state of one scheduled job from its key, its record and the mark of its newest tick.
 //!
-//! The record alone is not enough. A killed process leaves it at `running`, and instances of
-//! version 0.1.3 write only marks. A try holds the mark of its tick, and keeps it as finished after
-//! a success.
+//! The record alone is not enough, because a killed process leaves it at `running`. A try holds the
+//! mark of its tick, and keeps it as finished after a success.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{Holder, KeyError, LockKey, Locker};
 
 use crate::Result;
-use crate::job_keys::{mark_key, name_of, record_key};
+use crate::job_keys::{mark_key, record_key};
 use crate::job_record::{Record, State};
 
-/// By how much the clocks of the instances may differ.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
 /// How many times a job is read if it changes each time. The last result is then shown.
 const MOST_READS: usize = 4;
 
@@ -36,12 +33,12 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// Reads the job whose runs hold `key`. `marks` are the ticks of the marks that a scan has found.
-    pub(crate) async fn read(locker: &Locker, key: &LockKey, marks: &[u64]) -> Result<Self> {
+    /// Reads the job whose runs hold `key`.
+    pub(crate) async fn read(locker: &Locker, key: &LockKey) -> Result<Self> {
         let mut stored = value_of(locker, record_key(key)).await?;
         let mut job = Self::default();
         for _ in 0..MOST_READS {
-            job = Self::read_beside(locker, key, stored.as_ref(), marks).await?;
+            job = Self::read_beside(locker, key, stored.as_ref()).await?;
             // A try that begins or ends between two of the reads looks like a crash, or like another
             // holder of the key. Such a try has changed the record, and with it the record's token.
             if job.state != Some(State::Crashed) && job.holder.is_none() {
@@ -56,71 +53,33 @@ impl Job {
         Ok(job)
     }
 
-    /// Reads the key and the marks, and combines them with the `stored` record.
-    async fn read_beside(
-        locker: &Locker,
-        key: &LockKey,
-        stored: Option<&Holder>,
-        marks: &[u64],
-    ) -> Result<Self> {
+    /// Reads the key and the mark, and combines them with the `stored` record.
+    async fn read_beside(locker: &Locker, key: &LockKey, stored: Option<&Holder>) -> Result<Self> {
         let record = stored.and_then(Record::of);
         let mut job = Self { holder: value_of(locker, Ok(key.clone())).await?, ..Self::default() };
         if let Some(Record { state, tick, tries, success, age }) = record {
             job =
                 Self { state: Some(state), tick: Some(tick), tries: Some(tries), since: age, success, ..job };
-            if state == State::Running {
-                job.check_running(tick, value_of(locker, mark_key(key, tick)).await?);
+            if matches!(state, State::Running | State::Crashed) {
+                job.correct(tick, value_of(locker, mark_key(key, tick)).await?);
             }
         }
-        for tick in newest_first(marks, record) {
-            // A frequent job has hundreds of marks, and those up to its last success add nothing.
-            if Some(tick) <= job.success {
-                break;
-            }
-            if let Some(mark) = value_of(locker, mark_key(key, tick)).await? {
-                job.add_mark(tick, &mark);
-            }
-        }
-        // After a failure, version 0.1.3 keeps the key as finished until the next try.
-        let pauses = stored.is_none()
-            && name_of(key.as_bytes()).is_some()
-            && job.holder.as_ref().is_some_and(Holder::is_finished);
-        if pauses {
-            job.replace_try(State::Failed, None);
-        }
-        job.is_held_otherwise = job.holder.is_some() && job.state != Some(State::Running) && !pauses;
+        job.is_held_otherwise = job.holder.is_some() && job.state != Some(State::Running);
         Ok(job)
     }
 
-    /// Corrects a try that the record shows as running, by the `mark` of its tick.
-    fn check_running(&mut self, tick: u64, mark: Option<Holder>) {
+    /// Corrects a try whose end the record lacks, by the `mark` of its tick.
+    fn correct(&mut self, tick: u64, mark: Option<Holder>) {
         let state = match mark {
-            Some(mark) if !mark.is_finished() => return,
-            Some(_) => {
+            Some(mark) if mark.is_finished() => {
                 self.success = self.success.max(Some(tick));
                 State::Succeeded
             }
-            None => State::Crashed,
+            None if self.state == Some(State::Running) => State::Crashed,
+            _ => return,
         };
-        // The age of the record is the time since the start of the try, not since its end.
+        // The age of the record is not the time since the end of the try.
         (self.state, self.since) = (Some(state), None);
-    }
-
-    /// Adds a try that the record may lack, because an instance of version 0.1.3 has made it.
-    fn add_mark(&mut self, tick: u64, mark: &Holder) {
-        if mark.is_finished() {
-            self.success = self.success.max(Some(tick));
-        }
-        match (self.state, mark.is_finished()) {
-            (Some(State::Running), _) => {}
-            (_, false) => self.replace_try(State::Running, Some(tick)),
-            (_, true) if Some(tick) >= self.tick => self.replace_try(State::Succeeded, Some(tick)),
-            (_, true) => {}
-        }
-    }
-
-    fn replace_try(&mut self, state: State, tick: Option<u64>) {
-        (self.state, self.tick, self.tries, self.since) = (Some(state), tick, None, None);
     }
 
     /// The state as one word, such as `running` or `failed,held`.
@@ -132,16 +91,6 @@ impl Job {
             (None, false) => "unknown".to_owned(),
         }
     }
-}
-
-/// Sorts the ticks of marks. If a record exists, those in the future are left out: an instance with
-/// a wrong clock has written them, and they would hide the runs of all other instances.
-fn newest_first(marks: &[u64], record: Option<Record>) -> Vec<u64> {
-    let latest = UNIX_EPOCH.elapsed().unwrap_or_default() + CLOCK_DIFFERENCE;
-    let mut ticks = marks.to_vec();
-    ticks.retain(|&tick| record.is_none() || Duration::from_millis(tick) <= latest);
-    ticks.sort_unstable_by(|a, b| b.cmp(a));
-    ticks
 }
 
 /// Reads one key. A value of another type, or a name that is too long for a `LockKey`, counts as

@@ -17,12 +17,10 @@ const HEADER: [&str; 8] = ["JOB", "BY", "STATE", "TICK", "TRIES", "SINCE", "LAST
 const WIDEST: usize = 40;
 
 pub(crate) async fn jobs(store: &RedisStore, prefix: &Prefix, locker: &Locker) -> Result<()> {
-    let mut jobs: Vec<_> = scan(store, prefix, "job::").await?.into_iter().collect();
+    let mut jobs: Vec<_> = scan(store, prefix).await?.into_iter().collect();
     // The few jobs with a name come first, before thousands of tenants.
-    jobs.sort_by_key(|(key, _)| name_of(key.as_bytes()).is_none());
-    let read = async |(key, marks): (LockKey, Vec<u64>)| -> Result<Row> {
-        Ok(row(&key, &Job::read(locker, &key, &marks).await?))
-    };
+    jobs.sort_by_key(|key| name_of(key.as_bytes()).is_none());
+    let read = async |key: LockKey| -> Result<Row> { Ok(row(&key, &Job::read(locker, &key).await?)) };
     let mut rows: Vec<_> = stream::iter(jobs).map(read).buffered(AT_A_TIME).try_collect().await?;
     if rows.is_empty() {
         errln!("{}", prefix.qualify("No job was found. A job appears with its first run."));

@@ -115,8 +115,7 @@ enum Command {
     /// LAST SUCCESS is the scheduled time of the latest successful run. Times are UTC.
     ///
     /// A job appears with its first run, and stays listed for over a week after it is removed from
-    /// the service. Jobs run by version 0.1.3 have no TRIES or SINCE, and disappear five minutes
-    /// after start_within has passed.
+    /// the service.
     Jobs,
     /// Show the most contended keys of an instance in the last 5 to 10 minutes
     Hot {
@@ -174,7 +173,7 @@ async fn run(options: Options) -> Result<()> {
         Command::Jobs => jobs::jobs(&store, &prefix, &locker).await,
         Command::List { inspect } => list::list(&store, &prefix, inspect, &locker).await,
         Command::Hot { url } => inspection::hot(url).await,
-        Command::Show { key } => show::show(&store, &prefix, &locker, key).await,
+        Command::Show { key } => show::show(&prefix, &locker, key).await,
         Command::Digest { key } => {
             digest::digest(&locker, &prefix, &key);
             Ok(())

@@ -32,7 +32,7 @@ pub(crate) async fn meant(locker: &Locker, prefix: &str, text: LockKey) -> Resul
 
 /// Warns if `key` differs from the `given` text by more than the prefix. The operator may mean a free
 /// key, and would otherwise release another lock without noticing.
-pub(crate) fn name_other_spelling(prefix: &str, given: &LockKey, key: &LockKey) {
+fn name_other_spelling(prefix: &str, given: &LockKey, key: &LockKey) {
     if key == given || without(prefix, given).as_ref() == Some(key) {
         return;
     }

@@ -96,16 +96,9 @@ pub(crate) fn seconds(span: Duration) -> String {
     format!("{:.1} s", span.as_secs_f64())
 }
 
-/// An age in its two largest units, such as `3h 20m ago`.
+/// An age in whole seconds, such as `3h 20m 5s ago`.
 pub(crate) fn ago(age: Duration) -> String {
-    let seconds = age.as_secs();
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
-    match (days, hours, minutes) {
-        (0, 0, 0) => format!("{seconds}s ago"),
-        (0, 0, _) => format!("{minutes}m {}s ago", seconds % 60),
-        (0, _, _) => format!("{hours}h {}m ago", minutes % 60),
-        _ => format!("{days}d {}h ago", hours % 24),
-    }
+    format!("{} ago", humantime::format_duration(Duration::from_secs(age.as_secs())))
 }
 
 /// A tick, which is in milliseconds since 1970, as a date in UTC.

@@ -241,8 +241,9 @@ impl Job {
         if !matches!(status, Status::Open | Status::Paused(_)) {
             return Ok(status);
         }
-        // The job's record shows no run in progress, but version 0.1.3 of this crate does not write
-        // records. To detect a run by such an instance, check the per-tick lock (the mark).
+        // The job's record shows no run in progress, but the per-tick lock (the mark) can know more.
+        // A run takes its mark before it writes the record, and the mark shows a success even if the
+        // record could not be written and now says `crashed`.
         Ok(match self.record.mark(unix_millis(due)).await? {
             MarkState::Free => status,
             MarkState::Held => Status::ThisTickRunning,

@@ -17,8 +17,7 @@
 //! requests can lock its key between tries.
 //!
 //! Every instance tracks a tick until it knows the result. All instances therefore export the same
-//! gauges, and any of them can retry a run that was killed. During a rolling upgrade, some
-//! instances may run version 0.1.3 of this crate, which takes both locks but ignores the record.
+//! gauges, and any of them can retry a run that was killed.
 //!
 //! # The states of a tick on one instance
 //!

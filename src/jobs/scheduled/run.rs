@@ -22,9 +22,9 @@ use super::record::format::TryState;
 use super::record::reconcile::LATE_END;
 use super::{CLOCK_DIFFERENCE, Run};
 use crate::clock::{Clock, WallTime, unix_millis};
-use crate::error::{AcquireError, LockError, LostReason};
+use crate::error::{AcquireError, LostReason};
 use crate::jobs::schedule::Tick;
-use crate::lock::{AcquireOptions, HeldLock, IfHeld, KeptLock, Permit, Priority, ProvisionalLocks};
+use crate::lock::{HeldLock, KeptLock, Permit, Priority, ProvisionalLocks};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -108,10 +108,7 @@ impl Job {
         let locks = followed.provisional();
         locks.put_after_work(KEY, key);
         locks.put_after_work(MARK, mark);
-        let has_lost_mark = self.finish(&locks).await;
-        if status == Status::Succeeded && has_lost_mark {
-            self.mark_again(followed).await;
-        }
+        self.finish(&locks).await;
         if let Some(in_a_row) = in_a_row {
             drop(run_permit.slot);
             self.pause_after_failure(followed, number, in_a_row, began).await;
@@ -277,37 +274,20 @@ impl Job {
 
     /// Stores the run's result, then releases the per-tick lock (the mark), then the job's key. The
     /// order matters: another instance must not find a lock free before the result is stored, or it
-    /// could assume a crash. Returns `true` if the per-tick lock turned out to be lost.
-    async fn finish(&mut self, locks: &ProvisionalLocks) -> bool {
+    /// could assume a crash.
+    async fn finish(&mut self, locks: &ProvisionalLocks) {
         let finish = async {
             let _permit = self.permit_with_locks().await;
             self.record.flush().await;
-            let mut has_lost_mark = false;
-            if let Some(mark) = locks.take([MARK]).pop() {
-                has_lost_mark = matches!(mark.release().await, Err(LockError::Lost(_)));
+            for position in [MARK, KEY] {
+                if let Some(lock) = locks.take([position]).pop() {
+                    // If the store does not answer, the background task retries the release.
+                    let _ = lock.release().await;
+                }
             }
-            if let Some(key) = locks.take([KEY]).pop() {
-                // If the store does not answer, the background task retries the release.
-                let _ = key.release().await;
-            }
-            has_lost_mark
         };
-        locks.while_polled(finish).await.unwrap_or(false)
-    }
-
-    /// Acquires the per-tick lock (the mark) again, if it was lost during a successful run. For
-    /// instances on version 0.1.3 of this crate, that lock is the only evidence of success, so
-    /// without it they would repeat the run.
-    async fn mark_again(&mut self, followed: &Followed) {
-        let _permit = self.permit_with_locks().await;
-        let context = &followed.locker.context;
-        let options =
-            AcquireOptions { if_held: IfHeld::StandBy, ..context.skipping(context.settings.max_wait()) };
-        let key = self.key.job_mark(unix_millis(followed.tick.due));
-        if let Ok(mark) = followed.locker.run_acquisition(&key, options).await {
-            keep_mark(mark.held(), self.time_left(&followed.tick));
-            let _ = mark.release().await;
-        }
+        // If the runtime stalls, the background task releases the locks.
+        let _ = locks.while_polled(finish).await;
     }
 }
 

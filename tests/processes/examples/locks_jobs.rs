@@ -74,8 +74,8 @@ async fn rows(redis: &RedisServer) -> Vec<String> {
     let row = |line: &String| {
         let cells = line.split("  ").map(str::trim).filter(|cell| !cell.is_empty());
         let cells = cells.map(|cell| match cell {
-            _ if cell.ends_with("s ago") => "recently",
             _ if cell.starts_with("3h 2") => "3h 20m ago",
+            _ if cell.ends_with(" ago") && !cell.contains(['h', 'd']) => "recently",
             _ => cell,
         });
         cells.collect::<Vec<_>>().join("|")
@@ -145,6 +145,8 @@ async fn jobs_command_shows_a_stale_running_record_as_succeeded_or_crashed() {
     store(&redis, &format!("job::alive:{NEW}"), HELD).await;
     store(&redis, &format!("job::done:{NEW}"), FINISHED).await;
     store_record(&redis, "noticed", &format!("3,crashed,{NEW},10,9,-,{NEW},8")).await;
+    store_record(&redis, "unrecorded", &format!("3,crashed,{NEW},1,1,-,{NEW},8")).await;
+    store(&redis, &format!("job::unrecorded:{NEW}"), FINISHED).await;
     assert_eq!(
         rows(&redis).await,
         [
@@ -152,6 +154,7 @@ async fn jobs_command_shows_a_stale_running_record_as_succeeded_or_crashed() {
             format!("done|name|succeeded|{NEW_DATE}|2|-|{NEW_DATE}|-"),
             format!("killed|name|crashed|{NEW_DATE}|2|-|{OLD_DATE}|-"),
             format!("noticed|name|crashed|{NEW_DATE}|10|3h 20m ago|-|-"),
+            format!("unrecorded|name|succeeded|{NEW_DATE}|1|-|{NEW_DATE}|-"),
         ]
     );
 }
@@ -171,31 +174,6 @@ async fn jobs_command_shows_a_run_that_fails_while_being_read_as_failed_not_cras
     });
     let lines = output(&mut locks(&redis, &["jobs", "--redis-url", &url])).await;
     assert!(lines[1].contains(" failed "), "{lines:#?}");
-}
-
-#[tokio::test]
-async fn jobs_command_shows_runs_stored_by_version_0_1_3() {
-    let redis = RedisServer::start().await;
-    for name in ["idle", "mixed", "pausing", "working"] {
-        store(&redis, &format!("job::{name}:{OLD}"), FINISHED).await;
-    }
-    store(&redis, &format!("job::idle:{NEW}"), FINISHED).await;
-    store_record(&redis, "mixed", &format!("3,failed,{NEW},1,0,{OLD},{NEW},8")).await;
-    store(&redis, &format!("job::mixed:{NEW}"), FINISHED).await;
-    store(&redis, "job::pausing", FINISHED).await;
-    store(&redis, "job::working", HELD).await;
-    store(&redis, &format!("job::working:{NEW}"), HELD).await;
-    assert_eq!(
-        rows(&redis).await,
-        [
-            format!("idle|name|succeeded|{NEW_DATE}|-|-|{NEW_DATE}|-"),
-            format!("mixed|name|succeeded|{NEW_DATE}|-|-|{NEW_DATE}|-"),
-            format!("pausing|name|failed|-|-|-|{OLD_DATE}|old-1"),
-            format!("working|name|running|{NEW_DATE}|-|-|{OLD_DATE}|old-1"),
-        ]
-    );
-    assert!(show(&redis, "idle").await.contains(&format!("succeeded  {NEW_DATE}")));
-    assert!(show(&redis, "working").await.contains(&format!("job state  running\ntick       {NEW_DATE}")));
 }
 
 #[tokio::test]
