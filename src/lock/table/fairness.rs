@@ -1,6 +1,6 @@
 //! Keeps this process from starving other clients of a lock. The store's wait queue normally
-//! ensures fairness, but older versions of this crate and hand-written locks do not join that
-//! queue. Some stores have no queue at all.
+//! ensures fairness, but hand-written locks do not join that queue. Some stores have no queue at
+//! all.
 //!
 //! A busy process can monopolize a lock: local handovers never free it, and even a released lock is
 //! reacquired before other processes notice. After 0.5 s of continuous use, this process therefore

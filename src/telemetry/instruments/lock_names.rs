@@ -16,8 +16,6 @@ use crate::telemetry::log::lock_log::LockLog;
 use crate::telemetry::log::throttle::contain_panic;
 use crate::telemetry::names::{JOB_MISSED_TICKS, JOB_RUNS};
 use crate::telemetry::recorder::once::OncePerRecorder;
-#[cfg(feature = "prometheus")]
-use crate::telemetry::recorder::versions::later;
 
 /// The lock names of one locker and of all lockers that are derived from it.
 pub(crate) struct LockNames {
@@ -61,12 +59,6 @@ impl LockNames {
         contain_panic(|| store.register());
         let names = Arc::new(Self { store, registered: OncePerRecorder::default(), names: Mutex::default() });
         process_wide::add_locker(Arc::<Self>::downgrade(&names));
-        // If `prometheus::install` was called, install the `metrics` 0.25 recorder that it
-        // deferred. This must come after `add_locker`, because `install` may be running on another
-        // thread. If `install` has not set its flag yet, it later finds the locker and installs the
-        // recorder itself.
-        #[cfg(feature = "prometheus")]
-        later::collect_now();
         names
     }
 

@@ -4,9 +4,7 @@
 //! recorder if one is installed, and otherwise the 0.25 recorder.
 //!
 //! `prometheus::install` also exports the application's 0.25 metrics, by installing a 0.25 recorder
-//! that forwards to 0.24. A global recorder cannot be replaced, and the application may be about to
-//! install its own. The forwarding recorder is therefore installed as late as possible: when a
-//! locker is built, a scrape arrives, or the thread that called `install` records a metric.
+//! that forwards to 0.24.
 
 use std::sync::Arc;
 
@@ -98,11 +96,8 @@ pub(crate) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
 
 /// Forwards what the application records with `metrics` 0.25 to the 0.24 recorder.
 #[cfg(feature = "prometheus")]
-pub(crate) mod later {
-    use std::cell::RefCell;
-    use std::sync::atomic::{AtomicBool, Ordering};
-
-    use metrics_0_25::{Key, KeyName, LocalRecorderGuard, Metadata, Recorder, SharedString, Unit};
+pub(crate) mod of_0_25 {
+    use metrics_0_25::Recorder;
 
     use super::{Arc, Handle, address_of_0_25};
 
@@ -118,45 +113,6 @@ pub(crate) mod later {
     forward_updates!(metrics_0_25::GaugeFn => metrics::Gauge, f64, increment decrement set);
     forward_updates!(metrics_0_25::HistogramFn => metrics::Histogram, f64, record);
 
-    /// Set by [`collect_soon`], to allow [`collect_now`] to install the `metrics` 0.25 recorder.
-    static IS_WANTED: AtomicBool = AtomicBool::new(false);
-
-    thread_local! {
-        static UNTIL_FIRST_EVENT: RefCell<Option<LocalRecorderGuard<'static>>> = RefCell::default();
-    }
-
-    /// A temporary thread-local 0.25 recorder, set by [`collect_soon`]. When the thread records its
-    /// first metric, this recorder installs the global one and forwards the call, so nothing is
-    /// lost.
-    struct FirstEvent;
-
-    impl FirstEvent {
-        /// Removes this recorder, and passes the event to the global one.
-        fn pass_on<T>(event: impl FnOnce(&dyn Recorder) -> T) -> T {
-            drop(UNTIL_FIRST_EVENT.take());
-            collect_now();
-            metrics_0_25::with_recorder(event)
-        }
-    }
-
-    macro_rules! first_event {
-        ($describe:ident, $register:ident, $handle:ident) => {
-            fn $describe(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
-                Self::pass_on(|to| to.$describe(name, unit, help));
-            }
-
-            fn $register(&self, key: &Key, origin: &Metadata<'_>) -> metrics_0_25::$handle {
-                Self::pass_on(|to| to.$register(key, origin))
-            }
-        };
-    }
-
-    impl Recorder for FirstEvent {
-        first_event!(describe_counter, register_counter, Counter);
-        first_event!(describe_gauge, register_gauge, Gauge);
-        first_event!(describe_histogram, register_histogram, Histogram);
-    }
-
     pub(crate) fn has_recorder() -> bool {
         address_of_0_25().is_some()
     }
@@ -165,23 +121,6 @@ pub(crate) mod later {
     /// installed.
     pub(crate) fn collect() -> bool {
         metrics_0_25::set_global_recorder(To0_24).is_ok()
-    }
-
-    /// Defers [`collect`] until [`collect_now`] is called or this thread first records a 0.25
-    /// metric. Until then, the application can still install its own recorder.
-    pub(crate) fn collect_soon() {
-        IS_WANTED.store(true, Ordering::SeqCst);
-        if !has_recorder() {
-            UNTIL_FIRST_EVENT.set(Some(metrics_0_25::set_default_local_recorder(&FirstEvent)));
-        }
-    }
-
-    /// Installs the `metrics` 0.25 recorder with [`collect`], but only if [`collect_soon`] has
-    /// requested it.
-    pub(crate) fn collect_now() {
-        if IS_WANTED.load(Ordering::SeqCst) {
-            collect();
-        }
     }
 }
 
@@ -208,7 +147,7 @@ mod tests {
         use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 
         use super::super::series_key::counter;
-        use super::later::To0_24;
+        use super::of_0_25::To0_24;
 
         let recorder = DebuggingRecorder::new();
         metrics_0_25::with_local_recorder(&*Box::new(To0_24), || {

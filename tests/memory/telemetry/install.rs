@@ -79,34 +79,14 @@ fn install_all_fails_if_a_metrics_0_24_recorder_exists_and_sets_no_0_25_recorder
     metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
 }
 
-#[test]
-fn prometheus_install_sets_no_global_recorder_for_version_0_25_of_the_metrics_crate() {
-    if !is_alone() {
-        return;
-    }
-    install().unwrap();
-    metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
-}
-
 #[tokio::test]
-async fn install_exports_metrics_0_25_events_once_the_installing_thread_emits_one() {
+async fn install_exports_a_metrics_0_25_counter_created_on_another_thread_before_any_locker() {
     if !is_alone() {
         return;
     }
     let service = install().unwrap();
+    counter_of_another_thread().increment(2);
     metrics_0_25::describe_gauge!("stock", "Items in stock.");
     metrics_0_25::gauge!("stock").set(7);
-    counter_of_another_thread().increment(2);
     assert_exported(service, &["# HELP stock Items in stock.", "stock 7", "new_total 2"]).await;
-}
-
-#[tokio::test]
-async fn install_exports_metrics_0_25_events_immediately_if_a_locker_exists() {
-    if !is_alone() {
-        return;
-    }
-    let _locker = locker();
-    let service = install().unwrap();
-    counter_of_another_thread().increment(2);
-    assert_exported(service, &["new_total 2", r#"tower_lock_held{lock="default"} 0"#]).await;
 }

@@ -97,23 +97,6 @@ async fn users_line_in_the_configuration_survives_a_restart_and_leaves_requirepa
     assert!(accepts(&redis, "default", "new").await && !accepts(&redis, "default", "other").await);
 }
 
-/// The entry of 0.1.14 in the changelog gives this advice.
-#[tokio::test]
-async fn requirepass_is_ignored_after_config_rewrite_until_the_default_users_line_is_removed() {
-    let mut redis = RedisServer::start_from_file("", &[]).await;
-    create_documented_user(&redis).await;
-    redis.command::<()>(&["CONFIG", "REWRITE"]).await;
-    let file = path_of(&redis, "redis.conf").await;
-    let rewritten = fs::read_to_string(&file).unwrap() + "\nrequirepass new\n";
-    let corrected: Vec<_> = rewritten.lines().filter(|line| !line.starts_with("user default ")).collect();
-    for (configuration, is_open) in [(&rewritten, true), (&corrected.join("\n"), false)] {
-        fs::write(&file, configuration).unwrap();
-        redis.restart_with_data(&[]).await;
-        assert_eq!(redis.try_command::<()>(&["GET", "cart:1"]).await.is_ok(), is_open);
-        assert!(accepts(&redis, "locks", "PASSWORD").await);
-    }
-}
-
 const GUIDE: &str = include_str!("../../../guide/redis.md");
 
 async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {

@@ -1,4 +1,4 @@
-//! "Persistence" in `guide/redis.md`, and the changelog's upgrade steps for it. Carts are other data.
+//! "Persistence" in `guide/redis.md`. Carts are other data.
 
 use std::convert::Infallible;
 use std::fs;
@@ -29,10 +29,6 @@ async fn carts(redis: &RedisServer) -> usize {
     let count = "local carts = 0 for db = 0, 1 do redis.call('SELECT', db) \
         carts = carts + #redis.call('KEYS', 'cart:*') end return carts";
     redis.command(&["EVAL", count, "0"]).await
-}
-
-async fn add_cart(redis: &RedisServer) {
-    redis.command::<()>(&["SET", "cart:new", "tea"]).await;
 }
 
 pub(super) async fn path_of(redis: &RedisServer, file: &str) -> PathBuf {
@@ -172,37 +168,5 @@ async fn documented_default_user_refuses_anonymous_clients_and_keeps_the_writes_
         if plain.server_info.contains(version) {
             assert_eq!(plain.has_transaction, !loses_writes, "{version}");
         }
-    }
-}
-
-/// The entry of 0.1.13 in the changelog gives this advice.
-#[tokio::test]
-async fn copy_of_the_snapshot_restores_a_server_that_started_empty_only_with_aof_turned_off() {
-    for (appendonly, expected) in [("yes", 0), ("no", CARTS)] {
-        let mut redis = with_carts(RedisServer::start_with(&SNAPSHOTS).await).await;
-        restart(&mut redis, &["SHUTDOWN"], &["--appendonly", "yes"]).await;
-        let snapshot = path_of(&redis, "dump.rdb").await;
-        let copy = fs::read(&snapshot).unwrap();
-        let _connection_closed = redis.try_command::<()>(&["SHUTDOWN"]).await;
-        assert_ne!(fs::read(&snapshot).unwrap(), copy, "the shutdown overwrites the snapshot");
-        fs::write(&snapshot, copy).unwrap();
-        redis.restart_with_data(&["--appendonly", appendonly]).await;
-        until_loaded(&redis.url()).await;
-        assert_eq!(carts(&redis).await, expected);
-    }
-}
-
-/// The entry of 0.1.13 in the changelog gives these commands.
-#[tokio::test]
-async fn restart_that_turns_snapshots_back_on_loses_data_unless_the_running_server_has_saved() {
-    for (saves_first, expected) in [(false, 0), (true, 1)] {
-        let mut redis = RedisServer::start_with(&["--save", ""]).await;
-        add_cart(&redis).await;
-        if saves_first {
-            redis.config_set("save", "3600 1 300 100 60 10000").await;
-            redis.command::<()>(&["BGSAVE"]).await;
-        }
-        restart(&mut redis, &["SHUTDOWN"], &SNAPSHOTS).await;
-        assert_eq!(carts(&redis).await, expected);
     }
 }

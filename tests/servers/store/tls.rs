@@ -13,7 +13,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tower_redis_lock::bb8_redis::redis::{Client, TlsCertificates};
 use tower_redis_lock::store::StoreErrorKind;
-use tower_redis_lock::{LockSettings, Locker, RedisStore};
+use tower_redis_lock::{LockSettings, Locker, RedisStore, store};
 
 async fn make_store() -> (RedisStore, RedisServer) {
     let (certificates, port) = (Certificates::new(), free_port());
@@ -79,11 +79,11 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
     let read = {
         let is_valid = Arc::clone(&is_valid);
         move || match is_valid.load(Ordering::SeqCst) {
-            true => Ok(TlsCertificates { client_tls: None, root_cert: Some(authority.clone()) }),
+            true => Ok(store::Certificates::default().ca_certificates(authority.clone())),
             false => Err("no certificates".into()),
         }
     };
-    let store = RedisStore::builder(&format!("rediss://localhost:{port}/")).certificates(read);
+    let store = RedisStore::builder(&format!("rediss://localhost:{port}/")).reload_certificates(read);
     let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store.build().unwrap(), "").settings(settings).build().unwrap();
     locker.acquire(&key("k")).await.unwrap().release().await.unwrap();

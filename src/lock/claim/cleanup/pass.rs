@@ -102,7 +102,7 @@ impl<'a> Pass<'a> {
         // arrive, it could take any place, so remove the token from all of the keys.
         let key = self.cleanup.key();
         let key = if self.may_arrive() && self.cleanup.wants_any_place { key.whole() } else { key };
-        if key.has_limit() && self.store.releases_all_places() {
+        if key.has_limit() && self.store.has_queue() {
             return self.remove_from_all(key).await;
         }
         self.remove_from_each(&key.places()).await

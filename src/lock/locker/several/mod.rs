@@ -15,7 +15,7 @@
 //! 4. **Any remaining deadlock is broken by a timeout.** Suppose that a call holds key B and waits
 //!    for semaphore A, while a second call holds A and waits for B. After the timeout, the first
 //!    call releases every key that sorts after A. This deadlock requires that the second call uses
-//!    A without `at_most`, lists specific places, or runs an earlier version of this crate.
+//!    A without `at_most`, or lists specific places.
 
 mod places;
 

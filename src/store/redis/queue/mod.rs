@@ -38,7 +38,7 @@ use crate::store::{Attempt, Evidence, Owned, OwnerToken, StoreError, StoreErrorK
 const OFFER_LIFETIME: Duration = Duration::from_millis(50);
 /// After Redis or a proxy refused a queue script, the store uses the scripts without a queue for
 /// this long. Trying more often is costly, because a proxy may close the connection each time.
-const SUSPEND_QUEUE_FOR: Duration = Duration::from_secs(30);
+const AVOID_QUEUE_FOR: Duration = Duration::from_secs(30);
 /// How many seconds a key counts as contended after another process was seen holding or waiting for
 /// it. Acquiring a contended key skips `SET NX` and goes straight to the queue script. If the
 /// contention ends sooner, the only cost is a script where a `SET` would have been enough.
@@ -53,7 +53,7 @@ pub(super) struct Queue {
     scripts: Capability,
     has_released: AtomicBool,
     /// The [`Moment`] until which the queue scripts are not sent, because one failed. Zero if they
-    /// are not suspended.
+    /// are not avoided.
     avoided_until: AtomicU64,
     overload: Overload,
     doubt: Mutex<Option<UnexplainedFailure>>,
@@ -273,7 +273,7 @@ impl Queue {
         let refused = Refused { was_sent: error.is_unresolved() };
         // Redis refused the script because the cluster is moving the slot, and the lock's key and
         // the queue's key are on two different nodes. The condition ends with the migration and
-        // does not affect other slots, so the store does not suspend the queue.
+        // does not affect other slots, so the store does not avoid the queue.
         if is_split(&error) {
             return Err(refused);
         }
@@ -285,7 +285,7 @@ impl Queue {
             return Err(refused);
         }
         // If no queue script has succeeded yet, this error, disconnect or timeout is ambiguous: a
-        // proxy may be rejecting queue scripts, or the server behind the proxy may be down. Suspend
+        // proxy may be rejecting queue scripts, or the server behind the proxy may be down. Avoid
         // the queue, so that the next script for this slot is a plain (non-queue) one. `note_plain`
         // uses that script's result to tell the two causes apart.
         let is_unanswered = matches!(kind, Connect | Timeout) && refused.was_sent;
@@ -304,7 +304,7 @@ impl Queue {
     /// If the plain script also failed, the server was at fault, so the queue is resumed. If it
     /// succeeded, either a proxy rejects queue scripts or the server has just recovered. The first
     /// time this happens, the store assumes a recovery and resumes the queue. After that, it blames
-    /// the proxy and leaves the queue suspended.
+    /// the proxy and keeps avoiding the queue.
     pub(super) fn note_plain(&self, key: &LockKey, result: &Result<Reply, StoreError>) {
         let Some(doubt) = self.doubt.lock().take_if(|doubt| doubt.slot == slot(key.as_bytes())) else {
             return;
@@ -317,7 +317,7 @@ impl Queue {
     }
 
     fn avoid(&self) {
-        self.avoided_until.store((Clock::system().now() + SUSPEND_QUEUE_FOR).0, Ordering::Relaxed);
+        self.avoided_until.store((Clock::system().now() + AVOID_QUEUE_FOR).0, Ordering::Relaxed);
     }
 
     fn log_refusal(&self, error: &StoreError) {
@@ -366,7 +366,7 @@ mod tests {
     use crate::store::redis::protocol::classify::refusal;
 
     #[test]
-    fn lua_script_error_suspends_the_redis_wait_queue_but_a_proxy_error_does_not() {
+    fn lua_script_error_disables_the_redis_wait_queue_but_a_proxy_error_does_not() {
         for (reply, is_used) in [("ERR Error running script", false), ("ERR upstream failure", true)] {
             let queue = Queue::default();
             queue.scripts.worked();

@@ -116,19 +116,6 @@ async fn cron_program_fails_if_its_day_is_empty() {
     assert!(error.is::<KeyError>() && Work::started() == 0, "{error}");
 }
 
-/// The changelog describes this move.
-#[tokio::test]
-async fn cron_job_that_moves_from_a_fixed_key_repeats_a_day_only_if_it_is_given_a_finished_one() {
-    let redis = RedisServer::start().await;
-    let (locker, fixed) = (tolerant_locker(&redis.url(), "shop:"), lock_key!("nightly", "invoices").unwrap());
-    (0..3).for_each(|_| Work::end(End::Success));
-    locker.run_once(&fixed, 12 * HOUR, |_| send_invoices(DAY)).await.unwrap();
-    invoice_once(&locker, NEXT_DAY).await.unwrap();
-    assert_eq!(SENT.take(), [DAY, NEXT_DAY]);
-    invoice_once(&locker, DAY).await.unwrap();
-    assert_eq!(SENT.take(), [DAY]);
-}
-
 #[tokio::test]
 async fn cron_program_that_is_killed_and_restarted_within_the_ttl_sends_the_invoices() {
     if let Some(url) = other_process::url() {

@@ -311,9 +311,9 @@ async fn cleanup_frees_places_on_both_nodes_of_a_migrating_slot() {
     assert_eq!(left, names[..1]);
 }
 
-/// Forwards every call, and records the keys of its cleanups.
+/// Forwards every call, and records the keys of its cleanups. The last field is `has_queue`.
 #[derive(Debug)]
-struct Wrapper(RedisStore, Arc<Mutex<Vec<LockKey>>>);
+struct Wrapper(RedisStore, Arc<Mutex<Vec<LockKey>>>, bool);
 
 impl LockStore for Wrapper {
     async fn acquire(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
@@ -355,7 +355,7 @@ impl LockStore for Wrapper {
     }
 
     fn has_queue(&self) -> bool {
-        true
+        self.2
     }
 
     fn server_monitor(&self) -> Option<ServerMonitor> {
@@ -363,22 +363,25 @@ impl LockStore for Wrapper {
     }
 
     fn isolated(&self) -> Self {
-        Self(self.0.isolated(), Arc::clone(&self.1))
+        Self(self.0.isolated(), Arc::clone(&self.1), self.2)
     }
 }
 
 #[tokio::test]
-async fn store_wrapper_gets_one_cleanup_for_each_place() {
-    let redis = RedisServer::start().await;
-    let (proxy, keys) = (Proxy::to(redis.addr()).await, Arc::default());
-    let store = Wrapper(RedisStore::new(&proxy.url()).unwrap(), Arc::clone(&keys));
-    let locker = builder_on(store, "p:", ttl_and_wait(secs(300), secs(60))).build().unwrap();
-    take_turn(&locker, &semaphore()).await;
-    cancel_unanswered(&locker, &redis, &proxy).await;
-    until_cleaned_up(&locker).await;
-    assert_eq!(redis.keys("*").await, []);
-    let keys = keys.lock();
-    assert!(keys.iter().all(|key| key.places().len() == 1));
-    let expected = Vec::from_iter(["p:k".to_owned()].into_iter().chain((2..=LIMIT).map(place)));
-    assert_eq!(Vec::from_iter(keys.iter().map(ToString::to_string)), expected);
+async fn store_wrapper_gets_one_cleanup_for_each_place_unless_it_has_a_queue() {
+    for has_queue in [false, true] {
+        let redis = RedisServer::start().await;
+        let (proxy, keys) = (Proxy::to(redis.addr()).await, Arc::default());
+        let store = Wrapper(RedisStore::new(&proxy.url()).unwrap(), Arc::clone(&keys), has_queue);
+        let locker = builder_on(store, "p:", ttl_and_wait(secs(300), secs(60))).build().unwrap();
+        take_turn(&locker, &semaphore()).await;
+        cancel_unanswered(&locker, &redis, &proxy).await;
+        until_cleaned_up(&locker).await;
+        assert_eq!(redis.keys("*").await, []);
+        let keys = keys.lock();
+        let places = keys.iter().flat_map(LockKey::places).map(|place| place.to_string());
+        let expected = Vec::from_iter(["p:k".to_owned()].into_iter().chain((2..=LIMIT).map(place)));
+        assert_eq!(Vec::from_iter(places), expected);
+        assert_eq!(keys.len(), if has_queue { 1 } else { expected.len() });
+    }
 }

@@ -46,7 +46,7 @@ async fn semaphore_limit_is_enforced_across_instances() {
         let AcquireError::LimitReached(holder) = error else { panic!("{error:?}") };
         assert!(holder.remaining() <= Some(secs(3)));
     }
-    // A lock without a limit, such as that of an earlier version, occupies a place.
+    // A lock without a limit occupies a place.
     assert!(matches!(b.acquire(&key("k")).await, Err(AcquireError::Contended(_))));
     first.release().await.unwrap();
     let exclusive = b.acquire(&key("k")).await.unwrap();
