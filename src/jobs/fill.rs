@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use tracing::Instrument;
 
 use crate::error::LostReason;
-use crate::lock::{HeldLock, MustFinish, boxed_work};
+use crate::lock::{Cuttable, HeldLock, boxed_work};
 use crate::telemetry::Event;
 
 /// A cache fill is logged as slow after this duration or `max_wait`, whichever is longer. The value
@@ -71,14 +71,14 @@ where
     // Give the task shared ownership of the lock, so that dropping the caller does not release it.
     // `add_reference` cannot fail here, because the caller still holds the guard.
     let reference = held.hold().add_reference().ok_or(LostReason::Expired)?;
-    let fill = boxed_work(|| fill(held));
+    let fill = boxed_work(|| fill(held.clone()));
     let task = async move {
         let held = reference.held();
-        let mut work = pin!(held.run_as_set(reported(held, fill)));
+        let mut work = pin!(held.guarded(reported(held, fill)));
         timeout(limit, &mut work).await.unwrap_or_else(|_| Err(held.hold().lose(LostReason::MaxHold)))
     };
     match Handle::current()
-        .spawn(MustFinish::new(task).in_current_span())
+        .spawn(Cuttable::detached([held.hold()], task).in_current_span())
         .await
         .map_err(JoinError::try_into_panic)
     {

@@ -119,7 +119,7 @@ impl Locker {
     ///     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
     ///     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
     ///     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    ///     match locker.with_lock(&running, once).await?? {
+    ///     match locker.with_lock_scoped(&running, once).await?? {
     ///         Some(sent) => Ok(sent?),
     ///         None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => Ok(()),
     ///         // The hourly key of a killed run can outlive its other locks.

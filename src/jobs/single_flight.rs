@@ -318,7 +318,8 @@ impl Locker {
             held.lost_reason().map_or(Ok(()), Err)?;
             Ok::<_, LostReason>(fill(held.clone()).await?.inspect(|_| caller.announce(Filled::Here)))
         };
-        let result = held.run_as_set(work).await??;
+        // A dropped fill releases its lock, because many callers wait for the next fill.
+        let result = held.guarded(work).await??;
         // A failed release does not fail the call. If the store does not answer, the release is
         // retried in the background.
         let _ = guard.release().await;

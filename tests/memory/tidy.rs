@@ -31,7 +31,7 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &["JoinSet", ".spawn("],
         &[
             "lock/background/",
-            "http/request/run_to_end.rs",
+            "lock/hold/to_end.rs",
             "http/body/discard.rs",
             "http/body/read_ahead.rs",
             "jobs/fill.rs",

@@ -16,8 +16,6 @@ use crate::{eventually, post};
 mod recipe {
     use super::ship_order;
 
-    use std::time::Duration;
-
     use actix_web::error::InternalError;
     use actix_web::web::{Data, Path};
     use actix_web::{Error, HttpResponse, http::StatusCode};
@@ -36,11 +34,8 @@ mod recipe {
 
     async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
         let key = lock_key!("order", id).map_err(refuse)?;
-        // Without `max_hold`, work that hangs would keep its lock.
-        let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
-        let locker = locker.with_settings(settings.expect("a valid max_hold"));
-        let work = async move { locker.with_lock(&key, |_held| ship_order(*id)).await };
-        // actix drops the handler of a reset connection, which would release the lock during a write.
+        let work = async move { locker.with_lock_scoped(&key, |_held| ship_order(*id)).await };
+        // actix drops the handler of a reset connection, which would cut the work.
         actix_web::rt::spawn(work).await.expect("the work panicked").map_err(refuse)
     }
 
@@ -122,15 +117,15 @@ fn actix_recipe_answers_409_if_locked_and_503_during_an_outage_or_drain() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn actix_recipe_stops_work_that_hangs_with_500_and_releases_its_lock() {
+async fn actix_recipe_stops_work_that_hangs_with_500_and_leaves_its_lock_to_expire() {
     let clock = Clock::tokio();
     let builder = Locker::builder(MemoryStore::with_clock(clock.clone()), "shop:").clock(clock);
     let locker = builder.keeper(KeeperMode::Task).build().unwrap();
     let worker = tokio::task::LocalSet::new(); // as in an actix worker
     let request = worker.run_until(recipe::ship_directly(locker.clone(), HANGS));
-    let refusal = tokio::time::timeout(Duration::from_secs(301), request).await.unwrap().unwrap_err();
+    let refusal = tokio::time::timeout(Duration::from_secs(3601), request).await.unwrap().unwrap_err();
     assert_eq!(refusal.error_response().status().as_u16(), 500);
-    drop(locker.acquire(&lock_key!("order", HANGS).unwrap()).await.unwrap());
+    drop(locker.acquire_within(&lock_key!("order", HANGS).unwrap(), locker.settings().ttl()).await.unwrap());
 }
 
 fn serve(

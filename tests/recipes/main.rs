@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "the rules of the crate's own code")]
 
 mod actix;
+mod cut_work;
 #[allow(dead_code, reason = "the tests of the shop use the rest")]
 #[path = "../../examples/shop/tests/servers/mod.rs"]
 mod servers;

@@ -58,6 +58,7 @@ async fn deposits_are_lost_only_if_the_transaction_layer_is_outside_the_lock() {
         lock_key!("account").unwrap(),
     );
     let locks = LockLayer::new(locker.clone(), key.clone()).max_wait(Duration::from_secs(60));
+    let locks = locks.on_disconnect(OnDisconnect::Stop); // for the handler that hangs
     let (state, transactions) = Tx::setup(pool.clone());
     let outside = Router::new().route("/outside/{then}", post(deposit).route_layer(locks.clone()));
     let outside = outside.layer(transactions.clone());

@@ -37,7 +37,7 @@ pub(crate) async fn run_jobs(
                 sleep(work).await;
                 running.fetch_sub(1, SeqCst);
             };
-            while locker.with_lock(&limited(places), turn).await.is_ok() {}
+            while locker.with_lock_scoped(&limited(places), turn).await.is_ok() {}
         })
     };
     let clients: Vec<_> = (0..clients).map(client).collect();
@@ -68,7 +68,7 @@ pub(crate) async fn last_start_before_job(lockers: &[Locker], work: Duration) ->
             sleep(work).await;
             at
         };
-        lockers[number % lockers.len()].with_lock(&limited(16), turn).await.unwrap()
+        lockers[number % lockers.len()].with_lock_scoped(&limited(16), turn).await.unwrap()
     };
     let job = async {
         sleep(work / 2).await;

@@ -19,7 +19,7 @@ pub(crate) async fn order_with_pauses(locker: &Locker, pause: Duration, after: &
         sleep(ms(20)).await;
         number
     };
-    let calls = stream::iter(1..=4).map(|number| locker.with_lock(&key, move |_| work(number)));
+    let calls = stream::iter(1..=4).map(|number| locker.with_lock_scoped(&key, move |_| work(number)));
     let mut calls = calls.buffered(4);
     while let Some(number) = calls.next().await {
         if after.contains(&number.unwrap()) {

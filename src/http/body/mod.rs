@@ -1,7 +1,7 @@
 //! Everything that the layer does with a request body. One body passes through these steps:
 //!
 //! 1. **The request arrives.** [`open_body`] finds out whether the layer can replace a body of this
-//!    type. If it cannot, the handler gets the body untouched. If it can, [`cut_off`] wraps the body
+//!    type. If it cannot, the body is complete ([`checkable`]). If it can, [`cut_off`] wraps the body
 //!    before anything reads it, so that a broken upload gives its reader an error. Only for an
 //!    `OPTIONS` request, [`preflight`] first finds out whether there is a body.
 //! 2. **A key function runs,** if the layer has one. [`upload`] reads the body before the lock is
@@ -24,6 +24,7 @@
 //! Both steps are best effort: when a limit is reached, the body stays unread, but the request is
 //! not rejected.
 
+pub(super) mod checkable;
 pub(super) mod open_body;
 mod taken_body;
 pub(super) mod preflight;

@@ -1,7 +1,7 @@
 //! Decides when the body of a request is [checked](super::cut_off), [read ahead](super::read_ahead)
 //! or [discarded](super::discard).
 //!
-//! `LockService` accepts any body type and must pass the same type to the inner service. To read or
+//! `LockService` accepts several body types and must pass the same type to the inner service. To read or
 //! discard a body, the layer has to replace it with another value of that type. This is possible
 //! only for `axum::body::Body` and `RequestBody`, which are detected by downcasting through `Any`.
 

@@ -18,7 +18,7 @@ use crate::http::BoxBody;
 /// The request body that [`LockLayer::from_body_fn`](crate::LockLayer::from_body_fn) passes to the
 /// inner service. Yields the bytes and trailers that the client sent.
 ///
-/// With hyper or tonic, you can also wrap a body in this type before it reaches
+/// With hyper or tonic, wrap the body in this type before it reaches
 /// [`LockLayer::new`](crate::LockLayer::new), so that the layer
 /// [can read and check it](crate::guide::hyper_and_tonic#wrap-the-body).
 ///
@@ -55,7 +55,7 @@ use crate::http::BoxBody;
 /// complete. To avoid that, read the body before you start the work.
 ///
 /// If the decompression layer is in the same `ServiceBuilder` as the lock layer, the body is no longer
-/// an `axum::body::Body`. **Wrap that body in a `RequestBody`, or a partial upload can be saved.**
+/// an `axum::body::Body`. The compiler then asks you to wrap that body in a `RequestBody`.
 ///
 /// # Unread bodies
 ///

@@ -1,7 +1,7 @@
 //! [`LockLayer`]. Its constructors and options have files of their own.
 //!
 //! The source of keys is a type parameter, because a layer that reads the body needs trait bounds
-//! on the body type. The default source accepts any body type.
+//! on the body type. The default source accepts any [`CheckableBody`](crate::CheckableBody).
 
 // rustdoc lists methods in module order, so the most commonly used modules are declared first.
 mod from_head;
@@ -36,7 +36,7 @@ use crate::lock::Locker;
 /// | lock by the body in hyper or tonic | [`from_body_fn`](Self::from_body_fn) |
 /// | name the lock in metrics and logs | [`name`](Self::name) |
 /// | let requests wait or hold the lock longer | [`max_wait`](Self::max_wait), [`settings`](Self::settings) |
-/// | finish a handler whose client has disconnected | [`on_disconnect`](Self::on_disconnect) |
+/// | stop a handler whose client has disconnected | [`on_disconnect`](Self::on_disconnect) |
 /// | allow a few requests at a time | [`at_most`](Self::at_most) |
 /// | answer in the format of your API | [`reject_with`](Self::reject_with) |
 /// | lock only some HTTP methods | [`methods`](Self::methods) |
@@ -110,7 +110,7 @@ use crate::lock::Locker;
 /// | make keys long | 321 bytes plus the prefix, or 4,096 with `LockKey::exact`. Semaphore and queue keys repeat the prefix and add a few bytes |
 /// | create queues and fencing counters in Redis | one of each per key; they [expire](crate::guide::redis#what-is-stored) seconds after their last use |
 /// | disconnect, so that locks are released in the background | 100,000 queued releases; additional locks expire after their TTL |
-/// | leave handlers running, with `OnDisconnect::RunToEnd` | 1,000 per layer, plus requests that were already running or waiting; new requests get 503 |
+/// | leave handlers running after a disconnect | 1,000 per layer, plus requests that were already running or waiting; new requests get 503 |
 /// | fill the log | 5 lines in 10 s for each kind of warning and lock name |
 ///
 /// Requests open no additional Redis connections, and create no metric series.

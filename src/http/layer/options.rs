@@ -27,7 +27,6 @@ impl<K: Clone> LockLayer<K> {
             layer_state.locker = layer_state.locker.with_name(name);
             layer_state.handler_time = Arc::default();
             // These log lines name their lock, so a renamed clone needs its own.
-            layer_state.has_warned_of_body = Arc::default();
             layer_state.has_logged_no_key = Arc::default();
         })
     }
@@ -56,13 +55,13 @@ impl<K: Clone> LockLayer<K> {
     }
 
     /// What happens to a running handler when its client disconnects. Default
-    /// [`OnDisconnect::Stop`]. Choose [`OnDisconnect::RunToEnd`] if the handler modifies data.
+    /// [`OnDisconnect::RunToEnd`]. Choose [`OnDisconnect::Stop`] only if the handler writes nothing.
     ///
     /// If this option is not set, the layer logs a warning (once per lock name) when it cancels a
     /// handler. `GET` and `HEAD` requests do not trigger the warning.
     #[must_use]
     pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
-        self.change(|layer_state| layer_state.on_disconnect = Some(policy))
+        self.change(|layer_state| layer_state.on_disconnect = policy)
     }
 
     /// Makes the lock a semaphore: up to `limit` requests with the same key run concurrently across

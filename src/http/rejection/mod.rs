@@ -290,8 +290,6 @@ impl Rejection {
     /// `HttpServer::new`, and give each worker a clone.
     ///
     /// ```rs
-    /// use std::time::Duration;
-    ///
     /// use actix_web::error::InternalError;
     /// use actix_web::web::{Data, Path};
     /// use actix_web::{Error, HttpResponse, http::StatusCode};
@@ -310,11 +308,8 @@ impl Rejection {
     ///
     /// async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
     ///     let key = lock_key!("order", id).map_err(refuse)?;
-    ///     // Without `max_hold`, work that hangs would keep its lock.
-    ///     let settings = locker.settings().to_builder().max_hold(Duration::from_secs(300)).build();
-    ///     let locker = locker.with_settings(settings.expect("a valid max_hold"));
-    ///     let work = async move { locker.with_lock(&key, |_held| ship_order(*id)).await };
-    ///     // actix drops the handler of a reset connection, which would release the lock during a write.
+    ///     let work = async move { locker.with_lock_scoped(&key, |_held| ship_order(*id)).await };
+    ///     // actix drops the handler of a reset connection, which would cut the work.
     ///     actix_web::rt::spawn(work).await.expect("the work panicked").map_err(refuse)
     /// }
     /// ```
@@ -409,7 +404,7 @@ impl From<LockError> for Rejection {
         match error {
             LockError::Acquire(error) => error.into(),
             LockError::Lost(reason) => reason.into(),
-            LockError::Released => LostReason::Expired.into(),
+            LockError::Released => LostReason::Released.into(),
             LockError::Store(error) => error.into(),
         }
     }

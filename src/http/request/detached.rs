@@ -4,7 +4,6 @@
 use std::any::Any;
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::pin::Pin;
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -74,7 +73,7 @@ impl Drop for Detached {
 ///
 /// Do not reorder the parameters. If the runtime shuts down before the first poll, they are dropped
 /// in declaration order, and the handler must be dropped before its locks.
-pub(super) async fn finish<F: Future<Output: HandlerResult>>(handler: Pin<Box<F>>, mut detached: Detached) {
+pub(super) async fn finish<F: Future<Output: HandlerResult>>(handler: F, mut detached: Detached) {
     let Detached { locks, metrics, outcome, .. } = &mut detached;
     let lock = locks.locks.first().map(KeptLock::held);
     match AssertUnwindSafe(locks.run(handler)).catch_unwind().await {

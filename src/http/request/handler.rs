@@ -5,11 +5,11 @@ use std::task::Poll;
 
 use futures_util::FutureExt;
 use http::request::Parts;
-use http::{Method, Request, Response};
+use http::{Request, Response};
 use tower::Service;
 
 use super::acquire::Unguarded;
-use super::cancelled::{Cancellable, Report};
+use super::cancelled::Cancellable;
 use super::disconnect::while_connected;
 use super::locks::RequestLocks;
 use super::run_to_end::RunToEnd;
@@ -73,11 +73,10 @@ where
     }
     let clock = &layer_state.locker.context.engine.clock;
     let timer = locks.has_timeout.then(|| HandlerTimer::start(&layer_state.handler_time, clock));
-    let running = match layer_state.on_disconnect.unwrap_or_default() {
+    let running = match layer_state.on_disconnect {
         OnDisconnect::Stop => {
-            let report = report_for(layer_state, &head.method);
             let handler = inner.call(Request::from_parts(head, body));
-            locks.run(Cancellable::new(handler, locks, report)).left_future()
+            locks.run(Cancellable::new(handler, locks)).left_future()
         }
         OnDisconnect::RunToEnd => {
             Box::pin(locks.run(RunToEnd::call(inner, head, body, Some(locks), layer_state))).right_future()
@@ -93,12 +92,6 @@ where
             }
         }
     })
-}
-
-/// Decides whether cancelling this request's handler logs a warning or only increments a metric.
-fn report_for(layer_state: &LayerState, method: &Method) -> Report {
-    let may_write = !matches!(*method, Method::GET | Method::HEAD);
-    if may_write && layer_state.on_disconnect.is_none() { Report::CountAndWarn } else { Report::Count }
 }
 
 pub(super) async fn call_without_lock<S, B: 'static, R>(
@@ -120,9 +113,7 @@ where
     let client = is_unguarded.then_some(&head.extensions);
     while_connected(client, poll_fn(|cx| inner.poll_ready(cx))).await?.map_err(Failure::Service)?;
     let result = match layer_state.on_disconnect {
-        Some(OnDisconnect::RunToEnd) if is_unguarded => {
-            RunToEnd::call(inner, head, body, None, layer_state).await
-        }
+        OnDisconnect::RunToEnd if is_unguarded => RunToEnd::call(inner, head, body, None, layer_state).await,
         _ => inner.call(Request::from_parts(head, body)).await,
     };
     result.map_err(Failure::Service)

@@ -1,24 +1,21 @@
 //! A handler that continues when its client disconnects.
 
-use std::any::type_name;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::atomic::Ordering;
+use std::ptr;
 use std::task::{Context, Poll};
 
+use http::Request;
 use http::request::Parts;
-use http::{Request, Version};
-use tokio::runtime::Handle;
 use tower::Service;
-use tracing::{Instrument, Span};
+use tracing::Span;
 
-use super::cancelled::{poll_handler, settle_for_outer_layers};
+use super::cancelled::settle_for_outer_layers;
 use super::detached::{Detached, HandlerResult, finish};
 use super::disconnect::Client;
 use super::locks::{RequestLocks, locks_of, stops_on_loss};
-use crate::http::body::open_body::OpenBody;
 use crate::http::options::LayerState;
-use crate::lock::{HeldLock, KeptLock, Locks, MustFinish};
+use crate::lock::{Cause, Cuttable, HeldLock, KeptLock, cut, detach, is_being_cut, poll_slot, runs_under};
 
 /// Runs a handler. If this future is dropped early, the handler moves to a background task and
 /// keeps the request's locks. Losing a lock with `OnLost::Abort` still stops the handler.
@@ -26,6 +23,9 @@ pub(crate) struct RunToEnd<'a, F: Future<Output: HandlerResult> + Send + 'static
     handler: Option<Pin<Box<F>>>,
     locks: AllLocks<'a>,
     client: Client,
+    /// Whether the request is part of the work of a lock that it does not share, such as a call of
+    /// `with_lock`. The handler must not outlive that lock.
+    is_in_other_work: bool,
     /// The request's span. Outer layers such as `TraceLayer` enter it when they poll the request,
     /// but not when they drop it.
     span: Span,
@@ -39,7 +39,7 @@ struct AllLocks<'a> {
 }
 
 impl AllLocks<'_> {
-    fn iter(&self) -> impl Iterator<Item = &HeldLock> {
+    fn iter(&self) -> impl Iterator<Item = &HeldLock> + Clone {
         self.own.iter().map(KeptLock::held).chain(&self.nested)
     }
 }
@@ -47,7 +47,7 @@ impl AllLocks<'_> {
 impl<'a, F: Future<Output: HandlerResult> + Send + 'static> RunToEnd<'a, F> {
     /// Calls the inner service. `own` contains this layer's locks. It is `None` if the request is
     /// running unlocked during a store outage.
-    pub(crate) fn call<S, B: 'static>(
+    pub(crate) fn call<S, B>(
         inner: &mut S,
         mut head: Parts,
         body: B,
@@ -57,16 +57,14 @@ impl<'a, F: Future<Output: HandlerResult> + Send + 'static> RunToEnd<'a, F> {
     where
         S: Service<Request<B>, Future = F>,
     {
-        if !OpenBody::supports::<B>() && may_end_early_without_error(&head) {
-            warn_of_unchecked_body(type_name::<B>(), layer_state);
-        }
         let locks = match own {
             Some(own) if !own.is_nested => AllLocks { own: &own.locks, nested: Vec::new() },
             _ => AllLocks { own: &[], nested: locks_of(&head.extensions).cloned().collect() },
         };
+        let is_in_other_work = runs_under(|hold| !locks.iter().any(|held| ptr::eq(&**held.hold(), hold)));
         let client = Client::add(&mut head.extensions);
         let handler = Box::pin(inner.call(Request::from_parts(head, body)));
-        Self { handler: Some(handler), locks, client, span: Span::current(), layer_state }
+        Self { handler: Some(handler), locks, client, is_in_other_work, span: Span::current(), layer_state }
     }
 }
 
@@ -74,7 +72,7 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Future for RunToEnd<'_, 
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        poll_handler(&mut self.handler, cx)
+        poll_slot(&mut self.handler, cx)
     }
 }
 
@@ -84,50 +82,29 @@ impl<F: Future<Output: HandlerResult> + Send + 'static> Drop for RunToEnd<'_, F>
         if !self.locks.nested.is_empty() {
             settle_for_outer_layers();
         }
-        let mut references = Locks::new();
-        for held in self.locks.iter() {
-            if held.lost_reason().is_some() && stops_on_loss(held) {
-                return held.hold().handler_aborted();
-            }
-            // Take a guard, so that the lock is not released until the handler finishes. Do this
-            // even if the lock was reported lost: our owner token may still be in the store, where
-            // it keeps other handlers out.
-            references.extend(held.hold().add_reference());
+        let holds = self.locks.iter().map(HeldLock::hold);
+        let metrics = self.layer_state.locker.metrics();
+        if let Some(lost) = self.locks.iter().find(|held| held.lost_reason().is_some() && stops_on_loss(held))
+        {
+            lost.hold().handler_aborted();
+            return cut(holds, Cause::Dropped, || drop(handler));
+        }
+        if self.is_in_other_work || is_being_cut() {
+            metrics.handler_cancelled();
+            return cut(holds, Cause::Dropped, || drop(handler));
         }
         self.client.disconnected();
+        let locks = RequestLocks::detached(holds.clone());
         // Make graceful shutdown wait for this handler. Shutdown already waits for held locks, and
         // with `OnLost::Abort` a handler cannot outlive its lock. Without such a lock, the handler
         // has to be registered with the shutdown task tracker.
-        let outlives_locks = !references.iter().any(|reference| stops_on_loss(reference.held()));
+        let outlives_locks = !locks.locks.iter().any(|lock| stops_on_loss(lock.held()));
         let task = outlives_locks.then(|| self.layer_state.locker.context.engine.shutdown.tasks.token());
-        let locks = RequestLocks { locks: references, is_own: false, is_nested: false, has_timeout: false };
-        let detached = Detached::new(locks, self.layer_state.locker.metrics().clone(), task);
-        // If the runtime is ending or gone, this future is dropped, and the locks expire.
-        let finish = MustFinish::new(finish(handler, detached)).instrument(self.span.clone());
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(self.layer_state.background_handlers.track_future(finish));
-        } else if let Some(held) = self.locks.iter().next() {
-            held.hold().context().metrics.handler_cancelled();
+        let has_locks = !locks.locks.is_empty();
+        let rest = finish(Cuttable::detached(holds, handler), Detached::new(locks, metrics.clone(), task));
+        let has_runtime = detach(self.layer_state.background_handlers.track_future(rest), self.span.clone());
+        if has_locks && !has_runtime {
+            metrics.handler_cancelled();
         }
-    }
-}
-
-/// Whether the request can be an upload that needs the layer's check. Over HTTP/1, the server itself
-/// fails the body after a disconnect.
-#[inline]
-fn may_end_early_without_error(head: &Parts) -> bool {
-    head.version >= Version::HTTP_2 && !head.method.is_safe()
-}
-
-fn warn_of_unchecked_body(body_type: &str, layer_state: &LayerState) {
-    let has_warned = layer_state.has_warned_of_body.swap(true, Ordering::Relaxed);
-    if !has_warned {
-        tracing::warn!(
-            lock = layer_state.locker.metrics().name(),
-            body_type,
-            "request body cannot be checked: with OnDisconnect::RunToEnd, a handler can save a part of a \
-             cancelled upload. Add `.map_request(|request: Request<_>| request.map(RequestBody::new))` \
-             directly before the LockLayer"
-        );
     }
 }

@@ -37,9 +37,11 @@ impl Observed {
             Box::pin(async move { hold.loss.notified().await })
         });
         // Register the waker before the lease is checked again. In the other order, a loss between
-        // the two steps would not wake this task. The result of the poll is ignored, because
-        // `check_state` reports the same loss.
-        let _ = announced.as_mut().poll(cx);
+        // the two steps would not wake this task. A release can complete the future too, and it
+        // must not be polled again.
+        if announced.as_mut().poll(cx).is_ready() {
+            self.announced = None;
+        }
         match self.hold.check_state() {
             LeaseState::Lost(reason) => Poll::Ready(reason),
             _ => Poll::Pending,

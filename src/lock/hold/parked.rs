@@ -7,7 +7,7 @@
 use std::task::{Context, Poll};
 
 use super::lease::LeaseState;
-use super::{Hold, LossSignal};
+use super::{Cause, Hold, LossSignal};
 use crate::error::LostReason;
 
 impl Hold {
@@ -18,45 +18,59 @@ impl Hold {
     }
 
     /// Signals the work under this lock to stop. An idle response stream cannot react to the
-    /// signal, so if only idle streams are holding the lock, this method releases it on their
-    /// behalf.
+    /// signal, so if only idle streams are holding the lock, this method ends it on their behalf.
     pub(crate) fn stop(&self) {
         if self.check_state() == LeaseState::Held {
             self.lose(LostReason::Drained);
         }
-        // If all remaining references belong to idle response streams, remove the token without
+        // If all remaining references belong to idle response streams, end the lock without
         // waiting for them. This is safe because the lock is already marked as lost, and each
         // stream checks for a loss before doing any more work.
         let state = self.state.lock();
         let is_parked = state.reference_count > 0 && state.reference_count == state.parked;
+        let is_in_step = state.parked_in_step > 0;
         drop(state);
-        if let Some(reason) = self.lease.lost_reason().filter(|_| is_parked) {
+        let Some(reason) = self.lease.lost_reason().filter(|_| is_parked) else { return };
+        if is_in_step {
+            self.mark_cut(Cause::Lost(reason));
+        }
+        if !self.leave_to_expire(self.now()) {
             self.end_lost(reason);
         }
     }
+}
+
+/// What a response stream is doing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StreamState {
+    Running,
+    /// The stream is between two frames, or writes nothing.
+    Idle,
+    /// The stream is not being polled, but a write that it has sent may be in flight.
+    InStep,
 }
 
 /// Lets a graceful shutdown release the locks of a stalled response stream.
 ///
 /// If a client stops reading, the server stops polling the stream, so the stream cannot release its
 /// own locks. This type marks the stream as idle (*parked*) between polls, and a shutdown may
-/// release an idle stream's locks. That is safe because each poll first checks for a lost lock.
+/// release an idle stream's locks. That is safe because each poll first checks for a lost lock. If
+/// the stream is in the middle of a step, its locks are left to expire instead.
 ///
 /// Drop this value before the stream's locks. Otherwise the count of parked references would
 /// briefly be too high, and a shutdown could release a lock that other work is still using.
 pub(crate) struct Parked {
     loss: LossSignal,
-    is_parked: bool,
+    state: StreamState,
 }
 
 impl Parked {
     pub(crate) fn new(loss: LossSignal) -> Self {
-        let mut this = Self { loss, is_parked: false };
-        this.set(true);
-        this
+        Self { loss, state: StreamState::Running }
     }
 
-    /// Calls `work`, or returns the loss reason if one of the stream's locks has been lost.
+    /// Calls `work`, or returns the loss reason if one of the stream's locks has been lost. The
+    /// stream then counts as running, until the caller parks it again.
     pub(crate) fn resume<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -65,27 +79,27 @@ impl Parked {
         // Mark the stream as running before checking for a loss, because a shutdown can call
         // `Hold::stop` concurrently. This order guarantees that either the stream sees the loss and
         // does no work, or `Hold::stop` sees a running stream and leaves the token in place.
-        self.set(false);
+        self.set(StreamState::Running);
         if let Poll::Ready(reason) = self.loss.poll(cx) {
             return Err(reason);
         }
-        let output = work(cx);
-        self.set(true);
-        Ok(output)
+        Ok(work(cx))
     }
 
-    fn set(&mut self, is_parked: bool) {
-        if std::mem::replace(&mut self.is_parked, is_parked) != is_parked {
-            for hold in self.loss.holds() {
-                let mut state = hold.state.lock();
-                state.parked = if is_parked { state.parked + 1 } else { state.parked - 1 };
-            }
+    pub(crate) fn set(&mut self, new: StreamState) {
+        let old = std::mem::replace(&mut self.state, new);
+        let is_parked = |state| u32::from(state != StreamState::Running);
+        let is_in_step = |state| u32::from(state == StreamState::InStep);
+        for hold in self.loss.holds() {
+            let mut state = hold.state.lock();
+            state.parked = state.parked + is_parked(new) - is_parked(old);
+            state.parked_in_step = state.parked_in_step + is_in_step(new) - is_in_step(old);
         }
     }
 }
 
 impl Drop for Parked {
     fn drop(&mut self) {
-        self.set(false);
+        self.set(StreamState::Running);
     }
 }

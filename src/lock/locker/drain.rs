@@ -34,8 +34,8 @@ impl Locker {
     ///    drain returns once all locks are released. If none are held, it returns immediately, even
     ///    while the store is down.
     /// 3. After `limit`, the remaining work is stopped as if its lock were lost, with
-    ///    [`LostReason::Drained`](crate::LostReason::Drained), and then its locks are released.
-    ///    That takes at most 0.5 s and two `command_timeout`s.
+    ///    [`LostReason::Drained`](crate::LostReason::Drained), and its locks are
+    ///    [left to expire](crate::guide::guarantees#how-work-ends). That takes at most 0.5 s and two `command_timeout`s.
     ///
     /// As an exception to step 2, an acquire command that reaches the store more than about 5 s
     /// after its connection closed can leave its key locked for the TTL, if the process exits.
@@ -51,15 +51,13 @@ impl Locker {
     /// Step 3 cannot stop work that uses [`OnLost::Notify`](crate::OnLost::Notify), merely owns a
     /// guard, or blocks its thread. The locks held by such work are logged, reported as
     /// [`unfinished`](ShutdownReport::unfinished), and renewed until the work finishes or the
-    /// process exits. An exit leaves the locks of [`RunToEnd`](crate::OnDisconnect::RunToEnd) and
-    /// [`single_flight_to_end`](Self::single_flight_to_end) to expire. For other work, a runtime
-    /// that ends drops the guards, which can release their locks while a write is in flight. To
+    /// process exits. An exit leaves the locks to expire, except for work that merely owns a guard. A
+    /// runtime that ends drops such a guard, which can release its lock while a write is in flight. To
     /// prevent that, call `std::process::exit` if locks are unfinished.
     ///
     /// `drain` does not track child tasks started with `spawn` or `spawn_blocking`,
-    /// even those that feed a stream. To make the drain wait for such a task, move the handle
-    /// returned by [`keep`](crate::HeldLock::keep) into the task. For jobs and leaders, read the
-    /// limits of `keep` first.
+    /// even those that feed a stream. To make the drain wait for such a task, move a handler's
+    /// [`HeldLock`](crate::HeldLock) into the task, or a job's [`keep`](crate::HeldLock::keep).
     ///
     /// Draining affects all clones of this locker, including those with other settings or names. Do
     /// not call `drain` while holding a lock, or it will wait for its own caller.

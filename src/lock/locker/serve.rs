@@ -48,7 +48,7 @@ impl Locker {
     ///    lock can still acquire it.
     /// 2. The locker drains for the rest of `limit`: new work is refused, while running work,
     ///    including jobs, continues. Any work left at the end, such as an open stream, is stopped
-    ///    and its locks are released. [`drain`](Self::drain) lists the work that it cannot stop.
+    ///    and its locks expire. [`drain`](Self::drain) lists the work that it cannot stop.
     /// 3. The server gets an additional tenth of `limit` to send its last responses.
     ///
     /// For example, with a `limit` of 20 s, this returns at most 22 s after the shutdown signal.

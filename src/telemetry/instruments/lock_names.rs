@@ -10,9 +10,6 @@ use parking_lot::Mutex;
 use super::process_wide::{self, HasSeries};
 use super::store::StoreMetrics;
 use super::zero_series::{register_job_counter, register_leader, register_lock};
-use crate::key::LockKey;
-use crate::telemetry::log::events::Event;
-use crate::telemetry::log::lock_log::LockLog;
 use crate::telemetry::log::throttle::contain_panic;
 use crate::telemetry::names::{JOB_MISSED_TICKS, JOB_RUNS};
 use crate::telemetry::recorder::once::OncePerRecorder;
@@ -36,7 +33,6 @@ struct Name {
     elects_leader: bool,
     runs_jobs: bool,
     has_schedule: bool,
-    has_warned_of_cancelled_handler: bool,
 }
 
 impl Name {
@@ -86,16 +82,6 @@ impl LockNames {
 
     pub(crate) fn has_schedule(&self, lock: &'static str) {
         self.change(lock, |name| Name { runs_jobs: true, has_schedule: true, ..name });
-    }
-
-    /// Warns about a cancelled handler, once per lock name. The rate limiter in `log` cannot ensure
-    /// this, because several layers can share a name and each has its own limiter.
-    pub(crate) fn warn_of_cancelled_handler(&self, log: &LockLog, key: &LockKey) {
-        let (before, _) =
-            self.replace(log.lock, |name| Name { has_warned_of_cancelled_handler: true, ..name });
-        if !before.has_warned_of_cancelled_handler {
-            log.of_key(Event::HandlerCancelled, key);
-        }
     }
 
     fn change(&self, lock: &'static str, change: impl FnOnce(Name) -> Name) {

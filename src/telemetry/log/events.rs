@@ -67,6 +67,9 @@ events! {
     CleanupFailed: WARN, FiveInAMinute,
         "lock clean-up failed: a command to the store got no reply, and the lock that it may have set \
          could not be removed. The key may stay locked until its TTL expires";
+    LeftToExpire: WARN, FiveIn10s,
+        "lock left to expire: its work was stopped while it waited, and a write that it sent may still take \
+         effect. The key stays busy for up to one TTL";
     ForcedRelease: WARN, Unlimited, "lock released by force";
 
     // A lock could not be acquired.
@@ -86,19 +89,15 @@ events! {
 
     // Mistakes in the application.
     ReleasedDuringWork: ERROR, FiveIn10s,
-        "lock released before its work has ended: the work is now unprotected. In a request, or a job with \
-         a max_hold, move the result of HeldLock::keep into the task, but never in a leader: stop its \
-         task instead";
+        "lock released before its work has ended: the work is now unprotected. To hold the lock of a job or \
+         a guard in a task, move the result of HeldLock::keep there, but never in a leader: stop its task \
+         instead";
     AcquiredTwice: ERROR, FiveIn10s,
         "lock requested by the work that already holds it: the second acquisition failed. Acquire the key \
          only once, and use a single Locker";
     Forked: ERROR, FiveInAMinute,
         "locker was built before the process forked, so its locks are not renewed or cleaned up: build it \
          after the fork";
-    HandlerCancelled: WARN, Unlimited,
-        "handler cancelled by a disconnect or an outer timeout: its lock is released, but a write that it \
-         already sent may still complete. Set on_disconnect to OnDisconnect::RunToEnd to let handlers \
-         finish, or to OnDisconnect::Stop to silence this warning";
     DetachedFailed: WARN, FiveIn10s, "handler failed after its client had disconnected, so no client saw the error";
     NoKey: INFO, Unlimited,
         "request runs without a lock, because the key extractor returned None. To refuse such requests, \
@@ -185,9 +184,6 @@ events! {
     ServerDropped: WARN, Unlimited,
         "server dropped by serve_until: the server's graceful shutdown did not finish in time. Pass the \
          StopSignal to the server's graceful shutdown, or raise the timeout of serve_until";
-    LeftToExpire: WARN, FiveIn10s,
-        "lock left to expire, because the runtime ended before the work had finished: shut down with \
-         Locker::serve_until or Locker::drain, and give it a timeout that is longer than the work";
     DrainWaitsForWork: INFO, FiveInAMinute,
         "shutting down: drain waits for the work that holds this lock to finish";
     DrainWaitsForRelease: INFO, FiveInAMinute,
@@ -208,5 +204,6 @@ pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
         LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
         LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise the limit",
         LostReason::Drained => "The work outlasted the shutdown timeout: raise that timeout to let it finish",
+        LostReason::Released => "The lock was released before its work had ended",
     }
 }

@@ -1,8 +1,9 @@
 //! All features together on three lockers, with cancellations, losses, drains and broken
 //! connections.
 //!
-//! No token may be removed under running work, unless the test has deleted it. And no token may stay
-//! for more than 2 s after the last fault. A failure shows the seed and the events of the call.
+//! No token may be removed under running work or after cut work, unless the test has deleted it. And
+//! no other token may stay for more than 2 s after the last fault. A failure shows the seed and the
+//! events of the call.
 
 use std::time::Duration;
 

@@ -76,7 +76,7 @@ async fn graceful_shutdown_answers_locked_unlocked_and_waiting_requests_with_200
 }
 
 #[tokio::test]
-async fn open_stream_is_cut_off_at_the_drain_timeout_and_leaves_no_lock() {
+async fn open_post_stream_is_cut_off_at_the_drain_timeout_and_its_lock_is_left_to_expire() {
     let Served { client, store, signal, server, .. } = serve(secs(1)).await;
     let shut_down = async {
         eventually("the lock of the stream", secs(20), async || !store.is_empty()).await;
@@ -85,7 +85,7 @@ async fn open_stream_is_cut_off_at_the_drain_timeout_and_leaves_no_lock() {
         (server.end().await.unwrap(), began.elapsed())
     };
     let (answer, (report, took)) = tokio::join!(client.send(Method::POST, "/stream"), shut_down);
-    assert!(answer.is_err() && took >= secs(1) && store.is_empty(), "{answer:?} after {took:?}");
+    assert!(answer.is_err() && took >= secs(1) && !store.is_empty(), "{answer:?} after {took:?}");
     assert_eq!((report.stopped(), report.unfinished()), (1, 0));
 }
 

@@ -82,7 +82,7 @@ async fn job_that_outlasts_its_minimum_interval_releases_its_lock_and_logs_the_o
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_that_fails_panics_or_is_dropped_runs_again_immediately() {
+async fn job_that_fails_or_panics_runs_again_immediately() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let check_free = async |what| eventually(what, ms(100), async || store.is_free(&key("k"))).await;
@@ -99,30 +99,8 @@ async fn job_that_fails_panics_or_is_dropped_runs_again_immediately() {
     });
     assert!(job.await.unwrap_err().is_panic());
     check_free("the lock of a panicked job to be free").await;
-
-    assert!(timeout(ms(10), runs(&locker, HOUR)).await.is_err());
-    check_free("the lock of a dropped job to be free").await;
     assert!(runs(&locker, HOUR).await);
-    recorded.check_settled(4).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn job_retry_runs_while_the_lock_of_its_cancelled_run_is_still_being_released() {
-    let store = ScriptedStore::new();
-    store.always(Op::Release, Act::Slow(ms(5)));
-    store.always(Op::HandOver, Act::Slow(ms(5)));
-    let locker = locker(store.clone(), quick().max_wait(secs(1)));
-    assert!(timeout(ms(10), runs(&locker, HOUR)).await.is_err());
-    let second = async {
-        assert!(timeout(ms(10), runs(&locker, HOUR)).await.is_err());
-        runs(&locker, HOUR).await
-    };
-    // It ends after 20 ms, so the third run finds the lock kept.
-    let third = async {
-        sleep(ms(38)).await;
-        runs(&locker, HOUR).await
-    };
-    assert_eq!(tokio::join!(second, third), (true, false));
+    recorded.check_settled(3).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,7 +2,7 @@
 
 mod background;
 mod claim;
-mod hold;
+pub(crate) mod hold;
 mod locker;
 mod outage;
 mod refusals;

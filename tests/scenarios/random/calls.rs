@@ -17,7 +17,7 @@ use tower_redis_lock::inspect::HeldEntry;
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{HeldLocks, LockKey, LockLayer, Locker, OnDisconnect, OnLost, ReleaseMode};
 
-use super::ledger::Ledger;
+use super::ledger::{IfDropped, Ledger};
 
 pub(crate) struct Call<D> {
     name: String,
@@ -90,26 +90,36 @@ impl<D: LockStore + Clone> Call<D> {
 
     async fn any_method(self) {
         let Self { name, locker, ledger, key, time, mut random } = self;
-        let work_on = |locks| ledger.clone().work(name.clone(), locks, time);
-        let work = |held| work_on(vec![held]);
+        let work_on = |locks, if_dropped| ledger.clone().work(name.clone(), locks, time, if_dropped);
+        let work = |held| work_on(vec![held], IfDropped::Expire);
+        let fill = |held| work_on(vec![held], IfDropped::Released).map(Ok::<_, ()>);
         let job = |held| work(held).map(Ok::<_, ()>);
-        let methods =
-            ["with_lock", "run_once", "single_flight", "fill to end", "leader", "acquire_all", "all places"];
-        let method = methods.get(random.usize(..12)).copied().unwrap_or("request");
+        let methods = [
+            "with_lock",
+            "scoped",
+            "run_once",
+            "single_flight",
+            "fill to end",
+            "leader",
+            "acquire_all",
+            "all places",
+        ];
+        let method = methods.get(random.usize(..13)).copied().unwrap_or("request");
         ledger.note(&name, method);
         match method {
             "with_lock" => drop(locker.with_lock(&key, work).await),
+            "scoped" => drop(locker.with_lock_scoped(&key, work).await),
             "run_once" => drop(locker.run_once(&key, ms(10), job).await),
-            "single_flight" => drop(locker.single_flight(&key, || async { Ok(None) }, job).await),
+            "single_flight" => drop(locker.single_flight(&key, || async { Ok(None) }, fill).await),
             "fill to end" => {
-                drop(locker.single_flight_to_end(&key, ms(30), || async { Ok(None) }, job).await)
+                drop(locker.single_flight_to_end(&key, ms(30), || async { Ok(None) }, fill).await)
             }
             "leader" => {
                 drop(timeout(ms(50), locker.run_as_leader(&key, |leader| work(leader.held().clone()))).await)
             }
             "acquire_all" => {
                 if let Ok(guards) = locker.acquire_all(&[key, any_key(&mut random)]).await {
-                    work_on(guards.held().to_vec()).await;
+                    let _lost = guards.run(work_on(guards.held().to_vec(), IfDropped::Expire)).await;
                 }
             }
             "all places" => {
@@ -118,7 +128,7 @@ impl<D: LockStore + Clone> Call<D> {
                 // With time for the rule that gives places back.
                 let patient = locker.settings().to_builder().max_wait(ms(300)).build().unwrap();
                 if let Ok(guards) = locker.with_settings(patient).acquire_all(&places).await {
-                    work_on(guards.held().to_vec()).await;
+                    work_on(guards.held().to_vec(), IfDropped::Released).await;
                 }
             }
             _ => {
@@ -130,7 +140,11 @@ impl<D: LockStore + Clone> Call<D> {
                 let layer = LockLayer::from_fn(locker, async move || keys)
                     .release(release)
                     .on_disconnect(on_disconnect);
-                let handler = move |locks: HeldLocks| ledger.work(name, locks.to_vec(), time);
+                let if_dropped = match on_disconnect {
+                    OnDisconnect::Stop => IfDropped::ReleasedUnlessLost,
+                    _ => IfDropped::Expire,
+                };
+                let handler = move |locks: HeldLocks| ledger.work(name, locks.to_vec(), time, if_dropped);
                 let app = Router::new().route("/", get(handler).route_layer(layer));
                 app.oneshot(Request::new(Body::empty())).await.unwrap();
             }

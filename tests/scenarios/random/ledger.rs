@@ -20,6 +20,19 @@ pub(crate) const FAULT: &str = "fault";
 /// How many faults a failure shows.
 const SHOWN_FAULTS: usize = 12;
 
+/// How long after a cut the test checks that the work's tokens are still stored. It then deletes them
+/// in place of their expiry, which would block the few keys for the rest of the run.
+const EXPIRY: Duration = Duration::from_millis(60);
+
+/// What becomes of the locks if the work is dropped while it waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfDropped {
+    Expire,
+    /// They are released, unless a loss has stopped the work.
+    ReleasedUnlessLost,
+    Released,
+}
+
 /// Clones share their entries.
 #[derive(Clone)]
 pub(crate) struct Ledger<D> {
@@ -38,6 +51,8 @@ struct Entries {
     running: Vec<(LockKey, String)>,
     /// The places from which the test has deleted the token of a call.
     deleted: HashSet<(LockKey, String)>,
+    /// The calls whose work was cut.
+    cut: HashSet<String>,
     runs: usize,
     /// The first one, with its trace. Work runs in tasks whose panic would not fail the test.
     failure: Option<String>,
@@ -48,6 +63,9 @@ struct Visit<D: LockStore + Clone> {
     ledger: Ledger<D>,
     call: String,
     places: Vec<LockKey>,
+    locks: Vec<HeldLock>,
+    /// `None` once the work has finished.
+    if_dropped: Option<IfDropped>,
 }
 
 /// All places of the keys of a run, as they are stored.
@@ -95,20 +113,44 @@ impl<D: LockStore + Clone> Ledger<D> {
     }
 
     /// The work of each call. Checks at its start and its end that the tokens of `locks` are stored.
-    pub(crate) async fn work(self, call: String, locks: Vec<HeldLock>, time: Duration) {
-        let visit = Visit::begin(self, call, locks.iter().map(|lock| lock.key().clone()).collect());
+    pub(crate) async fn work(
+        self,
+        call: String,
+        locks: Vec<HeldLock>,
+        time: Duration,
+        if_dropped: IfDropped,
+    ) {
+        let mut visit = Visit::begin(self, call, locks, if_dropped);
         visit.check_tokens().await;
         sleep(time).await;
         visit.check_tokens().await;
+        visit.if_dropped = None;
+    }
+
+    async fn expire(self, call: String, places: Vec<LockKey>, must_stay: bool) {
+        sleep(EXPIRY).await;
+        for place in &places {
+            match self.token_in(place).await.filter(|token| call_of(token) == call) {
+                Some(token) => self.delete(place, &token).await,
+                None if must_stay && !self.was_deleted(place, &call) => {
+                    self.fail(&call, format_args!("was cut, but its token is gone from {place:?}"));
+                }
+                None => {}
+            }
+        }
     }
 
     /// Deletes the token of a random place, as a failover or an operator does.
     pub(crate) async fn delete_a_token(&self, random: &mut fastrand::Rng) {
         let place = random.choice(places()).unwrap();
         let Some(token) = self.token_in(&place).await else { return };
-        self.note(&call_of(&token), format_args!("the test deletes its token from {place:?}"));
-        self.entries.lock().deleted.insert((place.clone(), call_of(&token)));
-        self.direct.release(Owned::new(&place, &token, secs(10))).await.unwrap();
+        self.delete(&place, &token).await;
+    }
+
+    async fn delete(&self, place: &LockKey, token: &OwnerToken) {
+        self.note(&call_of(token), format_args!("the test deletes its token from {place:?}"));
+        self.entries.lock().deleted.insert((place.clone(), call_of(token)));
+        self.direct.release(Owned::new(place, token, secs(10))).await.unwrap();
     }
 
     pub(crate) fn deletions(&self) -> usize {
@@ -123,7 +165,10 @@ impl<D: LockStore + Clone> Ledger<D> {
     pub(crate) async fn check(&self, bound: Duration) {
         let end = Instant::now() + bound;
         while let Some((place, token)) = self.any_token().await {
-            if Instant::now() >= end {
+            // Nothing removes what a late attempt of a cut call stores, so that token expires too.
+            if self.entries.lock().cut.contains(&call_of(&token)) {
+                self.delete(&place, &token).await;
+            } else if Instant::now() >= end {
                 self.fail(&call_of(&token), format_args!("holds {place:?} {bound:?} after the last fault"));
                 break;
             }
@@ -149,7 +194,8 @@ impl<D: LockStore + Clone> Ledger<D> {
 }
 
 impl<D: LockStore + Clone> Visit<D> {
-    fn begin(ledger: Ledger<D>, call: String, places: Vec<LockKey>) -> Self {
+    fn begin(ledger: Ledger<D>, call: String, locks: Vec<HeldLock>, if_dropped: IfDropped) -> Self {
+        let places: Vec<_> = locks.iter().map(|lock| lock.key().clone()).collect();
         ledger.note(&call, format_args!("work starts on {places:?}"));
         // Work that is dropped does not reach its second check, so an overlap is checked as well.
         let running = ledger.entries.lock().running.clone();
@@ -162,11 +208,11 @@ impl<D: LockStore + Clone> Visit<D> {
         entries.running.extend(places.iter().map(|place| (place.clone(), call.clone())));
         entries.runs += 1;
         drop(entries);
-        Self { ledger, call, places }
+        Self { ledger, call, places, locks, if_dropped: Some(if_dropped) }
     }
 
     async fn check_tokens(&self) {
-        let Self { ledger, call, places } = self;
+        let Self { ledger, call, places, .. } = self;
         for place in places {
             let holder = ledger.token_in(place).await.as_ref().map(call_of);
             if holder.as_ref() != Some(call) && !ledger.was_deleted(place, call) {
@@ -180,5 +226,13 @@ impl<D: LockStore + Clone> Drop for Visit<D> {
     fn drop(&mut self) {
         self.ledger.note(&self.call, "work ends");
         self.ledger.entries.lock().running.retain(|(_place, call)| *call != self.call);
+        let must_stay = self.if_dropped == Some(IfDropped::Expire);
+        let may_stay = self.if_dropped == Some(IfDropped::ReleasedUnlessLost)
+            && self.locks.iter().any(|lock| lock.lost_reason().is_some());
+        if must_stay || may_stay {
+            self.ledger.note(&self.call, "was cut");
+            self.ledger.entries.lock().cut.insert(self.call.clone());
+            tokio::spawn(self.ledger.clone().expire(self.call.clone(), self.places.clone(), must_stay));
+        }
     }
 }

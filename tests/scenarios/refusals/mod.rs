@@ -6,7 +6,7 @@
 mod journal;
 mod observed;
 
-use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -14,6 +14,7 @@ use test_support::doubles::{key, owner, prefixed_locker_builder};
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant;
 use test_support::running::{Running, ends};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{LockSettings, Locker};
@@ -105,12 +106,19 @@ async fn call(locker: Locker, instance: usize, journal: Journal, mut random: Rng
     let number = journal.call_began(instance, method, caller);
     let (locker, key) = (locker.with_owner(owner(&number.to_string())), key("k"));
     let duration = some_time(&mut random);
-    let work = async |_| {
-        sleep(duration).await;
-        journal.work_ended(number);
-        Ok::<(), ()>(())
+    let (is_running, work_ends) = oneshot::channel::<()>();
+    let has_begun = AtomicBool::new(false);
+    let work = |_| {
+        let journal = journal.clone();
+        has_begun.store(true, Ordering::Relaxed);
+        async move {
+            let _is_running = is_running;
+            sleep(duration).await;
+            journal.work_ended(number);
+            Ok::<(), ()>(())
+        }
     };
-    let mut is_busy = pin!(async {
+    let mut call = Box::pin(async {
         match method {
             Method::TryWithLock => matches!(locker.try_with_lock(&key, work).await, Ok(None)),
             Method::RunOnce => matches!(locker.run_once(&key, COOLDOWN, work).await, Ok(None)),
@@ -121,15 +129,25 @@ async fn call(locker: Locker, instance: usize, journal: Journal, mut random: Rng
         }
     });
     let is_busy = match caller {
-        Caller::Stays => is_busy.await,
-        Caller::LeavesAfter(time) => timeout(time, is_busy).await.unwrap_or(false),
-        Caller::StallsAfter(time) => match timeout(time, &mut is_busy).await {
+        Caller::Stays => (&mut call).await,
+        Caller::LeavesAfter(time) => match timeout(time, &mut call).await {
+            Ok(is_busy) => is_busy,
+            // Cut work would block the key for the rest of the test, and so explain any refusal.
+            Err(_) if matches!(method, Method::RunOnce) && has_begun.load(Ordering::Relaxed) => {
+                (&mut call).await
+            }
+            Err(_) => false,
+        },
+        Caller::StallsAfter(time) => match timeout(time, &mut call).await {
             Ok(is_busy) => is_busy,
             Err(_) => {
                 sleep(STALL).await;
-                is_busy.await
+                (&mut call).await
             }
         },
     };
+    // The work of `with_lock` holds the key even after its caller has left.
+    drop(call);
+    let _dropped = work_ends.await;
     journal.call_ended(number, is_busy);
 }

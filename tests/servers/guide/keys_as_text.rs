@@ -12,7 +12,7 @@ fn instance(redis: &RedisServer, prefix: &str) -> Locker {
 
 /// Whether another instance runs its work under `key`, instead of finding the lock busy.
 async fn runs(redis: &RedisServer, key: &LockKey) -> bool {
-    instance(redis, "shop:prod:").try_with_lock(key, async |_| ()).await.unwrap().is_some()
+    instance(redis, "shop:prod:").try_with_lock_scoped(key, async |_| ()).await.unwrap().is_some()
 }
 
 #[tokio::test]
@@ -23,7 +23,7 @@ async fn text_with_the_prefix_locks_a_key_with_a_doubled_prefix() {
     for from_text in [LockKey::new, LockKey::exact] {
         assert!(!runs(&redis, &from_text("order:42").unwrap()).await);
         let key = from_text("shop:prod:order:42").unwrap();
-        let doubled = locker.with_lock(&key, |_| redis.get("shop:prod:shop:prod:order:42"));
+        let doubled = locker.with_lock_scoped(&key, |_| redis.get("shop:prod:shop:prod:order:42"));
         assert!(doubled.await.unwrap().is_some());
     }
 }

@@ -26,12 +26,9 @@ async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_rule_o
 
     let error = held.fencing_token().await.unwrap_err().to_string();
     assert!(error.starts_with("lock was released before: "), "{error}");
-    held.run(ready(())).await.unwrap();
+    held.hold_at_least(std::time::Duration::from_secs(1));
     for message in [error, first_line_with(&logged, "lock released before its work has ended: ").await] {
-        assert!(
-            message.contains("a job with a max_hold") && message.contains("never in a leader"),
-            "{message}"
-        );
+        assert!(message.contains("a job or a guard") && message.contains("never in a leader"), "{message}");
     }
 }
 

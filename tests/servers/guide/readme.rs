@@ -12,11 +12,17 @@ async fn request_for_an_order_gets_409_while_a_job_holds_its_lock() -> Result<()
 {
     let redis = RedisServer::start().await;
     let locks = LockLayer::new(locker(&redis.url()), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
-    let app = &Router::new().route("/orders/{id}/ship", post(async || ()).route_layer(locks));
-    let ship = async |id: u64| send(app, service::post(&format!("/orders/{id}/ship"))).await.status;
-    let archive = async |id: u64| {
-        assert_eq!(ship(id).await, 409);
-        std::io::Result::Ok(())
+    let app = Router::new().route("/orders/{id}/ship", post(async || ()).route_layer(locks));
+    let ship = |id: u64| {
+        let app = app.clone();
+        async move { send(&app, service::post(&format!("/orders/{id}/ship"))).await.status }
+    };
+    let archive = |id: u64| {
+        let request = ship(id);
+        async {
+            assert_eq!(request.await, 409);
+            std::io::Result::Ok(())
+        }
     };
 
     let (locker, id) = (locker(&redis.url()), 42);

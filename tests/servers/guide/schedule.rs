@@ -91,7 +91,7 @@ async fn check_drains_after(signal: Signal) {
     let store = MemoryStore::new();
     let (locker, key) = (Locker::new(store.clone(), "shop:").unwrap(), key("k"));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let work = locker.with_lock(&key, |_| async {
+    let work = locker.with_lock(&key, |_| async move {
         kill_process(getpid(), signal).unwrap();
         sleep(ms(300)).await;
     });

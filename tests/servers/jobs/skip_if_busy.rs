@@ -19,18 +19,18 @@ async fn try_with_lock_skips_the_work_if_the_lock_is_held_and_fails_if_redis_is_
         let try_inside = async |_| {
             assert!(other.try_acquire(&k).await.unwrap_err().is_busy());
             (
-                locker.try_with_lock(&k, async |_| ()).await.unwrap(),
-                other.try_with_lock(&k, async |_| ()).await.unwrap(),
+                locker.try_with_lock_scoped(&k, async |_| ()).await.unwrap(),
+                other.try_with_lock_scoped(&k, async |_| ()).await.unwrap(),
             )
         };
-        assert_eq!(locker.try_with_lock(&k, try_inside).await.unwrap(), Some((None, None)));
+        assert_eq!(locker.try_with_lock_scoped(&k, try_inside).await.unwrap(), Some((None, None)));
         assert_eq!(redis.get("p:k").await, None);
     }
     assert_eq!(recorded.sum("tower_lock_acquisitions_total", &[("outcome", "skipped")]), 4.0);
     assert!(LockError::from(AcquireError::QueueFull).is_busy() && !AcquireError::ShuttingDown.is_busy());
 
     redis.kill();
-    let error = locker.try_with_lock(&key("k"), async |_| ()).await.unwrap_err();
+    let error = locker.try_with_lock_scoped(&key("k"), async |_| ()).await.unwrap_err();
     assert!(matches!(error, LockError::Acquire(AcquireError::Store(_))) && !error.is_busy(), "{error:?}");
 }
 

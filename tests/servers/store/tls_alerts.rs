@@ -25,7 +25,7 @@ async fn locker_behind(proxy: &Proxy) -> Locker {
     let store = trusting(&with_tls_alerts(&proxy.url())).build().unwrap();
     let settings = ttl_and_wait(secs(300), secs(60)).watch_after(secs(60)).command_timeout(secs(20));
     let locker = builder_on(store, "p:", settings).keeper(KeeperMode::Task).build().unwrap();
-    locker.with_lock(&key("loads the scripts"), async |_| ()).await.unwrap();
+    locker.with_lock_scoped(&key("loads the scripts"), async |_| ()).await.unwrap();
     locker
 }
 
@@ -59,7 +59,7 @@ async fn loss_counts_after_an_alert_on_a_connection_without_a_command_in_flight(
         assert_eq!(redis.command::<u64>(&["DEL", "p:k"]).await, 1);
         sleep(ms(5)).await;
     };
-    let _may_be_stopped = locker.with_lock(&key("k"), deletes_its_key).await;
+    let _may_be_stopped = locker.with_lock_scoped(&key("k"), deletes_its_key).await;
     eventually("the lock to end", secs(20), async || recorded.sum(HELD, &[]) == 0.0).await;
     assert_eq!(recorded.sum(LOST, &[("reason", "deleted")]), 1.0);
 }
@@ -101,7 +101,7 @@ async fn acquire_command_that_reaches_redis_after_the_alert_leaves_no_lock() {
         if !can_reconnect {
             proxy.refuse();
         }
-        let ran = locker.try_with_lock(&key("k"), async |_| sleep(ms(5)).await).await;
+        let ran = locker.try_with_lock_scoped(&key("k"), async |_| sleep(ms(5)).await).await;
         assert_eq!(ran.is_ok(), can_reconnect, "{ran:?}");
         proxy.accept_again();
         check_late_token_is_removed(&redis, &proxy).await;

@@ -16,7 +16,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::running::Running;
 use test_support::service::{TestBody, by_path, connect, post, request};
 use tower::{Layer, ServiceExt, service_fn};
-use tower_redis_lock::LockLayer;
+use tower_redis_lock::{LockLayer, RequestBody};
 
 use super::{SentBody, is_locked, next, sent_body, until_released};
 
@@ -24,11 +24,11 @@ use super::{SentBody, is_locked, next, sent_body, until_released};
 async fn serve_body(store: &ScriptedStore, body: SentBody) -> (SendRequest<TestBody>, [Running<()>; 2]) {
     let body = Arc::new(Mutex::new(Some(body)));
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path);
-    connect(layer.layer(service_fn(move |_: Request<Incoming>| {
+    let service = layer.layer(service_fn(move |_: Request<RequestBody>| {
         let body = body.lock().take().expect("one request");
         async move { Ok::<_, Infallible>(Response::new(body)) }
-    })))
-    .await
+    }));
+    connect(service.map_request(|request: Request<Incoming>| request.map(RequestBody::new))).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,7 +53,7 @@ async fn client_that_disconnects_during_a_stream_releases_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let (sender, body) = sent_body();
     let (mut client, connections) = serve_body(&store, body).await;
-    let response = client.send_request(post("/k")).await.unwrap();
+    let response = client.send_request(request(Method::GET, "/k")).await.unwrap();
     sender.data("chunk");
     assert_eq!(next(&mut response.into_body()).await, "chunk");
     assert!(is_locked(&store));

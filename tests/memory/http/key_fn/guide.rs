@@ -120,7 +120,7 @@ async fn formatted_key_and_json_value_run_alongside_the_route_but_a_parsed_id_ex
     let locks = LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
     let status_under = async |key: LockKey| {
-        let answer = locker.with_lock(&key, |_held| send(&app, json("/orders/42/ship", ""))).await;
+        let answer = locker.with_lock_scoped(&key, |_held| send(&app, json("/orders/42/ship", ""))).await;
         (String::from_utf8_lossy(key.as_bytes()).into_owned(), answer.unwrap().status.as_u16())
     };
 

@@ -102,7 +102,8 @@ async fn losing_either_of_two_locks_stops_the_handler_except_in_notify_mode() {
         let (store, recorded, locks) = setup();
         let app = app(locks.settings(quick().on_lost(on_lost).build().unwrap()));
         assert_eq!(send_both(&app, || store.delete(&key(lost))).await.status, status);
-        assert_eq!(free(&store), [true; 2]);
+        // The other key of a stopped handler is left to expire.
+        assert_eq!(free(&store), ["a", "b"].map(|name| name == lost || on_lost == OnLost::Notify));
         assert_eq!(recorded.sum(HANDLERS_ABORTED, &[]), aborted);
     }
 }
@@ -119,7 +120,8 @@ async fn handler_keeps_all_locks_after_a_disconnect_until_it_ends_or_loses_one()
             Some(lost) => store.delete(&key(lost)),
             None => sleep(secs(4)).await,
         }
-        eventually("both to be free", secs(1), async || free(&store) == [true; 2]).await;
+        let bound = if lost.is_some() { quick().build().unwrap().ttl() } else { secs(1) }; // the other key expires
+        eventually("both to be free", bound, async || free(&store) == [true; 2]).await;
         assert_eq!(recorded.sum(HANDLERS_ABORTED, &[]), f64::from(lost.is_some()));
     }
 }
@@ -145,7 +147,7 @@ async fn request_that_is_dropped_at_any_poll_leaves_no_lock() {
         let (store, _recorded, locks) = setup();
         store.always(Op::Acquire, Act::PendReply(2));
         store.always(Op::Release, Act::Pend(2));
-        drop_after(polls, send(&app(locks), json("/", BOTH))).await;
+        drop_after(polls, send(&app(locks.on_disconnect(OnDisconnect::Stop)), json("/", BOTH))).await;
         eventually("both to be free", secs(1), async || free(&store) == [true; 2]).await;
     }
 }

@@ -122,14 +122,15 @@ async fn reacquiring_a_lock_inside_its_own_work_logs_an_error() {
         let traced = Traced::start(LevelFilter::ERROR);
         match how {
             "inside another lock" => {
-                let audit = async |_held| locker.with_lock(&key("audit"), async |_held| again().await).await;
-                locker.with_lock(&key("account"), audit).await.unwrap().unwrap();
+                let audit =
+                    async |_held| locker.with_lock_scoped(&key("audit"), async |_held| again().await).await;
+                locker.with_lock_scoped(&key("account"), audit).await.unwrap().unwrap();
             }
             "several locks" => {
                 let both = locker.acquire_all(&[key("account"), key("audit")]).await.unwrap();
                 both.run(again()).await.unwrap();
             }
-            _ => drop(notified.with_lock(&key("account"), async |_held| again().await).await.unwrap()),
+            _ => drop(notified.with_lock_scoped(&key("account"), async |_held| again().await).await.unwrap()),
         }
         assert!(traced.text().contains("lock requested by the work that already holds it"), "{how}");
         sleep(secs(20)).await;
@@ -144,17 +145,6 @@ async fn calling_hold_at_least_after_the_release_logs_the_misuse() {
     let held = guard.held().clone();
     guard.release().await.unwrap();
     held.hold_at_least(secs(60));
-    traced.only("lock released before its work has ended");
-}
-
-#[tokio::test(start_paused = true)]
-async fn spawned_work_that_outlives_its_request_lock_logs_a_hint_to_call_keep() {
-    let traced = Traced::start(LevelFilter::INFO);
-    let handler = async |lock: HeldLock| drop(tokio::spawn(async move { lock.run(sleep(secs(1))).await }));
-    let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), |_: &Parts| key("42"));
-    let app = Router::new().route("/", get(handler).route_layer(locks));
-    assert_eq!(status(&app, "/").await, StatusCode::OK);
-    sleep(secs(2)).await;
     traced.only("lock released before its work has ended");
 }
 
@@ -201,7 +191,7 @@ async fn acquiring_a_semaphore_again_while_holding_it_logs_no_warning() {
         }
         more.len()
     };
-    assert_eq!(locker.with_lock(&three, work).await.unwrap(), 2);
+    assert_eq!(locker.with_lock_scoped(&three, work).await.unwrap(), 2);
     assert_eq!(traced.text(), "[]");
 }
 

@@ -202,7 +202,7 @@ async fn request_forwarded_in_the_background_keeps_its_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_forwarded_after_the_release_of_its_lock_acquires_it_again() {
+async fn request_forwarded_after_its_response_still_has_its_lock() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path);
     let work = layer.layer(service_fn(|request: Request<TestBody>| async move {
@@ -216,8 +216,10 @@ async fn request_forwarded_after_the_release_of_its_lock_acquires_it_again() {
     }));
     assert_eq!(send(&accepts, post("/k")).await.status, StatusCode::OK);
     let request = requests.recv().await.unwrap();
+    assert!(!store.is_free(&key("/k")));
     assert_eq!(work.oneshot(request).await.unwrap().status(), StatusCode::OK);
-    assert_eq!(store.count(Op::Acquire), 2);
+    assert_eq!(store.count(Op::Acquire), 1);
+    assert!(store.is_free(&key("/k")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,19 +15,23 @@ use test_support::doubles::{key, locker, quick};
 use test_support::eventually::secs;
 use test_support::running::Running;
 use test_support::service::{TestBody, by_path, connect, done, request};
-use tower::{BoxError, Layer, Service, service_fn};
-use tower_redis_lock::{HeldLock, LockLayer, LockedBody};
+use tower::{BoxError, Layer, Service, ServiceExt, service_fn};
+use tower_redis_lock::{HeldLock, LockLayer, LockedBody, RequestBody};
+
+fn wrap(request: Request<Incoming>) -> Request<RequestBody> {
+    request.map(RequestBody::new)
+}
 
 #[tokio::test(start_paused = true)]
 async fn lock_layer_serves_requests_on_hyper_without_axum() {
     let store = ScriptedStore::new();
     let layer = LockLayer::new(locker(store.clone(), quick()), by_path);
-    let service = layer.layer(service_fn(|request: Request<Incoming>| async move {
+    let service = layer.layer(service_fn(|request: Request<RequestBody>| async move {
         assert!(request.extensions().get::<HeldLock>().is_some_and(HeldLock::is_held));
         let body = request.into_body().collect().await?.to_bytes();
-        Ok::<_, hyper::Error>(Response::new(Full::new(body)))
+        Ok::<_, BoxError>(Response::new(Full::new(body)))
     }));
-    let (mut client, _connection) = connect(service).await;
+    let (mut client, _connection) = connect(service.map_request(wrap)).await;
 
     for round in 1..=3 {
         let request: Request<TestBody> = Request::post("/k").body(Full::from("echo")).unwrap();
@@ -46,7 +50,7 @@ async fn lock_layer_serves_requests_on_hyper_without_axum() {
 }
 
 /// The usual body of a hyper service.
-async fn boxed(_: Request<Incoming>) -> Result<Response<BoxBody<Bytes, BoxError>>, Infallible> {
+async fn boxed(_: Request<RequestBody>) -> Result<Response<BoxBody<Bytes, BoxError>>, Infallible> {
     Ok(Response::new(Full::from("shipped").map_err(|never| match never {}).boxed()))
 }
 
@@ -54,7 +58,7 @@ async fn boxed(_: Request<Incoming>) -> Result<Response<BoxBody<Bytes, BoxError>
 async fn boxed_response_body_with_a_boxed_error_type_reaches_the_client() {
     let layer = LockLayer::new(locker(ScriptedStore::new(), quick()), by_path);
     let service = layer.layer(service_fn(boxed));
-    let (mut client, _connection) = connect(service).await;
+    let (mut client, _connection) = connect(service.map_request(wrap)).await;
     let response = client.send_request(test_support::service::post("/k")).await.unwrap();
     assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "shipped");
 }
@@ -63,14 +67,14 @@ async fn boxed_response_body_with_a_boxed_error_type_reaches_the_client() {
 /// tasks of both ends.
 async fn connect_http2<S>(service: S) -> (SendRequest<TestBody>, [Running<()>; 2])
 where
-    S: Service<Request<Incoming>, Response = Response<LockedBody<TestBody>>, Error = Infallible>,
+    S: Service<Request<RequestBody>, Response = Response<LockedBody<TestBody>>, Error = Infallible>,
     S: Clone + Send + 'static,
     S::Future: Send,
 {
     let (ours, theirs) = tokio::io::duplex(65_536);
     let server = Running::start(async move {
         let connection = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        let call = hyper::service::service_fn(move |request| service.clone().call(request));
+        let call = hyper::service::service_fn(move |request| service.clone().call(wrap(request)));
         let _ = connection.serve_connection(TokioIo::new(theirs), call).await;
     });
     let (client, connection) =
@@ -87,7 +91,7 @@ async fn refused_head_request_over_http2_gets_a_response_without_a_body() {
     store.rival_takes(&key("/k"));
     let layer = LockLayer::new(locker(store, quick()), by_path);
     let (mut client, _connection) =
-        connect_http2(layer.layer(service_fn(|_: Request<Incoming>| async { done() }))).await;
+        connect_http2(layer.layer(service_fn(|_: Request<RequestBody>| async { done() }))).await;
     let response = client.send_request(request(Method::HEAD, "/k")).await.unwrap();
     assert_eq!(response.status(), StatusCode::CONFLICT);
     assert_ne!(response.headers()["content-length"], "0");
@@ -113,7 +117,7 @@ async fn panic_in_a_layer_callback_fails_only_its_own_request_on_an_http2_connec
         None
     })
     .on_rejection(|_| panic!("intended"));
-    let service = layer.layer(service_fn(|_: Request<Incoming>| async {
+    let service = layer.layer(service_fn(|_: Request<RequestBody>| async {
         tokio::time::sleep(secs(5)).await;
         done()
     }));

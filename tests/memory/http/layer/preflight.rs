@@ -45,7 +45,7 @@ fn new_locker() -> Locker {
 /// The layer gets the body that `wrap` returns.
 fn app_with<B>(wrap: fn(Incoming) -> B) -> App
 where
-    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+    B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + tower_redis_lock::CheckableBody,
 {
     let service = LockLayer::new(new_locker(), key("k")).layer(service_fn(handler::<B>));
     let service = service.map_request(move |request: Request<Incoming>| request.map(wrap));
@@ -122,7 +122,7 @@ async fn options_request_with_a_body_is_locked_whatever_its_headers_say() {
 
 #[tokio::test(start_paused = true)]
 async fn preflight_runs_unlocked_and_without_delay() {
-    for (name, app) in apps_with_known_bodies().into_iter().chain([("hyper", app_with(|body| body))]) {
+    for (name, app) in apps_with_known_bodies().into_iter() {
         for version in [Version::HTTP_11, Version::HTTP_2] {
             for headers in [&PREFLIGHT[..], &[PREFLIGHT[0], PREFLIGHT[1], ("content-length", "0")]] {
                 let started = Instant::now();
@@ -150,7 +150,7 @@ async fn preflight_whose_empty_body_ends_after_its_head_runs_unlocked() {
 
 #[tokio::test(start_paused = true)]
 async fn options_request_with_an_unknown_body_type_is_locked_if_its_head_declares_a_body() {
-    let app = app_with(|body| body);
+    let app = app_with(RequestBody::new);
     for (version, headers, body) in [
         (Version::HTTP_11, &PREFLIGHT[..], Body::from("debit")),
         (Version::HTTP_11, &[], late(ms(0), &["debit"])),

@@ -23,8 +23,8 @@ use test_support::service::{TestBody, by_path, done, post, send};
 use tower::Layer;
 use tower::timeout::TimeoutLayer;
 use tower::{BoxError, Service, ServiceBuilder, ServiceExt, service_fn};
-use tower_redis_lock::LockLayer;
 use tower_redis_lock::telemetry::names::{HELD, WAITING};
+use tower_redis_lock::{LockLayer, OnDisconnect};
 
 /// Returns `true` as often as `left` says, and wakes the task.
 fn pends(left: &mut usize, cx: &Context<'_>) -> bool {
@@ -116,7 +116,9 @@ async fn request_dropped_in_any_state_stops_its_handler_and_releases_once() {
         store.next(Op::Release, [Act::PendReply(2)]);
         let alive = Arc::<AtomicUsize>::default();
         let inner = SlowService { ready_in: 2, alive: Arc::clone(&alive) };
-        let service = LockLayer::new(locker(store.clone(), quick()), by_path).layer(inner);
+        let service = LockLayer::new(locker(store.clone(), quick()), by_path)
+            .on_disconnect(OnDisconnect::Stop)
+            .layer(inner);
         let request = async {
             let response = service.oneshot(post("/k")).await.unwrap();
             response.into_body().collect().await.unwrap().to_bytes()
@@ -206,7 +208,10 @@ async fn outer_timeout_cancels_a_waiting_or_running_request_and_leaves_no_lock()
         let rival = waiting.then(|| store.rival_takes(&key("/k")));
         let service = ServiceBuilder::new()
             .layer(TimeoutLayer::new(secs(1)))
-            .layer(LockLayer::new(locker(store.clone(), quick().max_wait(secs(60))), by_path))
+            .layer(
+                LockLayer::new(locker(store.clone(), quick().max_wait(secs(60))), by_path)
+                    .on_disconnect(OnDisconnect::Stop),
+            )
             .service(service_fn(|_: Request<TestBody>| async {
                 std::future::pending::<()>().await;
                 done()
@@ -248,15 +253,17 @@ async fn metrics_are_correct_after_1000_cancelled_requests_and_50_panics() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let inside = gate.clone();
     let locker = locker(store.clone(), quick().max_wait(secs(60)).max_waiters(500));
-    let service = LockLayer::new(locker, by_path).layer(service_fn(move |request: Request<TestBody>| {
-        let inside = inside.clone();
-        let panics = request.uri().path().starts_with("/panic");
-        async move {
-            inside.pass().await;
-            assert!(!panics, "on purpose");
-            done()
-        }
-    }));
+    let service = LockLayer::new(locker, by_path).on_disconnect(OnDisconnect::Stop).layer(service_fn(
+        move |request: Request<TestBody>| {
+            let inside = inside.clone();
+            let panics = request.uri().path().starts_with("/panic");
+            async move {
+                inside.pass().await;
+                assert!(!panics, "on purpose");
+                done()
+            }
+        },
+    ));
     let start = |path: String| {
         let service = service.clone();
         tokio::spawn(async move { send(&service, post(&path)).await.status })

@@ -111,7 +111,8 @@ async fn long_job_and_waits_for_a_second_key_do_not_shorten_the_wait() {
 #[tokio::test(start_paused = true)]
 async fn handler_that_is_cancelled_at_its_deadline_shortens_the_wait_to_half_of_the_deadline() {
     let store = ScriptedStore::new();
-    let locks = LockLayer::new(locker(store.clone(), LockSettings::builder()), by_path);
+    let locks = LockLayer::new(locker(store.clone(), LockSettings::builder()), by_path)
+        .on_disconnect(tower_redis_lock::OnDisconnect::Stop);
     let service = locks.layer(service_fn(async |_| {
         sleep(secs(60)).await;
         done()

@@ -24,9 +24,9 @@ use tower_redis_lock::{
     HeldLock, LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, OnLost, OnStoreError, Rejection,
 };
 
-/// A layer whose handlers continue after a disconnect.
+/// A layer with the default, so its handlers continue after a disconnect.
 fn to_the_end(locker: Locker) -> LockLayer {
-    LockLayer::new(locker, by_path).on_disconnect(OnDisconnect::RunToEnd)
+    LockLayer::new(locker, by_path)
 }
 
 /// A service whose handler waits at the gate, and is counted in `ends` when it has ended.
@@ -54,10 +54,14 @@ fn service(
 }
 
 #[tokio::test(start_paused = true)]
-async fn handler_stops_on_disconnect_by_default() {
+async fn handler_stops_on_disconnect_with_stop() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let ends = Arc::default();
-    let service = service(LockLayer::new(locker(store.clone(), quick()), by_path), &gate, &ends);
+    let service = service(
+        LockLayer::new(locker(store.clone(), quick()), by_path).on_disconnect(OnDisconnect::Stop),
+        &gate,
+        &ends,
+    );
     let request = Running::start(service.oneshot(post("/k")));
     gate.until_started(1).await;
     drop(request);

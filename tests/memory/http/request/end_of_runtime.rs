@@ -107,7 +107,7 @@ fn lock_left_unreleased_at_runtime_shutdown_is_logged_no_longer_counted_as_held_
 fn runtime_shutdown_releases_none_of_the_nested_locks_of_an_unfinished_handler() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let (locker, commit) = (process.locker.clone(), process.commit.clone());
-    let handler = async move || locker.with_lock(&key("own"), |_| commit.pass()).await.unwrap();
+    let handler = async move || locker.with_lock_scoped(&key("own"), |_| commit.pass()).await.unwrap();
     let app = Router::new()
         .route("/", post(handler))
         .layer(process.layer("inner", OnDisconnect::Stop))
@@ -136,12 +136,12 @@ fn lock_of_an_unfinished_handler_is_not_released_when_its_blocking_task_ends() {
 }
 
 #[test]
-fn runtime_shutdown_after_a_drain_leaves_a_lock_only_if_its_handler_was_still_running() {
-    for (on_lost, left) in [(OnLost::Abort, 0), (OnLost::Notify, 1)] {
+fn handler_that_outlasts_a_drain_and_its_runtime_leaves_its_lock_to_expire() {
+    for on_lost in [OnLost::Abort, OnLost::Notify] {
         let process = Process::new(one_thread(), on_lost, 300);
         process.begin(send(process.app(OnDisconnect::RunToEnd))).abort();
         process.runtime.block_on(process.locker.drain(ms(1)));
-        assert_eq!(process.exit(), left, "{on_lost:?}");
+        assert_eq!(process.exit(), 1, "{on_lost:?}");
     }
 }
 

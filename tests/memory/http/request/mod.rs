@@ -12,3 +12,4 @@ mod lifecycle;
 mod random;
 mod release_with_limit;
 mod work_after_loss;
+mod after_the_response;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use futures_util::stream;
-use http::{Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use test_support::doubles::gate::Gate;
@@ -13,7 +13,7 @@ use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{eventually, ms, secs};
 use test_support::running::Running;
-use test_support::service::{TestBody, by_path, done, post, send};
+use test_support::service::{TestBody, by_path, done, post, request, send};
 use tokio::time::sleep;
 use tower::{Layer, Service, ServiceExt, service_fn};
 use tower_redis_lock::{
@@ -88,7 +88,7 @@ async fn drain_releases_the_lock_of_a_stalled_response_stream_that_exceeded_max_
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(secs(1)));
     let service = LockLayer::new(locker.clone(), by_path).layer(endless_stream());
-    let body = service.oneshot(post("/k")).await.unwrap().into_body();
+    let body = service.oneshot(request(Method::GET, "/k")).await.unwrap().into_body();
     sleep(secs(2)).await;
     let error = check_drain_releases(&store, &locker, body).await;
     assert_eq!(error.downcast_ref(), Some(&LostReason::MaxHold));
@@ -99,7 +99,7 @@ async fn drain_releases_the_lock_of_a_stalled_response_stream_that_exceeds_max_h
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(ms(500)));
     let service = LockLayer::new(locker.clone(), by_path).layer(endless_stream());
-    let body = service.oneshot(post("/k")).await.unwrap().into_body();
+    let body = service.oneshot(request(Method::GET, "/k")).await.unwrap().into_body();
     let error = check_drain_releases(&store, &locker, body).await;
     assert_eq!(error.downcast_ref(), Some(&LostReason::MaxHold));
 }
@@ -111,7 +111,7 @@ async fn drain_releases_both_locks_of_a_stalled_stream_if_one_is_past_its_max_ho
     let short = LockSettings::builder().max_hold(secs(1)).build().unwrap();
     let inner = LockLayer::new(locker.clone(), key("inner")).settings(short).layer(endless_stream());
     let service = LockLayer::new(locker.clone(), key("outer")).layer(inner);
-    let body = service.oneshot(post("/")).await.unwrap().into_body();
+    let body = service.oneshot(request(Method::GET, "/")).await.unwrap().into_body();
     sleep(secs(2)).await;
     let error = check_drain_releases(&store, &locker, body).await;
     assert!(error.is::<LostReason>(), "{error}");

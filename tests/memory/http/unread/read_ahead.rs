@@ -22,7 +22,7 @@ async fn release_rival(store: &ScriptedStore) {
 /// Returns the body that the handler gets after its request has waited for a second.
 async fn after_wait<B>(body: B) -> B
 where
-    B: Send + 'static,
+    B: tower_redis_lock::CheckableBody,
 {
     let (store, locks) = busy();
     let (sender, receiver) = std::sync::mpsc::channel();
@@ -78,13 +78,6 @@ async fn waiting_request_buffers_8_mib_of_a_20_mib_body_and_the_handler_receives
     let body = after_wait(RequestBody::new(uploads.body(20 * MIB))).await;
     assert!((7 * MIB..=8 * MIB).contains(&uploads.bytes_read()), "{}", uploads.bytes_read());
     assert_eq!(body.collect().await.unwrap().to_bytes().len(), 20 * MIB);
-}
-
-#[tokio::test(start_paused = true)]
-async fn request_body_of_an_unsupported_type_is_not_buffered_while_waiting_for_the_lock() {
-    let uploads = Uploads::default();
-    let _body = after_wait(uploads.body(MIB).boxed_unsync()).await;
-    assert_eq!((uploads.bytes_read(), uploads.open()), (0, 1));
 }
 
 #[tokio::test(start_paused = true)]

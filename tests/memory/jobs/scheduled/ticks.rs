@@ -159,7 +159,7 @@ async fn running_job_finishes_during_a_drain_or_reruns_elsewhere_if_the_drain_ti
         let _staying = runs.instance(&store, &schedule, work);
         assert_eq!(leaving.drain(limit).await.unfinished(), 0);
         job.end().await;
-        sleep(secs(10)).await;
+        sleep(secs(40)).await; // the locks of a stopped run expire
         assert_eq!(runs.count(), expected, "drain of {limit:?}");
     }
 }

@@ -57,7 +57,7 @@ async fn job_run_stopped_by_a_drain_counts_toward_max_tries() {
         sleep(secs(1)).await;
         let _staying = service.start(&nightly().max_tries(max_tries), succeeds);
         leaving.locker.drain(secs(1)).await;
-        sleep(secs(2)).await;
+        sleep(secs(32)).await; // the stopped run's locks expire
         assert_eq!(service.ticks().len(), expected);
         assert_eq!(service.logged.lines_with("interrupted"), [""; 0]);
     }

@@ -128,7 +128,7 @@ async fn with_lock_dropped_after_any_poll_releases_the_lock() {
         let locker = locker(store.clone(), quick());
         let name = key("/k");
         let has_begun = &Cell::new(false);
-        let work = locker.with_lock(&name, |held| async move {
+        let work = locker.with_lock_scoped(&name, |held| async move {
             has_begun.set(true);
             held.fencing_token().await.unwrap();
             for _ in 0..3 {

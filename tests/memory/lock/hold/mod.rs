@@ -3,3 +3,4 @@
 mod release;
 mod renewal;
 mod token_of_running_work;
+pub(crate) mod cut;

@@ -107,7 +107,7 @@ async fn call_that_is_dropped_at_any_poll_leaves_no_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_stops_when_one_of_the_locks_is_lost_and_the_others_are_released() {
+async fn work_stops_when_one_of_the_locks_is_lost_and_the_others_expire() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick());
     for lost in ["a", "b", "c"] {
@@ -121,6 +121,7 @@ async fn work_stops_when_one_of_the_locks_is_lost_and_the_others_are_released() 
         assert_eq!(locks.run(work).await, Err(LostReason::Deleted));
         assert!((ms(300)..=ms(301)).contains(&start.elapsed()), "{:?}", start.elapsed());
         drop(locks);
+        sleep(locker.settings().ttl()).await;
         check_all_free(&store, ["a", "b", "c"]).await;
     }
     assert_eq!(recorded.sum(LOST, &[]), 3.0);

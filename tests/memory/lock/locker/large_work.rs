@@ -71,8 +71,16 @@ async fn nested(locker: &Locker) -> io::Result<()> {
     let [a, b, c, d] = ["a", "b", "c", "d"].map(key);
     let fill = || locker.single_flight(&d, || large(None), async |held| held.run(large(())).await.unwrap());
     let once = || locker.run_once(&c, secs(0), |_| large_around(fill));
-    let tried = || locker.try_with_lock(&b, |_| large_around(once));
-    locker.with_lock(&a, |_| large_around(tried)).await.unwrap().unwrap().unwrap().unwrap().unwrap().unwrap()
+    let tried = || locker.try_with_lock_scoped(&b, |_| large_around(once));
+    locker
+        .with_lock_scoped(&a, |_| large_around(tried))
+        .await
+        .unwrap()
+        .unwrap()
+        .unwrap()
+        .unwrap()
+        .unwrap()
+        .unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

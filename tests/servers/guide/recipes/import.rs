@@ -115,7 +115,7 @@ async fn import_job_waits_for_running_bookings_and_refuses_new_ones() {
 }
 
 #[tokio::test]
-async fn import_keeps_its_semaphore_on_disconnect_and_frees_it_on_success_panic_or_drain() {
+async fn import_keeps_its_semaphore_on_disconnect_and_frees_it_on_success_or_panic_but_not_in_a_drain() {
     let redis = RedisServer::start().await;
     let (locker, server) = instance(&redis).await;
     server.disconnect_during("/7/import").await;
@@ -132,7 +132,7 @@ async fn import_keeps_its_semaphore_on_disconnect_and_frees_it_on_success_panic_
     Work::until_started(3).await;
     locker.drain(ms(100)).await;
     assert_eq!(job.end().await.unwrap_err().downcast_ref(), Some(&LostReason::Drained));
-    until_all_places_are_free(&redis).await;
+    assert_eq!(redis.keys("*tenant:7*").await.len(), usize::from(BOOKINGS.get()));
 }
 
 #[tokio::test]
@@ -148,11 +148,10 @@ async fn redis_restart_stops_the_import_job_and_new_bookings_succeed() {
 }
 
 #[tokio::test]
-async fn import_job_that_hangs_frees_its_places_after_five_minutes() {
+async fn import_job_that_hangs_is_stopped_after_five_minutes() {
     let service = FastForward::starting_at(at(0, 0)).await;
     let job = start_job(&service.instance());
     Work::until_started(1).await;
-    service.check_released_after(5 * MINUTE, "shop:tenant:7").await;
+    service.check_stopped_after(5 * MINUTE, "shop:tenant:7").await;
     assert_eq!(job.end().await.unwrap_err().downcast_ref(), Some(&LostReason::MaxHold));
-    until_all_places_are_free(&service.redis).await;
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::{Router, routing::post};
 use parking_lot::Mutex;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::lockers::tolerant_locker;
+use test_support::lockers::{redis_locker, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::service::{self, send};
@@ -163,7 +163,7 @@ async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_timeo
 #[tokio::test]
 async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_deployment() {
     let (redis, outbox) = (RedisServer::start().await, Observer::new(Thread::HasAClone));
-    let instances = [(); 2].map(|()| tolerant_locker(&redis.url(), "shop:"));
+    let instances = [(); 2].map(|()| redis_locker(&redis.url(), "shop:", ttl_and_wait(secs(6), secs(1)))); // the stopped leader's lock expires
     elect(&outbox, &instances).await;
     assert_eq!(instances[0].drain(secs(1)).await.stopped(), 1);
     outbox.check_takeover_with_at_most_one_overlapping_step().await;
@@ -207,13 +207,13 @@ async fn jobs_thread_keeps_the_lock_after_a_timeout_unless_the_job_has_a_max_hol
         let (locker, db) = (with_max_hold(&service.instance(), max_hold), outbox.db());
         let job = Running::start(async move {
             let work = |held| timeout(secs(30), send_next_batch(&db, held));
-            locker.with_lock(&lock_key!("outbox").unwrap(), work).await
+            locker.with_lock_scoped(&lock_key!("outbox").unwrap(), work).await
         });
         outbox.until_first_batch_continues(1).await;
         service.skip(secs(30)).await;
         assert!(job.end().await.unwrap().is_err(), "the step has not timed out");
         if let Some(max_hold) = max_hold {
-            service.check_released_after(max_hold, "shop:outbox").await;
+            service.check_stopped_after(max_hold, "shop:outbox").await;
         } else {
             service.skip(18 * MINUTE).await;
             outbox.until_first_batch_continues(2).await;
@@ -236,5 +236,5 @@ async fn requests_thread_keeps_the_lock_after_a_timeout_only_until_the_default_m
     outbox.until_first_batch_continues(1).await;
     service.skip(secs(30)).await;
     assert_eq!(request.end().await, 200);
-    service.check_released_after(5 * MINUTE, "shop:outbox").await;
+    service.check_stopped_after(5 * MINUTE, "shop:outbox").await;
 }

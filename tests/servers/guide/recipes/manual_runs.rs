@@ -88,12 +88,12 @@ async fn panic_in_a_manual_run_returns_an_error_and_releases_the_job_lock() {
 }
 
 #[tokio::test]
-async fn manual_run_that_hangs_releases_the_job_lock_after_an_hour() {
+async fn manual_run_that_hangs_is_stopped_after_an_hour() {
     let service = FastForward::starting_at(at(0, 0)).await;
     let locker = service.instance();
     let by_hand = Running::start(async move { bill_by_hand(&locker).await });
     Work::until_started(1).await;
-    service.check_released_after(60 * MINUTE, "shop:job::bills").await;
+    service.check_stopped_after(60 * MINUTE, "shop:job::bills").await;
     assert!(by_hand.end().await.is_err());
 }
 

@@ -118,12 +118,17 @@ impl FastForward {
         }
     }
 
-    /// Checks that work that has just started, and hangs, holds `key` for about `limit`.
-    async fn check_released_after(&self, limit: Duration, key: &str) {
+    /// Checks that work that has just started, and hangs, holds `key` for about `limit`, and then leaves
+    /// it to expire.
+    async fn check_stopped_after(&self, limit: Duration, key: &str) {
         self.skip(limit / 2).await;
         assert!(self.redis.get(key).await.is_some(), "{key} was released early");
         self.skip(limit / 2).await;
-        self.redis.until_no_key(key, secs(20)).await;
+        self.skip(secs(5)).await;
+        // A renewal would replace this expiry, and a release would remove it.
+        let () = self.redis.command(&["EXPIRE", key, "7200"]).await;
+        self.skip(4 * MINUTE).await;
+        assert!(self.redis.pttl(key).await > 3_600_000, "{key} was renewed or released");
     }
 }
 

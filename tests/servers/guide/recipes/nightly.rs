@@ -124,12 +124,12 @@ async fn nightly_job_that_always_fails_is_tried_ten_times() {
 const KEY: &str = "shop:job::bills";
 
 #[tokio::test]
-async fn run_that_hangs_releases_its_lock_after_20_minutes() {
+async fn run_that_hangs_is_stopped_after_20_minutes() {
     let service = FastForward::starting_at(at(2, 0)).await;
     let db = Pool { first_query_hangs: true, ..Pool::default() };
     start_bills(&service.instance(), db.clone()).unwrap();
     eventually("the first try", secs(60), async || db.tries.lock().len() == 1).await;
-    service.check_released_after(20 * MINUTE, KEY).await;
+    service.check_stopped_after(20 * MINUTE, KEY).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -18,7 +18,7 @@ async fn locking_succeeds_while_the_applications_redis_connection_pool_is_exhaus
     let key = lock_key!("order", 42)?;
     for locker in [locker, from_pool] {
         let locker = locker.with_settings(tolerant().build()?);
-        assert!(locker.with_lock(&key, |_held| redis.get("shop:prod:order:42")).await?.is_some());
+        assert!(locker.with_lock_scoped(&key, |_held| redis.get("shop:prod:order:42")).await?.is_some());
     }
     Ok(())
 }

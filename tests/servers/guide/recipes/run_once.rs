@@ -165,7 +165,7 @@ async fn cron_program_that_hangs_fails_after_an_hour() {
     let service = FastForward::starting_at(at(0, 0)).await;
     let hanging = start(service.instance(), DAY);
     Work::until_started(1).await;
-    service.check_released_after(HOUR, INVOICES).await;
+    service.check_stopped_after(HOUR, INVOICES).await;
     assert!(hanging.end().await.is_err());
 }
 
@@ -175,7 +175,7 @@ async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::err
     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    match locker.with_lock(&running, once).await?? {
+    match locker.with_lock_scoped(&running, once).await?? {
         Some(sent) => Ok(sent?),
         None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => Ok(()),
         // The hourly key of a killed run can outlive its other locks.

@@ -43,7 +43,7 @@ async fn retry_after(pause: Duration, route: MethodRouter) -> u16 {
 #[tokio::test(start_paused = true)]
 async fn retry_of_a_stalled_upload_gets_409_until_max_hold_if_there_is_no_body_timeout() {
     assert_eq!(retry_after(secs(290), post(upload).route_layer(locks())).await, 409);
-    assert_eq!(retry_after(secs(301), post(upload).route_layer(locks())).await, 200);
+    assert_eq!(retry_after(secs(331), post(upload).route_layer(locks())).await, 200);
 }
 
 #[tokio::test(start_paused = true)]

@@ -133,7 +133,10 @@ async fn kept_lock_expires_within_one_ttl_after_max_hold() {
         kept = held.keep();
         pending::<()>()
     };
-    assert!(matches!(locker.with_lock(&key("k"), work).await, Err(LockError::Lost(LostReason::MaxHold))));
+    assert!(matches!(
+        locker.with_lock_scoped(&key("k"), work).await,
+        Err(LockError::Lost(LostReason::MaxHold))
+    ));
     assert!(kept.is_some() && redis.get("k").await.is_some());
     sleep(secs(9)).await;
     assert_eq!(redis.get("k").await, None);
@@ -166,9 +169,9 @@ fn stopped_file_write_erases_the_next_holders_write_unless_it_goes_to_a_temporar
                 begun.await.unwrap();
                 redis.restart().await;
             };
-            let (stopped, ()) = tokio::join!(first.with_lock(&key, write), restart);
+            let (stopped, ()) = tokio::join!(first.with_lock_scoped(&key, write), restart);
             assert!(matches!(stopped, Err(LockError::Lost(_))));
-            second.with_lock(&key, async |_| std::fs::write(&file, "second")).await.unwrap().unwrap();
+            second.with_lock_scoped(&key, async |_| std::fs::write(&file, "second")).await.unwrap().unwrap();
             drop(let_disk_answer);
             // The read waits for the same thread, behind the write.
             assert_eq!(tokio::fs::read_to_string(&file).await.unwrap(), expected);
@@ -224,7 +227,10 @@ async fn echoes_after_max_hold(script: &str, remedy: Remedy) -> bool {
         pipes = Some((input, output));
         child.wait().await
     };
-    assert!(matches!(locker.with_lock(&key("k"), work).await, Err(LockError::Lost(LostReason::MaxHold))));
+    assert!(matches!(
+        locker.with_lock_scoped(&key("k"), work).await,
+        Err(LockError::Lost(LostReason::MaxHold))
+    ));
     // Dropping `input` ends a `cat` that has survived.
     let (mut input, mut output) = pipes.unwrap();
     let _closed = input.write_all(b"still running\n").await;

@@ -1,11 +1,11 @@
-//! The stream in the documentation of `HeldLock::keep`.
+//! The stream in the documentation of `HeldLock`.
 
 use std::cell::Cell;
 use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response, Sse, sse::Event};
-use axum::{Router, extract::Request, http::StatusCode, routing::post};
+use axum::{Router, extract::Request, routing::post};
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
@@ -14,17 +14,16 @@ use tower_redis_lock::{HeldLock, LockLayer, Locker, RouteKey};
 
 use super::{End, Work};
 
-async fn chat(lock: HeldLock) -> Result<impl IntoResponse, StatusCode> {
-    let kept = lock.keep().ok_or(StatusCode::CONFLICT)?;
+async fn chat(lock: HeldLock) -> impl IntoResponse {
     let (sender, mut events) = tokio::sync::mpsc::unbounded_channel::<Result<_, Infallible>>();
     tokio::spawn(async move {
         while let Some(event) = next_event().await {
             let _ = sender.send(Ok(event)); // continue after a disconnect
         }
         record_usage().await;
-        drop(kept); // holds the lock until here
+        drop(lock); // holds the lock until here
     });
-    Ok(Sse::new(futures_util::stream::poll_fn(move |cx| events.poll_recv(cx))))
+    Sse::new(futures_util::stream::poll_fn(move |cx| events.poll_recv(cx)))
 }
 
 /// `End::Success` produces an event, and `End::Error` ends the stream.

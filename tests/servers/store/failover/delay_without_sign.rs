@@ -77,7 +77,7 @@ async fn silent_master(
                         starts.lock().push((asked, Instant::now()));
                         sleep(work).await;
                     };
-                    let _refused = locker.with_lock(&key, handler).await;
+                    let _refused = locker.with_lock_scoped(&key, handler).await;
                     sleep(pause).await;
                 }
             }));

@@ -62,7 +62,7 @@ async fn lock_with_a_ttl_shorter_than_the_failover_delay_is_renewed_until_its_wo
         let settings = locker.settings().to_builder().ttl(ms(300)).command_timeout(ms(100));
         let locker = locker.with_settings(settings.build().unwrap());
         let stalls = Stalls::measure();
-        let waited = locker.with_lock(&key("k"), |_held| async { before.elapsed() }).await;
+        let waited = locker.with_lock_scoped(&key("k"), |_held| async { before.elapsed() }).await;
         if let Ok(waited) = waited {
             assert!(waited >= DELAY, "new work started after {waited:?}");
         }
@@ -104,7 +104,7 @@ async fn second_restart_during_the_failover_delay_counts_a_loss_although_the_wor
         let recorded = Recorded::start();
         let (mut redis, locker, _) = restarted_while_idle().await;
         let (k, runs) = (key("k"), AtomicUsize::new(0));
-        let work = locker.with_lock(&k, async |_held| runs.fetch_add(1, Ordering::Relaxed));
+        let work = locker.with_lock_scoped(&k, async |_held| runs.fetch_add(1, Ordering::Relaxed));
         let (result, ()) = tokio::join!(work, async {
             redis.until_key("p:k").await;
             redis.restart().await;
@@ -218,7 +218,7 @@ async fn client_kill_under_load_fails_no_request_and_delays_each_process_at_most
                 sleep(ms(20)).await;
                 is_in_use.store(false, Ordering::Relaxed);
             };
-            locker.with_lock(key, work).await.unwrap();
+            locker.with_lock_scoped(key, work).await.unwrap();
             turns.fetch_add(1, Ordering::Relaxed);
         }
     };

@@ -108,7 +108,7 @@ async fn loss_under_a_handler_counts_once_and_the_client_gets_200() {
 async fn loss_under_with_lock_counts_once_and_lost_reason_stays_none() {
     check(async |locker, work, _| {
         let work = async |held: HeldLock| work.run(held.clone()).await.map(|()| held);
-        let Ok(held) = locker.with_lock(&key("k"), work).await.unwrap();
+        let Ok(held) = locker.with_lock_scoped(&key("k"), work).await.unwrap();
         assert_eq!(held.lost_reason(), None);
     })
     .await;
@@ -149,7 +149,7 @@ async fn loss_of_a_semaphores_second_place_counts_once() {
     check(async |locker, work, _| {
         let semaphore = key("k").at_most(2.try_into().unwrap());
         let _first = locker.acquire(&semaphore).await.unwrap();
-        locker.with_lock(&semaphore, |held| work.run(held)).await.unwrap().unwrap();
+        locker.with_lock_scoped(&semaphore, |held| work.run(held)).await.unwrap().unwrap();
     })
     .await;
 }
@@ -203,13 +203,14 @@ async fn loss_under_a_leader_that_resigns_counts_once() {
 async fn loss_under_cancelled_work_counts_once() {
     check(async |locker, work, _| {
         let (name, cancel) = (key("k"), Notify::new());
-        let endless = async |held| {
-            work.run(held).await.unwrap();
+        let endless = async {
+            let guard = locker.acquire(&name).await.unwrap();
+            work.run(guard.held().clone()).await.unwrap();
             cancel.notify_one();
             pending::<()>().await;
         };
         tokio::select! {
-            result = locker.with_lock(&name, endless) => panic!("{result:?}"),
+            () = endless => panic!("the work has ended"),
             () = cancel.notified() => {}
         }
     })
@@ -220,7 +221,9 @@ async fn loss_under_cancelled_work_counts_once() {
 async fn loss_under_panicking_work_counts_once() {
     check(async |locker, work, _| {
         let panicking = |held| work.run(held).map(|_| panic!("scripted panic"));
-        assert!(AssertUnwindSafe(locker.with_lock(&key("k"), panicking)).catch_unwind().await.is_err());
+        assert!(
+            AssertUnwindSafe(locker.with_lock_scoped(&key("k"), panicking)).catch_unwind().await.is_err()
+        );
     })
     .await;
 }
@@ -268,7 +271,7 @@ async fn loss_behind_twemproxy_counts_once_if_the_work_ends_before_the_first_ren
             sleep(WORK).await;
             deleted.iter().sum::<u32>()
         };
-        assert_eq!(locker.with_lock(&key("k"), work).await.unwrap(), 1);
+        assert_eq!(locker.with_lock_scoped(&key("k"), work).await.unwrap(), 1);
     }
     assert_eq!(recorded.sum(LOST, &[("reason", "deleted")]), 2.0);
 }
@@ -281,6 +284,6 @@ async fn overlap_of_two_instances_after_a_flush_counts_once_as_taken_over() {
         let () = redis.command(&["FLUSHDB"]).await;
         second.acquire(&key("k")).await.unwrap()
     };
-    first.with_lock(&key("k"), overlapping).await.unwrap().release().await.unwrap();
+    first.with_lock_scoped(&key("k"), overlapping).await.unwrap().release().await.unwrap();
     assert_eq!([recorded.sum(LOST, &[]), recorded.sum(LOST, &[("reason", "taken_over")])], [1.0; 2]);
 }

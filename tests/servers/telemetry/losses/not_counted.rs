@@ -54,7 +54,8 @@ async fn check_under_load(fault: impl AsyncFnOnce(&mut RedisServer, &Proxy)) {
                 is_running[order].set(false);
                 runs.set(runs.get() + 1);
             };
-            let _may_be_refused = lockers[client % 2].with_lock(&key(&format!("k{order}")), work).await;
+            let _may_be_refused =
+                lockers[client % 2].with_lock_scoped(&key(&format!("k{order}")), work).await;
             sleep(ms(1)).await;
         }
     }));
@@ -127,7 +128,7 @@ async fn cancelled_calls_with_cooldowns_below_5_ms_on_a_wrapped_store_count_no_l
         loop {
             let name = key(&format!("k{}", random.u8(..8)));
             let cooldown = Duration::from_micros(random.u64(..5000));
-            let call = locker.with_lock(&name, async |held: HeldLock| held.hold_at_least(cooldown));
+            let call = locker.with_lock_scoped(&name, async |held: HeldLock| held.hold_at_least(cooldown));
             let _may_be_cancelled = timeout(ms(random.u64(..6)), call).await;
         }
     }));

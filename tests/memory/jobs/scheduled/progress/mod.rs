@@ -242,7 +242,7 @@ impl Fleet {
                     let _active = Active::new(&history, tenant);
                     sleep(hold).await;
                 };
-                locker.with_lock(&key_of(tenant), work).await.unwrap();
+                locker.with_lock_scoped(&key_of(tenant), work).await.unwrap();
             }
         }));
     }

@@ -40,7 +40,7 @@ async fn guard_from_begun_work(locker: &Locker) -> Result<LockGuard, AcquireErro
         until_draining().await;
         locker.acquire(&key("second")).await
     };
-    locker.with_lock(&key("first"), work).await.unwrap()
+    locker.with_lock_scoped(&key("first"), work).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]

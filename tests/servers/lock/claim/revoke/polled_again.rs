@@ -33,7 +33,7 @@ async fn drain_finishes_within_1_s_after_unpolled_acquisitions_were_revoked() {
     let job = async |number| {
         // The first job that runs keeps the others from reading the answers to their attempts.
         let computes = if number == 0 { secs(2) } else { secs(0) };
-        own.with_lock(&key(&format!("k{number}")), |_| async { std::thread::sleep(computes) }).await
+        own.with_lock_scoped(&key(&format!("k{number}")), |_| async { std::thread::sleep(computes) }).await
     };
     let results: Vec<_> = (0..20).map(job).collect::<FuturesUnordered<_>>().collect().await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");

@@ -98,7 +98,7 @@ async fn waiter_for_a_whole_semaphore_runs_before_a_later_request_when_all_place
         let request = async {
             eventually("the job to wait", secs(20), async || is_refused(&importer)).await;
             sleep(ms(100)).await;
-            later.with_lock(&key, async |_| order.lock().push("request")).await.unwrap();
+            later.with_lock_scoped(&key, async |_| order.lock().push("request")).await.unwrap();
         };
         let end = async {
             eventually("the request to wait", secs(20), async || is_refused(&later)).await;

@@ -46,7 +46,7 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
         let bill = async |_| {
             for order in 0..10 {
                 let work = async |_| count.fetch_add(1, Ordering::Relaxed);
-                own.with_lock(&key(&format!("order-{order}")), work).await?;
+                own.with_lock_scoped(&key(&format!("order-{order}")), work).await?;
             }
             Ok::<_, LockError>(())
         };
@@ -81,7 +81,8 @@ async fn drain_allows_new_locks_only_for_tasks_that_hold_a_lock_of_the_same_lock
     redis.until_key("p:first").await;
     eventually("the guard", secs(10), async || locker.inspect().held().len() == 1).await;
     let drain = start_drain(&locker, 60).await;
-    let refused = other.with_lock(&key("other"), async |_| locker.acquire(&key("c")).await).await.unwrap();
+    let refused =
+        other.with_lock_scoped(&key("other"), async |_| locker.acquire(&key("c")).await).await.unwrap();
     assert!(matches!(refused, Err(AcquireError::ShuttingDown)));
     go.send(()).unwrap();
     assert!(matches!(task.end().await, Err(AcquireError::ShuttingDown)));
@@ -94,7 +95,7 @@ async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders(
     let (locker, rival) = (patient_locker(&redis.url()), patient_locker(&redis.url()));
     let (_in_the_way, own) = (rival.acquire(&key("inner")).await.unwrap(), locker.clone());
     let job = Running::start(async move {
-        own.with_lock(&key("outer"), async |_| own.acquire(&key("inner")).await.map(drop)).await
+        own.with_lock_scoped(&key("outer"), async |_| own.acquire(&key("inner")).await.map(drop)).await
     });
     eventually("the job to wait", secs(10), async || locker.inspect().held().len() == 1).await;
     let drain = start_drain(&locker, 60).await;
@@ -104,17 +105,17 @@ async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders(
 }
 
 #[tokio::test]
-async fn drain_timeout_stops_a_leader_and_a_job_and_releases_their_locks() {
+async fn drain_timeout_stops_a_leader_and_a_job_and_leaves_their_locks_to_expire() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
     let own = locker.clone();
     let leader = Running::start(async move { own.run_as_leader(&key("leader"), |_| pending::<()>()).await });
     let own = locker.clone();
-    let job = Running::start(async move { own.with_lock(&key("job"), |_| pending::<()>()).await });
+    let job = Running::start(async move { own.with_lock_scoped(&key("job"), |_| pending::<()>()).await });
     eventually("both locks", secs(10), async || locker.inspect().held().len() == 2).await;
 
     let report = locker.drain(ms(100)).await;
-    assert_eq!((report.stopped(), report.unfinished(), redis.keys("p:*").await), (2, 0, vec![]));
+    assert_eq!((report.stopped(), report.unfinished(), redis.keys("p:*").await.len()), (2, 0, 2));
     assert_eq!(leader.end().await, None);
     assert!(matches!(job.end().await, Err(LockError::Lost(LostReason::Drained))));
 }
@@ -131,7 +132,7 @@ async fn lock_of_work_that_outlasts_a_drain_is_logged_and_renewed_until_the_work
     let (locker, (end, ended)) =
         (patient_locker(&redis.url()).with_settings(settings), oneshot::channel::<()>());
     let (guard, own) = (locker.acquire(&key("guard")).await.unwrap(), locker.clone());
-    let job = Running::start(async move { own.with_lock(&key("job"), |_| ended).await });
+    let job = Running::start(async move { own.with_lock_scoped(&key("job"), |_| ended).await });
     eventually("both locks", secs(10), async || locker.inspect().held().len() == 2).await;
 
     let report = locker.drain(ms(10)).await;
@@ -153,7 +154,7 @@ async fn open_stream(
     let own = locker.clone();
     let handler = service_fn(move |_: Request<Empty<Bytes>>| {
         let frames = stream::repeat(own.clone()).then(async |locker| {
-            locker.with_lock(&key("row"), async |_| Frame::data(Bytes::from("row"))).await
+            locker.with_lock_scoped(&key("row"), async |_| Frame::data(Bytes::from("row"))).await
         });
         async { Ok::<_, Infallible>(Response::new(StreamBody::new(Box::pin(frames)))) }
     });

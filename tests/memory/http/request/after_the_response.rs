@@ -1,0 +1,159 @@
+//! Work of a request that outlasts its response or its client: moved handles, and the steps of a stream.
+
+use std::convert::Infallible;
+use std::future::pending;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::Request;
+use axum::response::Response;
+use axum::routing::{MethodRouter, any};
+use futures_util::stream::{iter, once};
+use futures_util::{FutureExt, StreamExt};
+use http::Method;
+use http_body_util::BodyExt;
+use test_support::doubles::gate::Gate;
+use test_support::doubles::logged::Logged;
+use test_support::doubles::{key, locker};
+use test_support::eventually::{ms, secs};
+use test_support::running::Running;
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt;
+use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, LockSettings, OnDisconnect, ReleaseMode};
+
+use crate::lock::hold::cut::{TTL, expires, setup};
+
+async fn call(route: MethodRouter, method: Method) -> Response {
+    let request = Request::builder().method(method).body(Body::empty()).unwrap();
+    Router::new().route("/", route).oneshot(request).await.unwrap()
+}
+
+/// A response whose frames each wait at `gate`.
+fn stream(gate: &Gate) -> MethodRouter {
+    let gate = gate.clone();
+    let step = move |_| {
+        let gate = gate.clone();
+        async move { Ok::<_, Infallible>(gate.pass().await).map(|()| "item") }
+    };
+    any(async move || Body::from_stream(iter(0..3).then(step)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn moved_handle_keeps_its_locks_until_its_last_clone_is_dropped() {
+    for release in [ReleaseMode::BeforeResponse, ReleaseMode::Background] {
+        for (moved, kept) in [("nothing", 0), ("HeldLock", 1), ("HeldLocks", 2), ("extensions", 2)] {
+            let ((store, locker), (sender, mut task)) = (setup(LockSettings::builder()), unbounded_channel());
+            let handler = async move |lock: HeldLock, locks: HeldLocks, request: Request| {
+                let handle: Box<dyn Send> = match moved {
+                    "HeldLock" => Box::new((lock.clone(), lock)),
+                    "HeldLocks" => Box::new(locks),
+                    "extensions" => Box::new(request.into_parts().0),
+                    _ => Box::new(()),
+                };
+                sender.send(handle).unwrap();
+            };
+            let locks = LockLayer::from_fn(locker, async || [key("a"), key("b")]).release(release);
+            assert_eq!(call(any(handler).layer(locks), Method::POST).await.status(), 200);
+            if release == ReleaseMode::BeforeResponse {
+                assert_eq!(store.held_keys().len(), kept, "{moved}");
+            }
+            sleep(3 * TTL).await;
+            assert_eq!(store.held_keys().len(), kept, "{moved}");
+            drop(task.recv().await);
+            sleep(ms(1)).await;
+            assert_eq!(store.held_keys(), [], "{moved}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn handle_that_is_never_dropped_keeps_its_lock_for_max_hold_and_one_ttl() {
+    let ((store, locker), (sender, _task)) = (setup(LockSettings::builder()), unbounded_channel());
+    let handler = async move |lock: HeldLock| sender.send(lock).unwrap();
+    call(any(handler).layer(LockLayer::new(locker, key("k"))), Method::POST).await;
+    sleep(secs(299)).await;
+    assert!(!store.is_free(&key("k")));
+    sleep(secs(1) + TTL).await;
+    assert!(store.is_free(&key("k")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_stream_finishes_its_step_unless_the_method_is_safe_or_the_layer_stops() {
+    use OnDisconnect::{RunToEnd, Stop};
+    for (method, mode, finishes) in
+        [(Method::POST, RunToEnd, true), (Method::GET, RunToEnd, false), (Method::POST, Stop, false)]
+    {
+        for layers in [&["a"][..], &["a", "b"]] {
+            let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
+            let layer = |name| LockLayer::new(locker.clone(), key(name)).on_disconnect(mode);
+            let route = layers.iter().fold(stream(&gate), |route, name| route.layer(layer(name)));
+            drop(call(route, method.clone()).await);
+            sleep(if finishes { TTL - secs(1) } else { ms(1) }).await;
+            assert_eq!(store.held_keys().len(), if finishes { layers.len() } else { 0 }, "{method} {mode:?}");
+            gate.open_for(3);
+            sleep(ms(1)).await;
+            assert_eq!((store.held_keys(), gate.arrived()), (vec![], 1), "{method} {mode:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_that_outlasts_a_ttl_after_its_client_left_is_cut() {
+    let (log, (_, locker)) = (Logged::start(), setup(LockSettings::builder()));
+    drop(call(stream(&Gate::new()).layer(LockLayer::new(locker.clone(), key("k"))), Method::POST).await);
+    sleep(TTL + ms(1)).await;
+    assert!(expires(&locker, &key("k")).await);
+    assert_eq!(log.lines_with("choose OnDisconnect::Stop").len(), 1, "{}", log.text());
+}
+
+#[tokio::test(start_paused = true)]
+async fn step_after_the_last_byte_of_a_response_keeps_the_lock_but_does_not_delay_the_response() {
+    let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
+    let commit = gate.clone();
+    let handler = async move || {
+        let last = once(async move { Ok::<_, Infallible>(commit.pass().await).map(|()| "") });
+        ([("content-length", "4")], Body::from_stream(iter([Ok("done")]).chain(last)))
+    };
+    let response = call(any(handler).layer(LockLayer::new(locker, key("k"))), Method::POST).await;
+    assert_eq!(response.collect().await.unwrap().to_bytes(), "done");
+    sleep(secs(1)).await;
+    assert!(!store.is_free(&key("k")));
+    gate.open_for(1);
+    sleep(ms(1)).await;
+    assert!(store.is_free(&key("k")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn drain_leaves_the_lock_of_a_waiting_stream_to_expire_unless_the_method_is_safe() {
+    for (method, stays, reads) in
+        [(Method::POST, true, true), (Method::POST, true, false), (Method::GET, false, true)]
+    {
+        let (store, first) = setup(LockSettings::builder());
+        let route = stream(&Gate::new()).layer(LockLayer::new(first.clone(), key("k")));
+        let response = call(route, method).await;
+        let client = Running::start(sleep(secs(if reads { 0 } else { 2 })).then(|()| response.collect()));
+        assert_eq!(first.drain(secs(1)).await.stopped(), 1);
+        assert!(client.end().await.is_err());
+        assert_eq!(expires(&locker(store, LockSettings::builder()), &key("k")).await, stays);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_frees_the_lock_after_a_disconnect_but_not_after_max_hold() {
+    for (patience, stays) in [(secs(1), false), (secs(600), true)] {
+        let (_, locker) = setup(LockSettings::builder());
+        let locks = LockLayer::new(locker.clone(), key("k")).on_disconnect(OnDisconnect::Stop);
+        let _ = timeout(patience, call(any(pending::<()>).layer(locks), Method::POST)).await;
+        assert_eq!(expires(&locker, &key("k")).await, stays);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn handler_inside_the_work_of_another_lock_is_cut_with_its_caller() {
+    let (store, locker) = setup(LockSettings::builder());
+    let route = any(pending::<()>).layer(LockLayer::new(locker.clone(), key("inner")));
+    let work = |_| timeout(secs(1), call(route, Method::POST));
+    assert!(locker.with_lock(&key("outer"), work).await.unwrap().is_err());
+    assert!(store.is_free(&key("outer")) && expires(&locker, &key("inner")).await);
+}
