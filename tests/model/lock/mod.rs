@@ -23,8 +23,11 @@
 //! every queue order, and also a lost queue. The request accepts the offer with its next attempt,
 //! which can be late.
 //!
-//! One simplification: the model always releases a lost lock, whereas the crate does not release a
-//! lock that expired.
+//! Work that is *cut* sends no release. What it has sent may take effect until its deadline, so it
+//! counts as a holder until then. Work whose caller has left is not modelled: it holds as usual.
+//!
+//! One simplification: the model releases each lost lock of work that ends, whereas the crate does
+//! not release a lock that expired.
 
 mod state;
 mod steps;
@@ -88,6 +91,8 @@ enum Safeguard {
     /// A lock that Redis reserved for a waiter expires after one tick unless the waiter acquires
     /// it.
     ShortOffer,
+    /// Work that is cut leaves its lock to expire.
+    ExpiryAfterCut,
 }
 
 struct Protocol {
@@ -130,6 +135,8 @@ enum Fault {
     MixUp(Message),
     /// The client of a request disconnects, or the request has waited for too long.
     Cancel(usize),
+    /// The future of a holder's work is dropped while it waits.
+    Cut(usize),
     /// A process crashes without sending any more commands, and restarts.
     Crash(usize),
     /// A replica replaces the server, without the last writes.
@@ -278,6 +285,7 @@ fn lock_model_violates_a_property_if_any_safeguard_is_removed() {
         (Safeguard::NextInQueue, ALL_END),
         (Safeguard::ClaimExtends, ONE_HOLDER),
         (Safeguard::ShortOffer, LEAVES_NO_KEY),
+        (Safeguard::ExpiryAfterCut, ONE_HOLDER),
     ] {
         let model = Protocol { without: Some(without), closes_connections: false };
         assert!(is_broken(property, model), "without {without:?}, still: {property}");

@@ -70,6 +70,8 @@ pub(super) enum Phase {
     /// The request ended, but an attempt on a closed connection may still arrive. A release follows
     /// in each tick.
     Repeating,
+    /// The work was cut, and what it has sent may still take effect.
+    Cut,
     Ended,
     Crashed,
 }
@@ -106,7 +108,7 @@ impl Request {
         Self { phase: Phase::New, in_doubt: false, order: Order::Kept, repeats: 0, sent: 0, confirmed: 0 };
 
     pub(super) fn is_over(&self) -> bool {
-        matches!(self.phase, Phase::Ended | Phase::Crashed)
+        matches!(self.phase, Phase::Cut | Phase::Ended | Phase::Crashed)
     }
 
     /// Whether this request is at the head of its process's queue, so that later requests wait for
@@ -238,7 +240,7 @@ impl State {
                 faults.push(Fault::Cancel(number));
             }
             if request.phase == Phase::Holding {
-                faults.push(Fault::Forge(number));
+                faults.extend([Fault::Forge(number), Fault::Cut(number)]);
             }
         }
         for &message in &self.messages {

@@ -25,7 +25,7 @@ impl Protocol {
     }
 
     fn holds(&self, request: &Request) -> bool {
-        request.phase == Phase::Holding && request.confirmed < self.deadline()
+        matches!(request.phase, Phase::Holding | Phase::Cut) && request.confirmed < self.deadline()
     }
 
     pub(super) fn tick(&self, state: &mut State, missed_by: Option<usize>) {
@@ -44,8 +44,11 @@ impl Protocol {
             if awaits_answer || request.phase == Phase::Waiting {
                 request.sent = older(request.sent);
             }
-            if request.phase == Phase::Holding {
+            if matches!(request.phase, Phase::Holding | Phase::Cut) {
                 request.confirmed = older(request.confirmed);
+            }
+            if request.phase == Phase::Cut && !self.holds(request) {
+                request.enter(Phase::Crashed);
             }
             if request.phase == Phase::Repeating && !awaits_answer {
                 Self::repeat_release(state, number);
@@ -87,6 +90,19 @@ impl Protocol {
         let hands_over = !in_doubt && order == Order::Kept || !self.has(Safeguard::NoHandOverInDoubt);
         let next = state.next_in_queue(request).filter(|_| hands_over);
         state.send(request, next.map_or(Command::Release, Command::HandOver));
+    }
+
+    /// Ends a holder's work without a command, and lets the next queued request send its own attempt.
+    fn cut(&self, state: &mut State, number: usize) {
+        if !self.has(Safeguard::ExpiryAfterCut) {
+            state.send(number, Command::Release);
+        }
+        state.stop_listening(number);
+        let request = &mut state.requests[number];
+        (request.phase, request.in_doubt, request.sent) = (Phase::Cut, false, 0);
+        if let Some(next) = state.next_in_queue(number) {
+            state.attempt(next);
+        }
     }
 
     /// Ends a request, cleans up its token if that may be in Redis, and lets the next queued
@@ -284,6 +300,7 @@ impl Protocol {
                 state.requests[number].in_doubt |= may_get_the_lock;
                 self.end(state, number);
             }
+            Fault::Cut(number) => self.cut(state, number),
             Fault::Crash(process) => {
                 for request in (0..REQUESTS).filter(|request| process_of(*request) == process) {
                     if !state.requests[request].is_over() && state.requests[request].phase != Phase::New {
