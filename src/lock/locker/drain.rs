@@ -37,8 +37,9 @@ impl Locker {
     ///    [`LostReason::Drained`](crate::LostReason::Drained), and its locks are
     ///    [left to expire](crate::guide::guarantees#how-work-ends). That takes at most 0.5 s and two `command_timeout`s.
     ///
-    /// As an exception to step 2, an acquire command that reaches the store more than about 5 s
-    /// after its connection closed can leave its key locked for the TTL, if the process exits.
+    /// If the process exits during a stall of the store, its late attempts can still keep their locks
+    /// for the TTL, as after a crash. So can an attempt that reaches the store more than about 5 s
+    /// after its connection closed.
     ///
     /// The drain logs the locks that it is waiting for, and its outcome.
     ///

@@ -16,6 +16,7 @@ mod pasted;
 mod paused_client;
 mod pem;
 mod proxies;
+mod release_scripts;
 mod replies;
 mod sentinels;
 pub(crate) mod setups;

@@ -1,5 +1,7 @@
 //! When a waiter retries while its store has suspended the queue, on a paused clock.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use crate::clock::{Clock, Moment};
@@ -16,10 +18,12 @@ struct Suspended {
     free_at: Moment,
     position: u8,
     suspension: Suspension,
+    attempts: Arc<AtomicU32>,
 }
 
 impl LockStore for Suspended {
     async fn acquire(&self, _: Attempt<'_>) -> Result<Acquire, StoreError> {
+        self.attempts.fetch_add(1, Ordering::Relaxed);
         let mut holder = Holder::from_value(b"rival", Some(Duration::from_secs(30)));
         (holder.position, holder.suspension) = (self.position, Some(self.suspension));
         Ok(if self.clock.now() < self.free_at { Acquire::Held(holder) } else { Acquire::Acquired })
@@ -58,26 +62,39 @@ impl LockStore for Suspended {
     }
 }
 
-async fn check_freed_lock_is_taken_within_20_ms(position: u8, suspension: Suspension) {
+/// Returns for how long the freed lock stayed unused, and the number of attempts.
+async fn wait(held_for: Duration, position: u8, suspension: Suspension) -> (Duration, u32) {
+    let (clock, attempts) = (Clock::tokio(), Arc::<AtomicU32>::default());
+    let free_at = clock.now() + held_for;
+    let store =
+        Suspended { clock: clock.clone(), free_at, position, suspension, attempts: Arc::clone(&attempts) };
+    let locker = Locker::builder(store, "p:").keeper(KeeperMode::Task).clock(clock.clone()).build().unwrap();
+    let _guard = locker.acquire_within(&LockKey::new("k").unwrap(), Duration::from_secs(60)).await.unwrap();
+    (clock.now().since(free_at), attempts.load(Ordering::Relaxed))
+}
+
+const SOON: Duration = Duration::from_millis(20);
+
+#[tokio::test(start_paused = true)]
+async fn first_waiter_of_a_suspended_queue_takes_a_freed_lock_within_20_ms() {
     for held_for in (1..100).map(Duration::from_millis) {
-        let clock = Clock::tokio();
-        let free_at = clock.now() + held_for;
-        let builder =
-            Locker::builder(Suspended { clock: clock.clone(), free_at, position, suspension }, "p:");
-        let locker = builder.keeper(KeeperMode::Task).clock(clock.clone()).build().unwrap();
-        let _guard = locker.acquire(&LockKey::new("k").unwrap()).await.unwrap();
-        let unused = clock.now().since(free_at);
-        assert!(unused <= Duration::from_millis(20), "{unused:?} after {held_for:?} in {suspension:?}");
+        for suspension in [Suspension::Stall, Suspension::Overload] {
+            let (unused, _) = wait(held_for, 1, suspension).await;
+            assert!(unused <= SOON, "{unused:?} after {held_for:?} in {suspension:?}");
+        }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn first_waiter_of_a_suspended_queue_takes_a_freed_lock_within_20_ms() {
-    check_freed_lock_is_taken_within_20_ms(1, Suspension::Stall).await;
-    check_freed_lock_is_taken_within_20_ms(1, Suspension::Overload).await;
+async fn waiter_without_an_entry_takes_a_lock_that_is_freed_just_after_a_stall_within_20_ms() {
+    for held_for in (1..15).map(Duration::from_millis) {
+        let (unused, attempts) = wait(held_for, 0, Suspension::Stall).await;
+        assert!(unused <= SOON && attempts == 2, "{unused:?} after {held_for:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiter_without_an_entry_takes_a_freed_lock_within_20_ms_after_a_stall() {
-    check_freed_lock_is_taken_within_20_ms(0, Suspension::Stall).await;
+async fn waiter_sends_at_most_40_attempts_in_2_s_if_replies_stay_slow_after_a_stall() {
+    let (_, attempts) = wait(Duration::from_secs(2), 0, Suspension::Stall).await;
+    assert!(attempts <= 40, "{attempts}");
 }

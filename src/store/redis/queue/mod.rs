@@ -24,7 +24,6 @@ use super::commands::{self, number, span, token};
 use super::connection::capability::Capability;
 use super::connection::link::Reply;
 use super::protocol::classify::is_split;
-use super::protocol::request::Request;
 use super::routing::router::Router;
 use crate::clock::{Clock, Moment};
 use crate::key::{LockKey, slot};
@@ -51,7 +50,6 @@ const BUCKETS: usize = 1024;
 /// scripts, and which keys other processes compete for.
 pub(super) struct Queue {
     scripts: Capability,
-    has_released: AtomicBool,
     /// The [`Moment`] until which the queue scripts are not sent, because one failed. Zero if they
     /// are not avoided.
     avoided_until: AtomicU64,
@@ -89,7 +87,6 @@ impl Default for Queue {
     fn default() -> Self {
         Self {
             scripts: Capability::default(),
-            has_released: false.into(),
             avoided_until: 0.into(),
             overload: Overload::default(),
             doubt: Mutex::default(),
@@ -234,20 +231,6 @@ impl Queue {
         let result = router.run(attempt.key, limit, &commands::acquire_queued(attempt, places, &args)).await;
         self.note_result(attempt, &result, sent);
         self.unless_refused(attempt.key, result).ok()
-    }
-
-    /// Builds the request that releases a lock and lets the wait queue pick the next holder. `args`
-    /// may name a waiter in this process, which then normally gets the lock directly. That waiter
-    /// is passed over if another process has waited longer, or if it is time to leave the lock
-    /// briefly free for clients that do not use the queue.
-    pub(super) fn release<'a>(&self, key: &'a LockKey, args: &'a commands::Args<'a>) -> Request<'a> {
-        let mut request = commands::release_queued(key, args);
-        // Use `EVAL` for the store's first release, because Redis may not have cached the script
-        // yet and `NOSCRIPT` would cost a round trip. The script is long, so all later releases use
-        // `EVALSHA`, even while the first is still in flight.
-        request.as_source =
-            !self.has_released.load(Ordering::Relaxed) && !self.has_released.swap(true, Ordering::Relaxed);
-        request
     }
 
     /// Checks whether Redis or a proxy rejected a queue script. If so, returns `Err(Refused)`, and

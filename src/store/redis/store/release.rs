@@ -22,8 +22,10 @@ impl RedisStore {
             let mut was_sent = false;
             if let Some(pass_on) = self.queue.pass_on(owned) {
                 let args = release_args(owned, pass_on, next);
-                let result =
-                    self.router.run(owned.key, owned.timeout, &self.queue.release(owned.key, &args)).await;
+                let result = self
+                    .router
+                    .run(owned.key, owned.timeout, &commands::release_queued(owned.key, &args))
+                    .await;
                 match self.queue.unless_refused(owned.key, result) {
                     Ok(reply) => return self.given_up(owned, next, &reply?),
                     Err(refused) => was_sent = refused.was_sent,

@@ -2,8 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use redis::aio::ConnectionManagerConfig;
-use redis::{Client, Cmd, FromRedisValue, aio::ConnectionManager};
+use redis::aio::{ConnectionManager, ConnectionManagerConfig};
+use redis::{Client, Cmd, FromRedisValue};
 use test_support::endpoint::Endpoint;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{default_locker, tolerant_locker};
@@ -25,7 +25,8 @@ async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error
     let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
     let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + 2 * FILL_LIMIT).build()?;
     let client = Client::open(url)?;
-    let manager = Arc::new(Mutex::new((client.get_connection_manager().await?, Instant::now())));
+    let manager = client.get_connection_manager_with_config(one_retry()).await?;
+    let manager = Arc::new(Mutex::new((manager, Instant::now())));
     Ok((locker.with_name("prices").with_settings(settings), Cache { client, manager }))
 }
 
@@ -41,6 +42,11 @@ async fn prices(locker: &Locker, cache: &Cache) -> Result<String, Error> {
     locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
 }
 
+// Each query waits for the retries of a reconnect. The default ones take several seconds.
+fn one_retry() -> ConnectionManagerConfig {
+    ConnectionManagerConfig::new().set_number_of_retries(1).set_min_delay(Duration::from_millis(500))
+}
+
 #[derive(Clone)]
 struct Cache {
     client: Client,
@@ -54,7 +60,7 @@ impl Cache {
         if result.is_err() {
             let (manager, created) = &mut *self.manager.lock().await;
             if created.elapsed() >= Duration::from_secs(1) {
-                *manager = self.client.get_connection_manager_lazy(Default::default())?;
+                *manager = self.client.get_connection_manager_lazy(one_retry())?;
                 *created = Instant::now();
             }
         }
@@ -148,6 +154,20 @@ async fn cache_recovers_after_its_master_has_become_a_replica() {
 #[tokio::test]
 async fn cache_recovers_after_its_master_has_stopped_answering() {
     check_recovers_from_a_failover(async |old, _| old.pause().await).await;
+}
+
+/// On the paused clock, each handshake can seem to take its whole timeout of 1 s.
+#[tokio::test]
+async fn no_query_waits_for_more_than_one_retry_while_redis_is_down() {
+    let mut redis = RedisServer::start().await;
+    let (_, cache) = for_prices(&default_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap();
+    redis.kill();
+    tokio::time::pause();
+    for _ in 0..10 {
+        let began = Instant::now();
+        assert!(cache.query::<Option<String>>(Cmd::get("cache:prices")).await.is_err());
+        assert!(began.elapsed() <= ms(3100), "{:?}", began.elapsed());
+    }
 }
 
 /// Reads the cache 200 times a second for 2 s. Redis fails from `fault` until `end_of_fault`.
