@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 #[tokio::test]
-async fn shutdown_leaves_no_lock_despite_an_endless_stream_a_stuck_handler_and_a_cache_fill() {
+async fn shutdown_leaves_the_lock_of_a_stuck_handler_but_not_of_a_get_stream_or_a_cache_fill() {
     let redis = RedisServer::start().await;
     let mut orders = Orders::on(&redis).ttl("5m").option("--drain-limit", "1s").start().await;
     let mut client = TcpStream::connect(orders.addr).await.unwrap();
@@ -33,7 +33,8 @@ async fn shutdown_leaves_no_lock_despite_an_endless_stream_a_stuck_handler_and_a
 
     orders.terminate();
     assert!(orders.wait_exit(secs(20)).await.success());
-    assert_eq!((redis.order_locks().await, redis.get("orders:catalog:3").await), (vec![], None));
+    let left: Vec<_> = redis.order_locks().await.into_iter().map(|(key, _ttl)| key).collect();
+    assert_eq!((left, redis.get("orders:catalog:3").await), (vec![key_of("2")], None));
     assert_eq!(stuck.end().await.status, StatusCode::INTERNAL_SERVER_ERROR);
 }
 

@@ -217,20 +217,13 @@ async fn request_gets_503_and_leaves_no_key_if_the_successful_acquire_reply_arri
 }
 
 #[tokio::test]
-async fn lock_of_a_stuck_handler_is_released_after_max_hold_long_before_its_ttl() {
-    let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).ttl("300s").option("--max-hold", "3s").start().await;
-    orders.ship("42", 60_000).await.refused(Refusal::LockLost);
-    redis.until_no_key(&key_of("42"), secs(30)).await;
-}
-
-#[tokio::test]
 async fn lock_of_a_stuck_handler_ends_after_max_hold() {
     let redis = RedisServer::start().await;
     let orders = Orders::on(&redis).ttl("6s").option("--max-hold", "7s").start().await;
     orders.ship("42", 60_000).await.refused(Refusal::LockLost);
 
-    check_no_orphans(&redis, secs(6)).await;
+    orders.log().until("lock left to expire").await;
+    check_orphans_expire(&redis, secs(6)).await;
     check_lost(&orders, &["max_hold"]).await;
     check_settled(&orders, Some(1)).await;
 }
