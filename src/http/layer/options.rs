@@ -47,8 +47,8 @@ impl<K: Clone> LockLayer<K> {
         }
     }
 
-    /// Overrides the locker's settings for this layer. To keep the locker's other values, start
-    /// from `locker.settings().to_builder()`.
+    /// Overrides the locker's settings for this layer. Values that `settings` does not choose stay
+    /// as they are.
     #[must_use]
     pub fn settings(self, settings: LockSettings) -> Self {
         self.change(|layer_state| layer_state.set_settings(&settings))

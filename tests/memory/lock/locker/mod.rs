@@ -5,5 +5,6 @@ mod acquire_all;
 mod holder;
 mod large_work;
 mod limit;
+mod settings;
 mod shutdown;
 mod yielding;
