@@ -35,7 +35,7 @@ impl LockKey {
     /// different limits for the same key, as during a rollout, the highest one applies. Every
     /// acquire attempt checks all places, so keep limits below 64.
     ///
-    /// [`LockLayer::at_most`](crate::LockLayer::at_most) replaces the key's limit. `at_most` does
+    /// If the [layer](crate::LockLayer::at_most) has a limit too, the lower one applies. `at_most` does
     /// nothing on one of the [`places`](Self::places), or on a semaphore's
     /// [held key](crate::HeldLock::key).
     ///
@@ -46,6 +46,11 @@ impl LockKey {
     pub fn at_most(mut self, limit: NonZeroU8) -> Self {
         Arc::make_mut(&mut self.0).limit = Some(limit);
         self
+    }
+
+    /// Like [`at_most`](Self::at_most), but keeps a lower limit of the key.
+    pub(crate) fn limited_to(self, limit: NonZeroU8) -> Self {
+        if self.limit().is_some_and(|own| own <= limit) { self } else { self.at_most(limit) }
     }
 
     /// Returns one key for each of this semaphore's places (permits). Each can be locked like an

@@ -22,19 +22,6 @@ fn store() -> MemoryStore {
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_of_the_layer_applies_to_a_key_with_a_lower_limit_a_higher_one_or_none() {
-    for key in [key("k").at_most(NonZeroU8::MIN), key("k").at_most(NonZeroU8::MAX), key("k")] {
-        let layer = LockLayer::new(locker(store(), quick()), key).at_most(THREE);
-        let service = layer.layer(service_fn(async |_| {
-            sleep(secs(1)).await;
-            done()
-        }));
-        let answers = join_all((0..5).map(|_| send(&service, post("/")))).await;
-        assert_eq!(answers.iter().filter(|answer| answer.status == 200).count(), 3);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn restart_at_0229_repeats_the_run_of_0200_only_with_a_new_memory_store() {
     for (is_new, expected) in [(true, 2), (false, 1)] {
         let clock = Clock::tokio_at(UNIX_EPOCH + secs((20_000 * 24 + 2) * 3600));

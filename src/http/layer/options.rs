@@ -74,9 +74,9 @@ impl<K: Clone> LockLayer<K> {
     /// one of the places. To exclude all other holders, follow the
     /// [exclusive import recipe](crate::LockKey::places).
     ///
-    /// The [guide](crate::guide::recipes#semaphores) has an example. **The layer's limit replaces the
-    /// key's,** even a lower one, and applies to each key of a request. For a limit per tenant, or on
-    /// only one of the keys, call `LockKey::at_most` in the extractor, and set no limit on the layer.
+    /// The [guide](crate::guide::recipes#semaphores) has an example. The layer's limit applies to each
+    /// key of a request, unless the key has a lower one. For a limit per tenant, or on only one of the
+    /// keys, call `LockKey::at_most` in the extractor.
     /// To add a limit for all tenants together, use a second layer inside the tenant's.
     #[must_use]
     #[doc(alias = "semaphore")]

@@ -19,6 +19,7 @@
 
 mod places;
 
+use std::num::NonZeroU8;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -84,7 +85,8 @@ pub(super) async fn acquire_all(
     let mut keys: Vec<_> =
         keys.iter().map(|given| Key { prefixed: context.prefixed(given), given }).collect();
     // If the caller lists a key both with and without an `at_most` limit, lock only the plain key.
-    // The plain key doubles as the semaphore's first place, so it satisfies both entries.
+    // The plain key doubles as the semaphore's first place, so it satisfies both entries. Likewise,
+    // the lower of two limits satisfies both.
     keys.sort_unstable_by(|one, other| by_name(&one.prefixed).cmp(&by_name(&other.prefixed)));
     keys.dedup_by(|one, other| one.prefixed == other.prefixed);
     // Within each semaphore, sort the `at_most` key last. That key takes any free place. If it
@@ -122,8 +124,8 @@ pub(super) async fn acquire_all(
     }
 }
 
-fn by_name(key: &LockKey) -> (&LockKey, &LockKey, bool) {
-    (key.whole(), key, key.has_limit())
+fn by_name(key: &LockKey) -> (&LockKey, &LockKey, Option<NonZeroU8>) {
+    (key.whole(), key, key.limit())
 }
 
 fn limit_last(key: &LockKey) -> (&LockKey, bool) {

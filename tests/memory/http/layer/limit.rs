@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::num::NonZeroU8;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use futures_util::stream;
 use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
@@ -13,12 +14,13 @@ use test_support::doubles::gate::Gate;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
-use test_support::eventually::{eventually, secs};
+use test_support::eventually::{eventually, ms, secs};
 use test_support::running::{Running, ends};
 use test_support::service::{TestBody, by_path, done, post, send};
+use tokio::time::sleep;
 use tower::util::ServiceFn;
 use tower::{Layer, ServiceBuilder, ServiceExt, service_fn};
-use tower_redis_lock::{KeyError, LockKey, LockLayer, Rejection};
+use tower_redis_lock::{JoinedKey, KeyError, LockKey, LockLayer, Rejection};
 
 const TWO: NonZeroU8 = NonZeroU8::new(2).unwrap();
 
@@ -117,5 +119,32 @@ async fn each_tenant_gets_its_own_concurrency_limit_and_excess_requests_get_429(
             statuses.iter().filter(|status| **status == StatusCode::TOO_MANY_REQUESTS).count(),
             5 - places
         );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lowest_of_several_limits_decides_how_many_requests_run() {
+    let limit = |places| NonZeroU8::new(places).unwrap();
+    let of = |places| key("k").at_most(limit(places));
+    let new = || locker(ScriptedStore::new(), quick());
+    let slow = service_fn(async |_: Request<TestBody>| {
+        sleep(ms(100)).await;
+        done()
+    });
+    for (name, layer, expected) in [
+        ("lower key", LockLayer::new(new(), of(2)).at_most(limit(5)), 2),
+        ("lower layer", LockLayer::new(new(), of(5)).at_most(limit(2)), 2),
+        ("plain key", LockLayer::new(new(), key("k")).at_most(limit(5)), 5),
+        ("joined", LockLayer::new(new(), JoinedKey::new(of(5)).and(of(2))), 2),
+        ("joined with a plain key", LockLayer::new(new(), JoinedKey::new(key("k")).and(of(3))), 3),
+    ] {
+        let service = layer.layer(slow);
+        let answers = join_all((0..8).map(|_| send(&service, post("/")))).await;
+        assert_eq!(answers.iter().filter(|answer| answer.status == 200).count(), expected, "{name}");
+    }
+    for keys in [[of(5), of(2)], [of(2), of(5)]] {
+        let locker = new();
+        let guards = join_all((0..8).map(|_| locker.acquire_all(&keys))).await;
+        assert_eq!(guards.iter().flatten().count(), 2, "one key, listed with two limits");
     }
 }
