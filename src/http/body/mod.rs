@@ -2,8 +2,7 @@
 //!
 //! 1. **The request arrives.** [`open_body`] finds out whether the layer can replace a body of this
 //!    type. If it cannot, the body is complete ([`checkable`]). If it can, [`cut_off`] wraps the body
-//!    before anything reads it, so that a broken upload gives its reader an error. Only for an
-//!    `OPTIONS` request, [`preflight`] first finds out whether there is a body.
+//!    before anything reads it, so that a broken upload gives its reader an error.
 //! 2. **A key function runs,** if the layer has one. [`upload`] reads the body before the lock is
 //!    acquired, within the size and time of [`limited_body`] and the budget of [`memory`]. The
 //!    result is a [`request_body`]: the buffered bytes, followed by whatever was not read.
@@ -27,7 +26,6 @@
 pub(super) mod checkable;
 pub(super) mod open_body;
 mod taken_body;
-pub(super) mod preflight;
 mod cut_off;
 pub(super) mod upload;
 pub(super) mod request_body;

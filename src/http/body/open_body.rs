@@ -5,7 +5,7 @@
 //! discard a body, the layer has to replace it with another value of that type. This is possible
 //! only for `axum::body::Body` and `RequestBody`, which are detected by downcasting through `Any`.
 
-use std::any::{Any, TypeId};
+use std::any::Any;
 use std::future::Future;
 use std::mem::take;
 use std::pin::Pin;
@@ -60,16 +60,6 @@ pub(crate) enum OpenBody<'a> {
 }
 
 impl<'a> OpenBody<'a> {
-    /// Whether the layer can replace a body of type `B`.
-    #[inline]
-    pub(crate) fn supports<B: 'static>() -> bool {
-        #[cfg(feature = "axum")]
-        if TypeId::of::<B>() == TypeId::of::<::axum::body::Body>() {
-            return true;
-        }
-        TypeId::of::<B>() == TypeId::of::<RequestBody>()
-    }
-
     #[inline]
     pub(crate) fn of<B: 'static>(body: &'a mut B, access: BodyAccess) -> Option<Self> {
         if access == BodyAccess::None {

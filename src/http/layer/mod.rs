@@ -75,8 +75,8 @@ use crate::lock::Locker;
 ///
 /// You can also pass the layer to `Router::route_layer`, add it to a
 /// [`ServiceBuilder`](tower::ServiceBuilder), or wrap any `http` service in it. The layer then
-/// locks every request except `OPTIONS` without a body, unless restricted with
-/// [`methods`](Self::methods).
+/// locks every request, unless restricted with [`methods`](Self::methods). Put a CORS layer outside
+/// the lock, so that preflights never wait for it.
 ///
 /// If two nested layers use the same key, only the outer layer acquires the lock, and the outer
 /// layer's settings apply, including `on_lost`. Parallel sub-requests that inherit a request's

@@ -140,8 +140,8 @@ impl<K: Clone> LockLayer<K> {
         })
     }
 
-    /// Locks only requests with one of these HTTP methods; others run without a lock. Default: all,
-    /// except `OPTIONS` without a body.
+    /// Locks only requests with one of these HTTP methods, in any letter case. Others run without a
+    /// lock, so an empty list turns the layer off. Default: all methods.
     ///
     /// A handler that accepts every method, as with axum's `any` and in tonic, should itself reject
     /// the unlocked ones. Listing `GET` also locks `HEAD`, because axum routes both to the same
@@ -150,17 +150,6 @@ impl<K: Clone> LockLayer<K> {
     /// Requests with other methods are counted in `tower_lock_bypassed_total`, and can raise the alert
     /// `TowerLockNotLocking` while no locked request arrives. To avoid that, route them around the
     /// layer.
-    ///
-    /// # Preflights
-    ///
-    /// By default, CORS preflights never wait for a lock. An `OPTIONS` request with a body is no
-    /// preflight, and is locked whatever its headers say. If the length of the body is unknown, the
-    /// layer waits for its first byte or its end, and locks the request after 250 ms without either.
-    ///
-    /// [`new`](Self::new) can look only into an `axum::body::Body` or a
-    /// [`RequestBody`](crate::RequestBody). With another body type, it relies on `Content-Length`,
-    /// `Transfer-Encoding` and, over HTTP/2, `Content-Type`. An HTTP/2 client can omit all three, so
-    /// [wrap the body](crate::guide::hyper_and_tonic#wrap-the-body).
     #[must_use]
     pub fn methods(self, methods: impl IntoIterator<Item = Method>) -> Self {
         self.change(|layer_state| layer_state.methods = Some(methods.into_iter().collect()))

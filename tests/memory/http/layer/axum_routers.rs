@@ -10,7 +10,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, Request, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{any, get, post};
+use axum::routing::{get, post};
 use http_body_util::BodyExt;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
@@ -142,7 +142,7 @@ async fn request_rejected_by_an_outer_auth_layer_sends_no_store_command() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn outer_cors_layer_adds_its_header_to_a_409_and_preflights_are_not_locked() {
+async fn outer_cors_layer_adds_its_header_to_a_409() {
     async fn allow_origin(request: Request<Body>, next: Next) -> Response {
         let mut response = next.run(request).await;
         response.headers_mut().insert("access-control-allow-origin", "*".parse().unwrap());
@@ -150,30 +150,13 @@ async fn outer_cors_layer_adds_its_header_to_a_409_and_preflights_are_not_locked
     }
     let store = ScriptedStore::new();
     let app = Router::new()
-        .route("/orders/{id}", post(ship).options(|| async { "preflight" }))
+        .route("/orders/{id}", post(ship))
         .route_layer(layer(&store))
         .layer(from_fn(allow_origin));
     store.rival_takes(&key("order:42"));
-    let commands = store.commands();
-    assert_eq!(send(&app, Method::OPTIONS, "/orders/42").await.1, "preflight");
-    assert_eq!(store.commands(), commands);
     let response = app.oneshot(Request::post("/orders/42").body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(response.status(), StatusCode::CONFLICT);
     assert_eq!(response.headers()["access-control-allow-origin"], "*");
-}
-
-/// `any` and fallbacks run for every method.
-#[tokio::test(start_paused = true)]
-async fn options_request_does_not_reach_a_handler_that_needs_a_lock() {
-    let store = ScriptedStore::new();
-    let by_any = Router::new().route("/orders/{id}", any(ship)).route_layer(layer(&store));
-    let fallback = get(ship).fallback(ship).route_layer(layer(&store));
-    let in_fallback = Router::new().route("/orders/{id}", fallback);
-    for app in [by_any, in_fallback] {
-        assert_eq!(send(&app, Method::GET, "/orders/42").await.0, StatusCode::OK);
-        let refused = send(&app, Method::OPTIONS, "/orders/42").await;
-        assert_eq!(refused.0, StatusCode::INTERNAL_SERVER_ERROR);
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -47,8 +47,6 @@ async fn closure_that_returns_none_runs_unlocked_and_each_layer_logs_that_once()
     let per_user = || LockLayer::new(locker.clone(), |head: &Parts| head.uri.query().map(key));
     let route = || get(async |lock: Option<HeldLock>| assert!(lock.is_none())).route_layer(per_user());
     let app = Router::new().route("/a", route()).route("/b", route());
-    let preflight = Request::options("/a").body(Body::empty()).unwrap();
-    app.clone().oneshot(preflight).await.unwrap();
     for (path, earlier_lines) in [("/a", 0), ("/b", 1)] {
         assert_eq!(traced.all("runs without a lock").len(), earlier_lines);
         for _ in 0..3 {

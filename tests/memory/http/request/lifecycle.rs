@@ -227,15 +227,13 @@ async fn http_options_and_methods_not_configured_for_locking_bypass_the_lock() {
     let only_post = layer.methods([Method::POST]).layer(handler());
     let made_up = Method::from_bytes(b"ABC123").unwrap();
 
-    let answer = send(&all, request(Method::OPTIONS, "/k")).await;
-    assert_eq!((answer.status, &*answer.text), (StatusCode::OK, "false"));
-    for method in [Method::GET, Method::HEAD, Method::PUT, made_up] {
+    for method in [Method::GET, Method::HEAD, Method::PUT, Method::OPTIONS, made_up] {
         assert_eq!(send(&all, request(method.clone(), "/k")).await.status, StatusCode::CONFLICT, "{method}");
         assert_eq!(send(&only_post, request(method, "/k")).await.status, StatusCode::OK);
     }
     assert_eq!(send(&only_post, request(Method::POST, "/k")).await.status, StatusCode::CONFLICT);
     assert_eq!(recorded.sum(BYPASSED, &[("reason", "disabled")]), 5.0);
-    recorded.check_settled(5).await;
+    recorded.check_settled(6).await;
 }
 
 #[tokio::test(start_paused = true)]
