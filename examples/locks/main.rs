@@ -167,7 +167,8 @@ async fn run(options: Options) -> Result<()> {
     let store = tls.store(&redis_url)?;
     let prefix = Prefix::new(prefix);
     let settings = LockSettings::builder().command_timeout(TIMEOUT).build()?;
-    let locker = Locker::builder(store.clone(), &*prefix).settings(settings).build()?;
+    // The service decides the prefix. `doctor` reports a stray character in it.
+    let locker = Locker::builder(store.clone(), &*prefix).allow_any_prefix().settings(settings).build()?;
     match command {
         Command::Doctor => doctor::doctor(&store, &prefix).await,
         Command::Jobs => jobs::jobs(&store, &prefix, &locker).await,

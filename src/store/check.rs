@@ -21,14 +21,37 @@ impl<'a> Check<'a> {
     }
 }
 
+/// The characters that a prefix may contain besides letters, digits and a hash tag's braces. `#`
+/// and `;` are missing because they start a comment in a configuration file.
+pub(crate) const PREFIX_SEPARATORS: &str = ":-_./|@=+";
+
 /// Describes a likely mistake in a key prefix, or returns `None` if there is none. Flags empty
-/// prefixes and stray characters, such as quotes or line breaks left over from a config file or
-/// shell.
+/// prefixes and stray characters, such as quotes, comments or line breaks left over from a config
+/// file or shell.
 pub(crate) fn prefix_problem(prefix: &[u8]) -> Option<String> {
     if prefix.is_empty() {
         return Some("is empty".to_owned());
     }
     let text = String::from_utf8_lossy(prefix);
-    let is_usual = |c: char| c.is_alphanumeric() || c.is_ascii_punctuation() && !"\"'`\\$".contains(c);
-    text.chars().find(|c| !is_usual(*c)).map(|odd| format!("{text:?} contains {odd:?}"))
+    stray_character(&text).map(|stray| format!("{text:?} contains {stray:?}"))
+}
+
+fn stray_character(prefix: &str) -> Option<char> {
+    // Where the text of the open hash tag starts. Other braces come from an unfilled template.
+    let mut tag = None;
+    for (at, c) in prefix.char_indices() {
+        match (c, tag) {
+            ('{', None) => tag = Some(at + 1),
+            ('}', Some(start)) if start < at => tag = None,
+            _ if c.is_alphanumeric() || PREFIX_SEPARATORS.contains(c) || is_combining_mark(c) => {}
+            _ => return Some(c),
+        }
+    }
+    tag.map(|_| '{')
+}
+
+/// Words in Hindi or Thai contain marks that are not alphanumeric. The standard library exposes
+/// this class only through `str::escape_debug`, which escapes a mark only at the start of a text.
+fn is_combining_mark(c: char) -> bool {
+    c.escape_debug().len() > 1 && format!("a{c}").escape_debug().count() == 2
 }

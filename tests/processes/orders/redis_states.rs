@@ -4,10 +4,12 @@ use test_support::cluster::Cluster;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::history::check_exclusive;
 use test_support::http::{Answer, Refusal};
+use test_support::lockers::tolerant_locker;
 use test_support::orders_process::{Orders, RunningOrders, key_of, ship_path};
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
 use test_support::settled::{check_lost, check_no_orphans, check_orphans_expire, check_settled};
+use tower_redis_lock::lock_key;
 
 async fn store_errors(orders: &RunningOrders, kind: &str) -> f64 {
     orders.metrics().await.sum("tower_lock_store_errors_total", &[("kind", kind)])
@@ -182,7 +184,7 @@ async fn lock_key_and_fencing_counter_share_a_cluster_slot_for_ids_with_braces()
     let redis = RedisServer::start_with(&["--cluster-enabled", "yes"]).await;
     let () = redis.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]).await;
     cluster_is_up(&redis).await;
-    for prefix in ["orders:", "{shop}:", "a{b:", "a}b:", "{}:"] {
+    for prefix in ["orders:", "{shop}:"] {
         let orders = Orders::on(&redis).option("--prefix", prefix).start().await;
         let ids = ["42", "a%7Bb%7Dc", "%7B%7D", "%7D%7B", "x%7B%7Dy", "%7B%7Bx%7D"];
         for id in ids {
@@ -191,6 +193,15 @@ async fn lock_key_and_fencing_counter_share_a_cluster_slot_for_ids_with_braces()
             assert!(second.fencing_token > first.fencing_token, "{prefix} {id}");
         }
         check_settled(&orders, Some(2 * ids.len() as u64)).await;
+    }
+    // These prefixes need `allow_any_prefix`, which the example does not call.
+    for prefix in ["a{b:", "a}b:", "{}:"] {
+        let locker = tolerant_locker(&redis.url(), prefix);
+        for id in ["42", "a{b}c", "{}", "}{"] {
+            let guard = locker.acquire(&lock_key!("order", id).unwrap()).await.unwrap();
+            guard.held().fencing_token().await.unwrap();
+            guard.release().await.unwrap();
+        }
     }
     check_no_orphans(&redis, secs(30)).await;
 }

@@ -74,23 +74,11 @@ async fn sentinel_auth_error_mentions_sentinel_password_and_percent_encoding() {
 }
 
 #[test]
-fn key_prefix_with_whitespace_or_quotes_logs_an_error_that_shows_the_character() {
-    for (prefix, shown) in [
-        ("shop:\n", Some(r"'\n'")),
-        (" shop:", Some("' '")),
-        ("\"shop:\"", Some("'\"'")),
-        ("\u{feff}shop:", Some("feff")),
-        ("", Some("empty")),
-        ("{shop}:prod-é:", None),
-    ] {
+fn only_an_empty_key_prefix_logs_a_warning() {
+    for (prefix, lines) in [("", 1), ("{shop}:prod-é:", 0), ("shop#", 0)] {
         let logged = Logged::start();
-        Locker::new(MemoryStore::new(), prefix).unwrap();
-        assert_eq!(
-            logged.lines_with(shown.unwrap_or("")).len(),
-            usize::from(shown.is_some()),
-            "{}",
-            logged.text()
-        );
-        assert_eq!(logged.text().contains("ERROR"), shown.is_some() && !prefix.is_empty(), "{prefix:?}");
+        Locker::builder(MemoryStore::new(), prefix).allow_any_prefix().build().unwrap();
+        assert_eq!(logged.lines_with("prefix").len(), lines, "{}", logged.text());
+        assert!(!logged.text().contains("ERROR"), "{}", logged.text());
     }
 }

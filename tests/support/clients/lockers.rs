@@ -24,7 +24,7 @@ pub fn ttl_and_wait(ttl: Duration, max_wait: Duration) -> LockSettingsBuilder {
 }
 
 pub fn builder_on(store: impl LockStore, prefix: &str, settings: LockSettingsBuilder) -> LockerBuilder {
-    Locker::builder(store, prefix).settings(settings.build().unwrap())
+    Locker::builder(store, prefix).allow_any_prefix().settings(settings.build().unwrap())
 }
 
 /// Has connections of its own, like another process.

@@ -5,6 +5,7 @@ mod acquire_all;
 mod holder;
 mod large_work;
 mod limit;
+mod prefix;
 mod settings;
 mod shutdown;
 mod yielding;
