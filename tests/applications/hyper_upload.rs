@@ -20,7 +20,8 @@ async fn save(request: Request<RequestBody>) -> anyhow::Result<()> {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let locker = Locker::new(MemoryStore::new(), "files:")?;
-    let locks = LockLayer::new(locker, PathKey::new("/files/{name}", "file:{name}")?);
+    let locks =
+        LockLayer::new(locker, PathKey::new("/files/{name}", "file:{name}")?.typed::<String>("name")?);
     let _uploads: Locked = include!("layers.rs");
     Ok(())
 }

@@ -17,7 +17,7 @@ async fn ship(Query(query): Query<HashMap<String, u64>>) {
 
 pub fn orders() -> Result<(Router, Locker), Box<dyn Error>> {
     let locker = Locker::new(RedisStore::new(&env::var("REDIS_URL")?)?, "orders:")?.with_name("orders");
-    let layer = LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?);
+    let layer = LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?.typed::<String>("id")?);
     Ok((Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer)), locker))
 }
 

@@ -47,5 +47,5 @@ fuzz_target!(|input: (&[u8], u32)| {
     assert!(wait(value.clone()) == Duration::MAX || value.len() <= 9);
     let mut head = Request::builder().header("x-order", &value).body(()).unwrap().into_parts().0;
     let expected = LockKey::from_parts([value.as_bytes().trim_ascii()]);
-    assert_eq!(HeaderKey::new("x-order").unwrap().extract(&mut head), expected.map(Some));
+    assert_eq!(HeaderKey::new("x-order").unwrap().typed::<String>().extract(&mut head), expected.map(Some));
 });

@@ -10,17 +10,25 @@ use futures_util::FutureExt;
 use http::{StatusCode, Uri};
 use libfuzzer_sys::fuzz_target;
 use tower::ServiceExt;
-use tower_redis_lock::{KeyExtractor, LockKey, PathKey, RouteKey};
+use tower_redis_lock::{ConfigError, KeyExtractor, LockKey, PathKey, RouteKey};
 
 const ROUTE: &str = "/{tenant}/orders/{*order}";
 const KEY: &str = "order:{order}:{tenant}";
 
+fn route_key() -> Result<RouteKey, ConfigError> {
+    RouteKey::new(KEY)?.typed::<String>("order")?.typed::<String>("tenant")
+}
+
+fn path_key() -> Result<PathKey, ConfigError> {
+    PathKey::new(ROUTE, KEY)?.typed::<String>("order")?.typed::<String>("tenant")
+}
+
 async fn order(Path((tenant, order)): Path<(String, String)>, request: Request) {
     let mut head = request.into_parts().0;
     let expected = LockKey::from_parts(["order", &order, &tenant]);
-    let key = RouteKey::new(KEY).unwrap().extract(&mut head);
+    let key = route_key().unwrap().extract(&mut head);
     assert_eq!(key, expected.clone().map(Some));
-    assert_eq!(PathKey::new(ROUTE, KEY).unwrap().key(head.uri.path()), expected);
+    assert_eq!(path_key().unwrap().key(head.uri.path()), expected);
 }
 
 async fn number(Path(number): Path<i64>, request: Request) {
@@ -39,7 +47,7 @@ fuzz_target!(|input: (&str, &str)| {
         let request = Request::builder().uri(&uri).body(axum::body::Body::empty()).unwrap();
         let response = app.clone().oneshot(request).now_or_never().unwrap().unwrap();
         if response.status() != StatusCode::OK {
-            assert!(PathKey::new(ROUTE, KEY).unwrap().key(uri.path()).is_err(), "{uri}");
+            assert!(path_key().unwrap().key(uri.path()).is_err(), "{uri}");
         }
     }
 });

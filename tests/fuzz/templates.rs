@@ -12,6 +12,9 @@ fuzz_target!(|input: (Vec<u8>, &str, &str)| {
     let piece = |number: u8| ["{a}", "{b}", ":", "{", "}", "*", text][usize::from(number) % 7];
     let template: String = pieces.into_iter().map(piece).collect();
     let Ok(key) = PathKey::new("/{a}/{b}", &template) else { return };
+    // The template has one of the parameters, or both.
+    let key = key.clone().typed::<String>("a").or_else(|_| key.typed::<String>("b")).unwrap();
+    let key = key.clone().typed::<String>("b").unwrap_or(key);
     if value.is_empty() {
         return;
     }

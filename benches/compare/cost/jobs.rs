@@ -124,7 +124,10 @@ fn memory(field: &str) -> f64 {
 /// Sends requests for free keys through the layer until `end` resolves. Returns how many were refused,
 /// and their p99 in ms. A latency counts from the planned time, so it includes a busy runtime.
 async fn requests_until(locker: &Locker, from: Instant, end: impl Future) -> [f64; 2] {
-    let layer = LockLayer::new(locker.clone(), RouteKey::new("order:{id}").expect("valid"));
+    let layer = LockLayer::new(
+        locker.clone(),
+        RouteKey::new("order:{id}").expect("valid").typed::<String>("id").expect("valid"),
+    );
     let app = Router::new().route("/{id}", get(async || ()).route_layer(layer));
     let (mut requests, mut timer) = (JoinSet::new(), interval_at(from, REQUEST_EVERY));
     let send = async {

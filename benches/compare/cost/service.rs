@@ -103,7 +103,10 @@ pub(crate) async fn serve(url: &str, variant: &str) {
             } else {
                 Ours::at(url).await.0
             };
-            let locks = LockLayer::new(locker, RouteKey::new("order:{id}").expect("valid"));
+            let locks = LockLayer::new(
+                locker,
+                RouteKey::new("order:{id}").expect("valid").typed::<String>("id").expect("valid"),
+            );
             app.route_layer(match variant {
                 RUN_TO_END => locks.on_disconnect(OnDisconnect::RunToEnd),
                 BACKGROUND => locks.release(ReleaseMode::Background),

@@ -168,8 +168,11 @@ pub(crate) async fn serve(url: &str, lock: &str) {
     let app = match lock {
         Ours::NAME => {
             let locker = Locker::new(RedisStore::new(url).expect("a valid URL"), "ours:").expect("a locker");
-            let layer = LockLayer::new(locker, RouteKey::new("{name}").expect("valid"))
-                .on_disconnect(OnDisconnect::RunToEnd);
+            let layer = LockLayer::new(
+                locker,
+                RouteKey::new("{name}").expect("valid").typed::<String>("name").expect("valid"),
+            )
+            .on_disconnect(OnDisconnect::RunToEnd);
             Router::new()
                 .route(route, handler.clone().route_layer(layer.clone()))
                 .route("/semaphore/{name}", handler.route_layer(layer.at_most(PLACES)))

@@ -96,9 +96,10 @@ pub(crate) async fn run(url: &str, lock: &str, pause: Duration, is_busy: bool) {
     let locker = (lock == Ours::NAME)
         .then(|| Locker::new(RedisStore::new(url).expect("a valid URL"), "ours:").expect("a locker"));
     let app = match &locker {
-        Some(locker) => {
-            app.route_layer(LockLayer::new(locker.clone(), RouteKey::new("{name}").expect("valid")))
-        }
+        Some(locker) => app.route_layer(LockLayer::new(
+            locker.clone(),
+            RouteKey::new("{name}").expect("valid").typed::<String>("name").expect("valid"),
+        )),
         None if lock == Rslock::NAME => {
             app.route_layer(from_fn_with_state(Rslock::at(url), reconnecting::lock_with_rslock))
         }

@@ -1,7 +1,7 @@
 //! A service with `POST /orders/{id}/ship?work_ms=…` and `/metrics`, set up by one of the recipes.
 //!
 //! `cargo run -p metrics-recipes -- axum-prometheus`. It reads the environment variables `LISTEN`,
-//! `REDIS_URL` (without it, locks are kept in memory) and `LOCK_KEY` (the template of the key).
+//! `REDIS_URL` (without it, locks are kept in memory) and `LOCK_PARAMETER` (the path parameter in the key).
 
 #[path = "../../common/signals.rs"]
 mod signals;
@@ -38,8 +38,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     let locker = locker.settings(LockSettings::builder().ttl(Duration::from_secs(6)).build()?).build()?;
-    // If your handler parses its id, add `.typed::<u64>("id")`, or `42` and `042` are different locks.
-    let key = RouteKey::new(env::var("LOCK_KEY").as_deref().unwrap_or("order:{id}"))?;
+    let parameter = env::var("LOCK_PARAMETER").unwrap_or_else(|_| "id".to_owned());
+    // If your handler parses its id, use that type, or `42` and `042` are different locks.
+    let key = RouteKey::new(&format!("order:{{{parameter}}}"))?.typed::<String>(&parameter)?;
     let layer = LockLayer::new(locker.with_name("orders"), key).on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer));
 

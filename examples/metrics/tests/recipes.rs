@@ -18,7 +18,7 @@ struct Service {
 impl Service {
     fn start(recipe: &str) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_metrics-recipes"));
-        command.arg(recipe).env("LISTEN", "127.0.0.1:0").env_remove("REDIS_URL").env_remove("LOCK_KEY");
+        command.arg(recipe).env("LISTEN", "127.0.0.1:0").env_remove("REDIS_URL").env_remove("LOCK_PARAMETER");
         let mut process = command.stdout(Stdio::piped()).spawn().unwrap();
         let line = BufReader::new(process.stdout.take().unwrap()).lines().next().unwrap().unwrap();
         Self { process, address: line.replace("listening on http://", "") }

@@ -7,6 +7,7 @@ use http::request::Parts;
 
 use super::KeyExtractor;
 use crate::key::{KeyError, LockKey, keeping_texts};
+use crate::store::ConfigError;
 
 /// Joins the keys of several extractors into one, which makes **one lock**. For several locks, use
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
@@ -23,7 +24,7 @@ use crate::key::{KeyError, LockKey, keeping_texts};
 /// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, OnDisconnect, RouteKey};
 ///
 /// // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
-/// let tenant = HeaderKey::new("x-tenant")?; // set by the gateway, not by the client
+/// let tenant = HeaderKey::new("x-tenant")?.typed::<String>(); // set by the gateway, not by the client
 /// let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
 /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:prod:")?;
 /// let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
@@ -72,6 +73,10 @@ impl KeyExtractor for JoinedKey {
             keeping_texts(|| self.0.iter().map(|extractor| extractor.extract(head)).collect());
         let keys: Option<Vec<_>> = keys?.into_iter().collect();
         keys.map(|keys| LockKey::join(&keys)).transpose()
+    }
+
+    fn check(&self) -> Result<(), ConfigError> {
+        self.0.iter().try_for_each(|extractor| extractor.check())
     }
 }
 

@@ -7,6 +7,7 @@ mod path;
 #[cfg(feature = "axum")]
 mod route;
 mod template;
+mod untyped;
 
 use http::request::Parts;
 
@@ -15,7 +16,9 @@ pub use self::joined::JoinedKey;
 pub use self::path::PathKey;
 #[cfg(feature = "axum")]
 pub use self::route::RouteKey;
+pub use self::untyped::Untyped;
 use crate::key::{KeyError, LockKey};
+use crate::store::ConfigError;
 
 /// Derives the lock key of a request.
 ///
@@ -46,7 +49,7 @@ use crate::key::{KeyError, LockKey};
 /// # struct UserId(u64);
 /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "wiki:prod:")?;
 /// // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
-/// let page = PathKey::new("/wiki/{*page}", "page:{page}")?;
+/// let page = PathKey::new("/wiki/{*page}", "page:{page}")?.typed::<String>("page")?;
 /// let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
 ///
 /// // Your authentication middleware has inserted the `UserId`.
@@ -56,6 +59,8 @@ use crate::key::{KeyError, LockKey};
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot derive a lock key from a request",
+    note = "an `Untyped` key needs the handler's type, or `42` and `042` get two locks: write `RouteKey::new(\"order:{{id}}\")?.typed::<u64>(\"id\")?`, or `typed::<String>` for text. `PathKey` has the same method",
+    note = "for a header, write `HeaderKey::new(\"x-customer\")?.typed::<u64>()`, or `.hashed()` for a secret",
     note = "unwrap a `Result` with `?`",
     note = "for a constant key, write `lock_key!(\"exports\")?`",
     note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
@@ -69,6 +74,16 @@ pub trait KeyExtractor: Send + Sync + 'static {
     ///
     /// A [`KeyError`] if no key can be derived. The handler then does not run.
     fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError>;
+
+    /// Checks that the extractor is complete. [`LockLayer::new`](crate::LockLayer::new) calls this,
+    /// so an extractor that wraps another one should call the inner `check`.
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] if a parameter of a key template lacks its type.
+    fn check(&self) -> Result<(), ConfigError> {
+        Ok(())
+    }
 }
 
 impl<F, R> KeyExtractor for F
@@ -141,13 +156,17 @@ mod tests {
         assert_eq!(bytes, expected);
     }
 
+    fn text(header: &str) -> HeaderKey {
+        HeaderKey::new(header).expect("valid").typed::<String>()
+    }
+
     fn invalid(reason: &'static str) -> Result<Option<&'static [u8]>, KeyError> {
         Err(KeyError::Invalid(reason.into()))
     }
 
     #[test]
     fn header_that_is_absent_blank_or_repeated_is_an_error() {
-        let tenant = HeaderKey::new("x-tenant").expect("valid");
+        let tenant = text("x-tenant");
         check(&tenant, &[("x-tenant", b" acme ")], Ok(Some(b"acme")));
         check(&tenant, &[("x-tenant", b"\xff\xfe")], Ok(Some(b"\xff\xfe")));
         for absent in [&[][..], &[("x-tenant", &b""[..])], &[("x-tenant", b"  ")]] {
@@ -173,7 +192,7 @@ mod tests {
     /// Browsers send each cookie as a header of its own over HTTP/2.
     #[test]
     fn cookies_in_one_header_or_in_several_give_one_key() {
-        let cookies = HeaderKey::new("cookie").expect("valid");
+        let cookies = text("cookie");
         let key = LockKey::hashed("a=1; b=2").expect("valid");
         for headers in [&[("cookie", &b"a=1; b=2"[..])][..], &[("cookie", b"a=1"), ("cookie", b"b=2")]] {
             check(&cookies, headers, Ok(Some(key.as_bytes())));
@@ -183,25 +202,23 @@ mod tests {
     /// gRPC servers accept base64 with and without padding.
     #[test]
     fn binary_metadata_with_and_without_padding_gives_one_key() {
-        let account = HeaderKey::new("account-bin").expect("valid");
+        let account = text("account-bin");
         for value in ["NA", "NA=="] {
             check(&account, &[("account-bin", value.as_bytes())], Ok(Some(b"NA")));
         }
-        let text = HeaderKey::new("account").expect("valid");
-        check(&text, &[("account", b"NA==")], Ok(Some(b"NA==")));
+        check(&text("account"), &[("account", b"NA==")], Ok(Some(b"NA==")));
     }
 
     #[test]
     fn authorization_header_is_hashed() {
-        let session = HeaderKey::new("Authorization").expect("valid");
+        let session = text("Authorization");
         let key = LockKey::hashed("Bearer s3cret").expect("valid");
         check(&session, &[("authorization", b"Bearer s3cret")], Ok(Some(key.as_bytes())));
     }
 
     #[test]
     fn joined_key_escapes_colons_in_its_parts_and_fails_if_a_header_is_missing() {
-        let both =
-            JoinedKey::new(HeaderKey::new("a").expect("valid")).and(HeaderKey::new("b").expect("valid"));
+        let both = JoinedKey::new(text("a")).and(text("b"));
         check(&both, &[("a", b"1:2"), ("b", b"3")], Ok(Some(b"1%3A2:3")));
         check(&both, &[("a", b"1"), ("b", b"2:3")], Ok(Some(b"1:2%3A3")));
         check(&both, &[("b", b"1")], invalid("the header a is missing or empty"));

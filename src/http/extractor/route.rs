@@ -10,6 +10,7 @@ use http::request::Parts;
 
 use super::KeyExtractor;
 use super::template::KeyTemplate;
+use super::untyped::Untyped;
 use crate::key::{KeyError, LockKey};
 use crate::store::ConfigError;
 
@@ -40,11 +41,11 @@ use crate::store::ConfigError;
 ///
 /// # One resource, one key
 ///
-/// **Call [`typed`](Self::typed) for every parameter that the handler parses.** `Path<u64>` reads `42`, `042` and
-/// `+42` as the same number, and `Path<Uuid>` accepts five spellings of one UUID. Without `typed`, each spelling has
-/// its own lock, so a client can run two handlers for one order at the same time.
+/// Call [`typed`](Self::typed) for each parameter of the template, **with the type that the handler parses.**
+/// `Path<u64>` reads `42`, `042` and `+42` as the same number, and `Path<Uuid>` accepts five spellings of one UUID.
+/// With `typed::<String>`, each spelling has its own lock.
 ///
-/// | request path | `Path<String>`, `order:{id}` | `Path<u64>`, with `typed::<u64>("id")` |
+/// | request path | `typed::<String>("id")` | `typed::<u64>("id")` |
 /// |---|---|---|
 /// | `/orders/42`, `/orders/42?x=1`, `/orders/%34%32` | `order:42` | `order:42` |
 /// | `/orders/042` | `order:042` | `order:42` |
@@ -66,25 +67,36 @@ pub struct RouteKey(KeyTemplate);
 
 impl RouteKey {
     /// Parses a key template: parts separated by `:`, with `{name}` for the value of a path
-    /// parameter.
+    /// parameter. The result becomes an extractor when you call `typed`.
     ///
     /// # Errors
     ///
     /// Returns a [`ConfigError`] if the template is empty, has no parameter, or contains an empty
     /// part, unbalanced braces, or two parameters in one part.
-    pub fn new(template: &str) -> Result<Self, ConfigError> {
-        KeyTemplate::new(template).map(Self)
+    pub fn new(template: &str) -> Result<Untyped<Self>, ConfigError> {
+        KeyTemplate::new(template).map(Self).map(Untyped)
     }
 
     /// Normalizes the parameter by parsing it as a `T`, so that `42` and `042`, for example,
     /// produce the same key. If parsing fails, the client gets 400. Use the same type as the
-    /// handler.
+    /// handler. If any parameter lacks its type, [`LockLayer::new`](crate::LockLayer::new) panics.
     ///
     /// # Errors
     ///
     /// A [`ConfigError`] if the template has no such parameter.
     pub fn typed<T: FromStr + Display>(self, parameter: &str) -> Result<Self, ConfigError> {
         self.0.typed::<T>(parameter).map(Self)
+    }
+}
+
+impl Untyped<RouteKey> {
+    /// Sets the type of a parameter: see [`RouteKey::typed`].
+    ///
+    /// # Errors
+    ///
+    /// A [`ConfigError`] if the template has no such parameter.
+    pub fn typed<T: FromStr + Display>(self, parameter: &str) -> Result<RouteKey, ConfigError> {
+        self.0.typed::<T>(parameter)
     }
 }
 
@@ -107,6 +119,10 @@ impl KeyExtractor for RouteKey {
             Ok(value)
         };
         self.0.fill(value_of).map(Some)
+    }
+
+    fn check(&self) -> Result<(), ConfigError> {
+        self.0.check()
     }
 }
 

@@ -48,6 +48,8 @@ async fn ship(_lock: HeldLock, State(gate): State<Gate>, uri: Uri) {
 
 fn layer(locker: &Locker, template: &str) -> LockLayer {
     let key = RouteKey::new(template).unwrap().typed::<u64>("id").unwrap();
+    // Only the new template has a tenant.
+    let key = key.clone().typed::<String>("tenant").unwrap_or(key);
     LockLayer::new(locker.clone(), key).on_disconnect(OnDisconnect::RunToEnd)
 }
 

@@ -20,8 +20,10 @@ async fn two_locked_puts_in_an_outage_give_unlocked_reads_502_behind_nginx_with_
     {
         let mut redis = RedisServer::start().await;
         let instance = async || {
-            let locks =
-                LockLayer::new(tolerant_locker(&redis.url(), "shop:"), RouteKey::new("{id}").unwrap());
+            let locks = LockLayer::new(
+                tolerant_locker(&redis.url(), "shop:"),
+                RouteKey::new("{id}").unwrap().typed::<String>("id").unwrap(),
+            );
             let app =
                 Router::new().route("/{id}", put(async || ()).route_layer(locks).merge(get(async || ())));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

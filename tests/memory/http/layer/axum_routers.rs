@@ -23,7 +23,10 @@ use tower_redis_lock::{HeldLock, LockKey, LockLayer, Locker, OnStoreError, Rejec
 
 /// Locks the parameter `id`.
 fn layer(store: &ScriptedStore) -> LockLayer {
-    LockLayer::new(locker(store.clone(), quick()), RouteKey::new("order:{id}").unwrap())
+    LockLayer::new(
+        locker(store.clone(), quick()),
+        RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
+    )
 }
 
 async fn ship(held: HeldLock, Path(id): Path<String>) -> String {
@@ -175,6 +178,7 @@ async fn request_body_reaches_the_handler_unchanged() {
 async fn different_spellings_of_a_numeric_path_parameter_share_one_lock() {
     let store = ScriptedStore::new();
     let per_order = RouteKey::new("{tenant}:order:{id}").unwrap().typed::<u64>("id").unwrap();
+    let per_order = per_order.typed::<String>("tenant").unwrap();
     let locks = LockLayer::new(locker(store.clone(), quick()), per_order);
     let show = |Path((_, id)): Path<(String, u64)>| async move { id.to_string() };
     let orders = Router::new().route("/orders/{id}", post(show).route_layer(locks));

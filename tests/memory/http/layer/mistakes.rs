@@ -1,6 +1,7 @@
 //! Likely mistakes of an application, and the log line or error that names the cause.
 
 use std::num::NonZeroU8;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use axum::Router;
 use axum::body::Body;
@@ -16,8 +17,8 @@ use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{
-    HeaderKey, HeldLock, LockError, LockLayer, LockSettings, Locker, MemoryStore, OnLost, RedisStore,
-    Rejection,
+    HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, LockError, LockLayer, LockSettings, Locker,
+    MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey,
 };
 use tracing::level_filters::LevelFilter;
 
@@ -29,7 +30,10 @@ async fn status(app: &Router, path: &str) -> StatusCode {
 #[tokio::test(start_paused = true)]
 async fn missing_key_header_gets_400_and_the_log_names_the_header() {
     let traced = Traced::start(LevelFilter::INFO);
-    let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), HeaderKey::new("x-tenant").unwrap());
+    let locks = LockLayer::new(
+        locker(ScriptedStore::new(), quick()),
+        HeaderKey::new("x-tenant").unwrap().typed::<String>(),
+    );
     let app = Router::new().route("/", get(|| async {}).route_layer(locks));
     for _ in 0..100 {
         assert_eq!(status(&app, "/").await, StatusCode::BAD_REQUEST);
@@ -61,6 +65,23 @@ async fn closure_that_returns_none_runs_unlocked_and_each_layer_logs_that_once()
             .iter()
             .all(|line| line.level == tracing::Level::INFO && line.name.contains("KeyError::Missing"))
     );
+}
+
+#[tokio::test]
+async fn layer_whose_template_has_a_parameter_without_a_type_panics_when_it_is_built() {
+    let template = "{tenant}:order:{id}";
+    let route = RouteKey::new(template).unwrap().typed::<u64>("id").unwrap();
+    let path = PathKey::new("/{tenant}/{id}", template).unwrap().typed::<u64>("id").unwrap();
+    let joined = JoinedKey::new(key("shop")).and(JoinedKey::new(route.clone()));
+    fn panic_of(extractor: impl KeyExtractor) -> String {
+        let build = || LockLayer::new(locker(ScriptedStore::new(), quick()), extractor);
+        *catch_unwind(AssertUnwindSafe(build)).unwrap_err().downcast().unwrap()
+    }
+    let expected = "key template \"{tenant}:order:{id}\" lacks the type of {tenant}, so `42` and `042` could \
+        get two locks: add .typed::<u64>(\"tenant\")? with the handler's type, or \
+        .typed::<String>(\"tenant\")? for text";
+    assert_eq!(path.key("/acme/42"), Err(KeyError::Application(expected.into())));
+    assert_eq!([panic_of(route), panic_of(path), panic_of(joined)], [expected; 3]);
 }
 
 #[test]

@@ -17,7 +17,10 @@ use tower_redis_lock::{HeldLock, LockLayer, RouteKey};
 
 fn locks(store: &ScriptedStore) -> LockLayer {
     let settings = quick().max_wait(secs(60));
-    LockLayer::new(locker(store.clone(), settings), RouteKey::new("order:{id}").unwrap())
+    LockLayer::new(
+        locker(store.clone(), settings),
+        RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
+    )
 }
 
 async fn ship(_lock: HeldLock, Path(id): Path<String>) -> String {
@@ -65,7 +68,10 @@ async fn timeout_layers_around_the_lock_layer_give_504_for_a_slow_handler_or_a_l
 async fn request_is_still_locked_after_middleware_trims_its_trailing_slash() {
     let store = ScriptedStore::new();
     let settings = quick();
-    let layer = LockLayer::new(locker(store.clone(), settings), RouteKey::new("order:{id}").unwrap());
+    let layer = LockLayer::new(
+        locker(store.clone(), settings),
+        RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
+    );
     let orders = Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer));
     let app = Router::new()
         .nest_service("/trim", NormalizePathLayer::trim_trailing_slash().layer(orders.clone()))

@@ -39,7 +39,10 @@ async fn ship(_lock: HeldLock, user: User, Path(id): Path<u64>, _body: String) -
 }
 
 fn in_the_handler(locker: Locker) -> MethodRouter {
-    post(ship).route_layer(LockLayer::new(locker, RouteKey::new("order:{id}").unwrap()))
+    post(ship).route_layer(LockLayer::new(
+        locker,
+        RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
+    ))
 }
 
 fn in_a_middleware(locker: Locker) -> MethodRouter {

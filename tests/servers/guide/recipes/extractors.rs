@@ -19,7 +19,7 @@ struct UserId(u64);
 
 fn wiki_layers(locker: Locker) -> Result<[LockLayer; 2], BoxError> {
     // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
-    let page = PathKey::new("/wiki/{*page}", "page:{page}")?;
+    let page = PathKey::new("/wiki/{*page}", "page:{page}")?.typed::<String>("page")?;
     let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
 
     // Your authentication middleware has inserted the `UserId`.
@@ -38,7 +38,7 @@ fn per_customer(locker: Locker) -> Result<LockLayer, BoxError> {
 
 fn per_order_of_a_tenant(locker: Locker) -> Result<LockLayer, BoxError> {
     // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
-    let tenant = HeaderKey::new("x-tenant")?; // set by the gateway, not by the client
+    let tenant = HeaderKey::new("x-tenant")?.typed::<String>(); // set by the gateway, not by the client
     let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
     let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
     Ok(layer)
@@ -123,7 +123,8 @@ async fn wildcard_locks_a_path_with_a_trailing_slash_separately_unless_a_key_fun
     let redis = RedisServer::start().await;
     let locker = || tolerant_locker(&redis.url(), "shop:");
     let normalised = async |Path(path): Path<String>| lock_key!("normalised", path.trim_end_matches('/'));
-    let by_route = LockLayer::new(locker(), RouteKey::new("package:{path}").unwrap());
+    let by_route =
+        LockLayer::new(locker(), RouteKey::new("package:{path}").unwrap().typed::<String>("path").unwrap());
     let write = post(async || Work::run().await.unwrap()).get(async || ());
     for (route, status) in [
         (write.clone().route_layer(by_route), 200),

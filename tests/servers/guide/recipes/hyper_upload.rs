@@ -84,7 +84,10 @@ macro_rules! serve {
 }
 
 fn without_options(redis: &RedisServer) -> LockLayer {
-    LockLayer::new(tolerant_locker(&redis.url(), "files:"), PathKey::new("/{name}", "file:{name}").unwrap())
+    LockLayer::new(
+        tolerant_locker(&redis.url(), "files:"),
+        PathKey::new("/{name}", "file:{name}").unwrap().typed::<String>("name").unwrap(),
+    )
 }
 
 async fn check_silent_client_loses_its_lock(redis: &RedisServer, address: SocketAddr) {

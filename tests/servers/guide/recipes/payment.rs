@@ -226,8 +226,11 @@ async fn redis_restart_stops_a_run_to_end_handler_with_500_unless_it_has_notify(
         let locker = tolerant_locker(&redis.url(), "shop:");
         let locks = match on_lost {
             OnLost::Notify => payments(locker.clone()).unwrap(),
-            _ => LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap())
-                .on_disconnect(OnDisconnect::RunToEnd),
+            _ => LockLayer::new(
+                locker.clone(),
+                RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
+            )
+            .on_disconnect(OnDisconnect::RunToEnd),
         };
         let shop = shop(post(async || Work::run().await.unwrap()).route_layer(locks)).await;
         let booking = shop.begin(PAY).await;

@@ -44,7 +44,7 @@ fn routes() -> Router {
 }
 
 fn locks(locker: &Locker) -> LockLayer {
-    LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap())
+    LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap())
 }
 
 async fn until_held(locker: &Locker, locks: usize) {

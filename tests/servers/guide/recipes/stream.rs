@@ -40,7 +40,7 @@ async fn record_usage() {
 
 /// Returns when the handler has returned, and its task waits for the first event.
 async fn start_chat(locker: Locker) -> Response {
-    let locks = LockLayer::new(locker, RouteKey::new("order:{id}").unwrap());
+    let locks = LockLayer::new(locker, RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap());
     let app = Router::new().route("/{id}", post(chat).route_layer(locks));
     let response = app.oneshot(Request::post("/42").body(Body::empty()).unwrap()).await.unwrap();
     Work::until_started(1).await;
