@@ -72,7 +72,7 @@ impl RouteKey {
     /// # Errors
     ///
     /// Returns a [`ConfigError`] if the template is empty, has no parameter, or contains an empty
-    /// part, unbalanced braces, or two parameters in one part.
+    /// part, unbalanced braces, two parameters in one part, or a parameter such as `${id}`.
     pub fn new(template: &str) -> Result<Untyped<Self>, ConfigError> {
         KeyTemplate::new(template).map(Self).map(Untyped)
     }
