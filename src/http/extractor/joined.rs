@@ -13,7 +13,7 @@ use crate::store::ConfigError;
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
 /// The result equals calling [`LockKey::from_parts`] on the parts of all the keys. If any extractor
-/// returns `None`, the request runs without a lock. If any key is a semaphore (`at_most`), the
+/// returns [`Keys::unlocked`](crate::Keys::unlocked), the request runs without a lock. If any key is a semaphore (`at_most`), the
 /// joined key is too, with the lowest of their limits.
 ///
 /// Joining can fail with HTTP status 500 if a key is longer than 1 KiB and was built outside its

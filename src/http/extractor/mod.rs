@@ -24,16 +24,15 @@ use crate::store::ConfigError;
 ///
 /// Use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, a constant `LockKey`, or a closure.
 /// Annotate the closure's argument type, as in `|head: &Parts| …`. The closure returns a
-/// [`LockKey`], an `Option` or a `Result`:
+/// [`LockKey`], [`Keys`](crate::Keys) with at most one key, or a `Result` of either:
 ///
 /// | returned | effect |
 /// |---|---|
-/// | `LockKey`, `Some`, `Ok` | the handler runs with this lock |
-/// | `None` | the handler runs **without a lock**, counted as `tower_lock_bypassed_total{reason="no_key"}` |
+/// | a `LockKey`, or `Keys::new(key)` | the handler runs with this lock |
+/// | [`Keys::unlocked()`](crate::Keys::unlocked) | the handler runs **without a lock** |
 /// | `Err` | the handler does not run: 400 or 500, see [`KeyError`] |
 ///
-/// If the client left the header or parameter out, return [`KeyError::Missing`]. Returning `None`
-/// would let the client bypass the lock. Each layer logs its first `None` at `info`.
+/// If the client left the header or parameter out, return [`KeyError::Missing`].
 ///
 /// An extractor is synchronous and sees only the request head. For a key from the signed-in user,
 /// the body or a database, use [`LockLayer::from_fn`](crate::LockLayer::from_fn).
@@ -64,8 +63,7 @@ use crate::store::ConfigError;
     note = "unwrap a `Result` with `?`",
     note = "for a constant key, write `lock_key!(\"exports\")?`",
     note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
-    note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey` or a `Result`",
-    note = "a closure may also return an `Option`, but `None` runs the handler without a lock: to refuse the request, return `Err(KeyError::Missing)`"
+    note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey` or a `Result`"
 )]
 pub trait KeyExtractor: Send + Sync + 'static {
     /// The key, or `None` to run the handler without a lock.
@@ -106,9 +104,10 @@ impl KeyExtractor for LockKey {
 /// What a closure may return as a [`KeyExtractor`].
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
-    note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
     note = "return a `LockKey`, as from `lock_key!(\"order\", id)`, or a `Result` of one",
-    note = "an `Option` works too, but `None` runs the handler without a lock: to refuse the request, return `Err(KeyError::Missing)`"
+    note = "an `Option` does not say what `None` means: to refuse a request without a key, write `.ok_or(KeyError::Missing)`",
+    note = "to run it without a lock, return `Keys::unlocked()`, and `Keys::new(key)` for the others",
+    note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`"
 )]
 pub trait IntoExtracted {
     /// Converts the value into the result of [`KeyExtractor::extract`].
@@ -122,12 +121,6 @@ pub trait IntoExtracted {
 impl IntoExtracted for LockKey {
     fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
         Ok(Some(self))
-    }
-}
-
-impl IntoExtracted for Option<LockKey> {
-    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
-        Ok(self)
     }
 }
 
@@ -222,18 +215,5 @@ mod tests {
         check(&both, &[("a", b"1:2"), ("b", b"3")], Ok(Some(b"1%3A2:3")));
         check(&both, &[("a", b"1"), ("b", b"2:3")], Ok(Some(b"1:2%3A3")));
         check(&both, &[("b", b"1")], invalid("the header a is missing or empty"));
-        let not_locked = both.and(|_: &Parts| None::<LockKey>);
-        check(&not_locked, &[("a", b"1"), ("b", b"2")], Ok(None));
-        check(&not_locked, &[("a", b"1")], invalid("the header b is missing or empty"));
-    }
-
-    #[test]
-    fn closures_may_return_a_key_an_option_or_a_result() {
-        let key = LockKey::new("k").expect("valid");
-        let always = |_: &Parts| LockKey::new("k");
-        check(&always, &[], Ok(Some(b"k")));
-        check(&move |_: &Parts| Some(key.clone()), &[], Ok(Some(b"k")));
-        check(&|_: &Parts| None::<LockKey>, &[], Ok(None));
-        check(&|_: &Parts| LockKey::new(""), &[], Err(KeyError::Missing));
     }
 }

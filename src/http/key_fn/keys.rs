@@ -7,6 +7,7 @@ use std::time::Duration;
 use http::Extensions;
 use smallvec::SmallVec;
 
+use crate::http::extractor::IntoExtracted;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::{IntoErrorResponse, Refusal};
 use crate::key::{KeyError, LockKey};
@@ -38,10 +39,14 @@ pub trait IntoKeys {
 ///
 /// A key function needs this type only for [`with`](Self::with) and [`unlocked`](Self::unlocked),
 /// or to `collect` keys from an iterator.
+///
+/// A closure in [`LockLayer::new`](crate::LockLayer::new) can return `Keys` too, with one key or
+/// `unlocked`. If it returns several keys, values, or an error other than a [`KeyError`], the client
+/// gets 500.
 #[derive(Debug)]
 #[must_use]
 pub struct Keys {
-    keys: Result<Vec<LockKey>, Refusal>,
+    keys: Result<SmallVec<[LockKey; 1]>, Refusal>,
     may_be_empty: bool,
     values: Extensions,
 }
@@ -100,8 +105,9 @@ impl Keys {
     ///
     /// If only unlocked requests arrive for ten minutes, the alert `TowerLockNotLocking` can fire.
     /// `dashboards/RUNBOOK.md` shows how to prevent that.
+    #[inline]
     pub fn unlocked() -> Self {
-        Self { may_be_empty: true, ..Self::of(Ok(Vec::new())) }
+        Self { may_be_empty: true, ..Self::of(Ok(SmallVec::new())) }
     }
 
     /// Passes `value`, such as the authenticated user's ID, to the handler through the request
@@ -115,7 +121,8 @@ impl Keys {
         self
     }
 
-    fn of(keys: Result<Vec<LockKey>, Refusal>) -> Self {
+    #[inline]
+    fn of(keys: Result<SmallVec<[LockKey; 1]>, Refusal>) -> Self {
         Self { keys, may_be_empty: false, values: Extensions::new() }
     }
 
@@ -149,7 +156,7 @@ impl Keys {
 /// Merges the keys and extension values of all items, or keeps the first error.
 impl<T: IntoKeys> FromIterator<T> for Keys {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
-        let (mut keys, mut may_be_empty, mut values) = (Vec::new(), false, Extensions::new());
+        let (mut keys, mut may_be_empty, mut values) = (SmallVec::new(), false, Extensions::new());
         let mut items = items.into_iter().map(T::into_keys);
         while let Some(item) = items.next() {
             let Ok(more) = item.keys else { return item };
@@ -167,6 +174,25 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
     }
 }
 
+/// Lets a closure run a request without a lock, with the same word as a key function.
+impl IntoExtracted for Keys {
+    #[inline]
+    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
+        match self.keys {
+            Ok(mut keys) if keys.len() <= 1 && self.values.is_empty() => match keys.pop() {
+                None if !self.may_be_empty => Err(KeyError::Missing),
+                key => Ok(key),
+            },
+            Err(Refusal::Layer(Rejection::NoKey(error))) => Err(error),
+            _ => Err(KeyError::Application(
+                "a closure in LockLayer::new can return only one key, Keys::unlocked() or a KeyError: for \
+                 several keys, Keys::with or another error, use LockLayer::from_fn or from_body_fn"
+                    .into(),
+            )),
+        }
+    }
+}
+
 impl IntoKeys for Keys {
     fn into_keys(self) -> Keys {
         self
@@ -174,8 +200,9 @@ impl IntoKeys for Keys {
 }
 
 impl IntoKeys for LockKey {
+    #[inline]
     fn into_keys(self) -> Keys {
-        Keys::of(Ok(vec![self]))
+        Keys::of(Ok([self].into()))
     }
 }
 

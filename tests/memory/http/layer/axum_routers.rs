@@ -19,7 +19,7 @@ use test_support::doubles::{key, locker, quick};
 use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::BYPASSED;
-use tower_redis_lock::{HeldLock, LockKey, LockLayer, Locker, OnStoreError, Rejection, RouteKey};
+use tower_redis_lock::{HeldLock, Keys, LockKey, LockLayer, Locker, OnStoreError, Rejection, RouteKey};
 
 /// Locks the parameter `id`.
 fn layer(store: &ScriptedStore) -> LockLayer {
@@ -267,7 +267,7 @@ async fn handler_does_not_get_the_outer_lock_if_the_inner_layer_does_not_lock_th
     let store = ScriptedStore::new();
     let tenants = LockLayer::new(locker(store.clone(), quick()), |_: &Parts| key("tenant"));
     let optional = |lock: Option<HeldLock>| async move { lock.is_some().to_string() };
-    let without_key = LockLayer::new(locker(store.clone(), quick()), |_: &Parts| None::<LockKey>);
+    let without_key = LockLayer::new(locker(store.clone(), quick()), |_: &Parts| Keys::unlocked());
     for orders in [layer(&store).methods([Method::DELETE]), without_key] {
         let app = Router::new()
             .route("/orders/{id}", post(ship).put(optional))

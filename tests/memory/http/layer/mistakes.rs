@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{
-    HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, LockError, LockLayer, LockSettings, Locker,
+    HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, Keys, LockError, LockLayer, LockSettings, Locker,
     MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey,
 };
 use tracing::level_filters::LevelFilter;
@@ -45,10 +45,10 @@ async fn missing_key_header_gets_400_and_the_log_names_the_header() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn closure_that_returns_none_runs_unlocked_and_each_layer_logs_that_once() {
+async fn closure_that_returns_unlocked_runs_unlocked_and_each_layer_logs_that_once() {
     let traced = Traced::start(LevelFilter::INFO);
     let locker = locker(ScriptedStore::new(), quick());
-    let per_user = || LockLayer::new(locker.clone(), |head: &Parts| head.uri.query().map(key));
+    let per_user = || LockLayer::new(locker.clone(), |_: &Parts| Keys::unlocked());
     let route = || get(async |lock: Option<HeldLock>| assert!(lock.is_none())).route_layer(per_user());
     let app = Router::new().route("/a", route()).route("/b", route());
     for (path, earlier_lines) in [("/a", 0), ("/b", 1)] {
@@ -82,6 +82,28 @@ async fn layer_whose_template_has_a_parameter_without_a_type_panics_when_it_is_b
         .typed::<String>(\"tenant\")? for text";
     assert_eq!(path.key("/acme/42"), Err(KeyError::Application(expected.into())));
     assert_eq!([panic_of(route), panic_of(path), panic_of(joined)], [expected; 3]);
+}
+
+#[test]
+fn closure_that_returns_keys_runs_unlocked_only_if_it_says_so() {
+    let extract = |keys: fn() -> Keys| {
+        let closure = move |_: &Parts| Ok::<_, KeyError>(keys());
+        JoinedKey::new(key("shop")).and(closure).extract(&mut Request::new(()).into_parts().0)
+    };
+    assert_eq!(extract(Keys::unlocked), Ok(None));
+    assert_eq!(extract(|| Keys::new(key("k"))), Ok(Some(key("shop:k"))));
+    assert_eq!(extract(|| Keys::new(None::<Keys>)), Err(KeyError::Missing));
+    assert_eq!(extract(|| Keys::new(Err::<Keys, _>(KeyError::NoRoute))), Err(KeyError::NoRoute));
+    for result in [
+        extract(|| Keys::new([key("a"), key("b")])),
+        extract(|| Keys::new(key("a")).with(7)),
+        extract(|| Keys::new(Err::<Keys, _>(StatusCode::UNAUTHORIZED))),
+    ] {
+        assert!(
+            matches!(&result, Err(KeyError::Application(text)) if text.contains("from_fn")),
+            "{result:?}"
+        );
+    }
 }
 
 #[test]

@@ -25,7 +25,7 @@ use tower::{Service, ServiceBuilder, ServiceExt, service_fn};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::{ACQUISITIONS, BYPASSED, HANDLERS_ABORTED, REJECTIONS};
 use tower_redis_lock::{
-    HeldLock, LockKey, LockLayer, LockService, LockedBody, LostReason, OnLost, OnStoreError, Rejection,
+    HeldLock, Keys, LockKey, LockLayer, LockService, LockedBody, LostReason, OnLost, OnStoreError, Rejection,
     ReleaseMode, Unguarded,
 };
 
@@ -237,10 +237,10 @@ async fn http_options_and_methods_not_configured_for_locking_bypass_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_runs_unlocked_if_its_key_is_none_and_gets_400_if_its_key_is_empty() {
+async fn request_runs_unlocked_if_its_closure_says_so_and_gets_400_if_its_key_is_empty() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    let nothing = LockLayer::new(locker.clone(), |_: &Parts| None::<LockKey>);
+    let nothing = LockLayer::new(locker.clone(), |_: &Parts| Keys::unlocked());
     let empty = LockLayer::new(locker, |_: &Parts| LockKey::new(""));
     let handler = || service_fn(|_: Request<TestBody>| async { done() });
     assert_eq!(send(&nothing.layer(handler()), post("/")).await.status, StatusCode::OK);
