@@ -1,5 +1,10 @@
 //! Defines the [`lock_key!`](crate::lock_key) macro.
 
+use std::any::type_name;
+
+use super::long::check_allowance;
+use super::{KeyError, LockKey};
+
 /// Builds a [`LockKey`](crate::LockKey) from strings, numbers, UUIDs, and other values that
 /// implement [`Display`](std::fmt::Display). The parts are borrowed.
 ///
@@ -35,32 +40,49 @@
 /// # Ok::<_, tower_redis_lock::KeyError>(())
 /// ```
 ///
-/// # Two mistakes that compile
+/// A key of one part must be a literal, because `lock_key!(format!("order:{id}"))` would escape the
+/// colon too. For one computed part, write `LockKey::from_parts([text])`.
 ///
-/// **Both mistakes build a key that differs from the route's, so the work runs alongside the
-/// route's handler.** A colon in a formatted string is escaped, and a `serde_json::Value` displays
-/// a string with its quotes:
+/// A `serde_json::Value` displays a string with its quotes, and a missing field as `null`. Unless it
+/// is an integer, such a part gives [`KeyError::Application`](crate::KeyError::Application). Convert
+/// the value to the type that the route uses:
 ///
 /// ```
 /// use tower_redis_lock::lock_key;
 ///
 /// let event = serde_json::json!({ "order": "42" });
-/// let id: u64 = event["order"].as_str().ok_or("the event has no order")?.parse()?;
+/// assert!(lock_key!("order", event["order"]).is_err());
 ///
-/// // Wrong:
-/// assert_eq!(lock_key!(format!("order:{id}"))?.as_bytes(), b"order%3A42");
-/// assert_eq!(lock_key!("order", event["order"])?.as_bytes(), br#"order:"42""#);
-/// // Right: separate parts, and the id in the type that the route uses.
+/// let id: u64 = event["order"].as_str().ok_or("the event has no order")?.parse()?;
 /// assert_eq!(lock_key!("order", id)?.as_bytes(), b"order:42");
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 #[macro_export]
 macro_rules! lock_key {
-    ($($part:expr),+ $(,)?) => {
+    ($first:expr, $($part:expr),+ $(,)?) => {
+        $crate::__key_of_parts!($first, $($part),+)
+    };
+    ($only:literal $(,)?) => {
+        $crate::__key_of_parts!($only)
+    };
+    ($only:expr $(,)?) => {
+        ::std::compile_error!(
+            "a key of one part must be a literal, because a colon inside a part is escaped: write \
+             lock_key!(\"order\", id). If the whole text is one part, write LockKey::from_parts([text])"
+        )
+    };
+}
+
+#[doc(hidden)]
+#[macro_export]
+macro_rules! __key_of_parts {
+    ($($part:expr),+) => {
         match $crate::LockKey::__check_allowance() {
             ::std::result::Result::Err(error) => ::std::result::Result::Err(error),
-            ::std::result::Result::Ok(()) => $crate::LockKey::from_parts([$({
-                const _: () = if let [b'"', literal @ .., b'"'] = ::std::stringify!($part).as_bytes() {
+            ::std::result::Result::Ok(()) => $crate::LockKey::__from_texts([$({
+                const _: () = if let [b'"', literal @ .., b'"'] | [b'r', b'"' | b'#', literal @ .., b'"' | b'#'] =
+                    ::std::stringify!($part).as_bytes()
+                {
                     let mut unread = literal;
                     while let [byte, rest @ ..] = unread {
                         ::std::assert!(
@@ -71,8 +93,41 @@ macro_rules! lock_key {
                         unread = rest;
                     }
                 };
-                ::std::string::ToString::to_string(&$part)
+                $crate::LockKey::__text_of(&$part)
             }),+]),
         }
     };
+}
+
+const JSON_PART: &str = "a part of lock_key! is a serde_json::Value, whose quotes would become a part of the \
+    key: convert the value to the route's type, as in lock_key!(\"order\", value.as_str().ok_or(KeyError::Missing)?)";
+
+/// The functions that the macro calls.
+#[doc(hidden)]
+impl LockKey {
+    /// Fails if the request has built too many long keys. The macro calls this before it formats its
+    /// parts.
+    pub fn __check_allowance() -> Result<(), KeyError> {
+        check_allowance()
+    }
+
+    /// Formats a part. Returns `None` for JSON whose text differs from that of its plain value.
+    #[inline]
+    pub fn __text_of<T: ToString + ?Sized>(part: &T) -> Option<String> {
+        let text = part.to_string();
+        // A trait could refuse the type at compile time, but not inside a generic function, and only
+        // with a dependency on serde_json. The name also shows a value in a reference or a `Box`.
+        let name = type_name::<T>().trim_end_matches('>');
+        let is_json =
+            name.ends_with("serde_json::value::Value") || name.ends_with("serde_json::raw::RawValue");
+        (!is_json || text.parse::<i128>().is_ok()).then_some(text)
+    }
+
+    #[inline]
+    pub fn __from_texts<const N: usize>(texts: [Option<String>; N]) -> Result<Self, KeyError> {
+        if texts.iter().any(Option::is_none) {
+            return Err(KeyError::Application(JSON_PART.into()));
+        }
+        Self::from_parts(texts.iter().flatten())
+    }
 }

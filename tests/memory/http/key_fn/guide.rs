@@ -114,8 +114,7 @@ async fn order_id_in_the_path_becomes_a_lock_key_with_the_locker_prefix() -> Res
 }
 
 #[tokio::test(start_paused = true)]
-async fn formatted_key_and_json_value_run_alongside_the_route_but_a_parsed_id_excludes_it()
--> Result<(), BoxError> {
+async fn id_parsed_from_a_json_value_excludes_the_route() -> Result<(), BoxError> {
     let (_, locker) = shop();
     let locks = LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
@@ -128,8 +127,6 @@ async fn formatted_key_and_json_value_run_alongside_the_route_but_a_parsed_id_ex
     let id: u64 = event["order"].as_str().ok_or("the event has no order")?.parse()?;
     let key = lock_key!("order", id)?;
     assert_eq!(status_under(key).await, ("order:42".into(), 409));
-    assert_eq!(status_under(lock_key!("order", event["order"])?).await, (r#"order:"42""#.into(), 200));
-    assert_eq!(status_under(lock_key!(format!("order:{id}"))?).await, ("order%3A42".into(), 200));
     Ok(())
 }
 

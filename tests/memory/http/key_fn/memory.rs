@@ -207,10 +207,10 @@ async fn joining_a_long_key_fails_if_it_was_built_outside_the_closure_after_3_mb
         return;
     }
     let part = "w".repeat(100_000);
-    let (constant, expected) = (lock_key!(part).unwrap(), lock_key!(part, part).unwrap());
+    let (constant, expected) = (LockKey::from_parts([&part]).unwrap(), lock_key!(part, part).unwrap());
     let digest: String = Sha256::digest(&part).iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(constant.to_string(), format!("{}#{digest}", &part[..256]));
-    let joined = JoinedKey::new(constant).and(move |_: &Parts| lock_key!(part));
+    let joined = JoinedKey::new(constant).and(move |_: &Parts| LockKey::from_parts([&part]));
 
     let (sender, results) = std::sync::mpsc::channel();
     let app = shop(LockLayer::from_fn(new_locker(), move |Json(body): Json<Order>| {

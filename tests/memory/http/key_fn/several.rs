@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tower::ServiceExt;
 use tower_redis_lock::telemetry::names::{BYPASSED, HANDLERS_ABORTED, REJECTIONS};
 use tower_redis_lock::{
-    FromFn, HeldLocks, Keys, LockLayer, Locker, OnDisconnect, OnLost, OnStoreError, StoreErrorKind, lock_key,
+    FromFn, HeldLocks, Keys, LockKey, LockLayer, Locker, OnDisconnect, OnLost, OnStoreError, StoreErrorKind,
 };
 
 use super::json;
@@ -25,7 +25,7 @@ const BOTH: &str = r#"["b","a"]"#;
 
 fn by_names(locker: Locker) -> LockLayer<FromFn<Body>> {
     LockLayer::from_fn(locker, async |Json(names): Json<Vec<String>>| {
-        names.into_iter().map(|name| lock_key!(name))
+        names.into_iter().map(|name| LockKey::from_parts([name]))
     })
 }
 

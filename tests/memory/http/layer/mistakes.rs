@@ -17,8 +17,8 @@ use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{
-    HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, Keys, LockError, LockLayer, LockSettings, Locker,
-    MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey,
+    HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, Keys, LockError, LockKey, LockLayer,
+    LockSettings, Locker, MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey, lock_key,
 };
 use tracing::level_filters::LevelFilter;
 
@@ -104,6 +104,25 @@ fn closure_that_returns_keys_runs_unlocked_only_if_it_says_so() {
             "{result:?}"
         );
     }
+}
+
+#[test]
+fn json_value_as_a_key_part_is_an_error_unless_it_is_an_integer_and_a_string_keeps_its_quotes() {
+    fn generic(id: impl std::fmt::Display) -> Result<LockKey, KeyError> {
+        lock_key!("order", id)
+    }
+    let body = serde_json::json!({ "text": "42", "list": [42], "float": 42.0, "integer": 42 });
+    for field in ["text", "list", "float", "missing"] {
+        let value = &body[field];
+        let (direct, boxed) = (lock_key!("order", body[field]), lock_key!(Box::new(value.clone()), "order"));
+        for result in [direct, lock_key!("order", &value), boxed, generic(value)] {
+            let error = result.expect_err(field);
+            assert!(!error.is_fault_of_client() && error.to_string().contains("is a serde_json::Value"));
+        }
+    }
+    assert_eq!(lock_key!("order", body["integer"]), Ok(key("order:42")));
+    assert_eq!(lock_key!("order", String::from("\"42\"")), Ok(key("order:\"42\"")));
+    assert_eq!(generic("null"), Ok(key("order:null")));
 }
 
 #[test]
