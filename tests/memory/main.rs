@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods, reason = "the rules of src do not apply")]
 
 mod combined;
+mod compiler;
 mod documents;
 mod http;
 mod inspect;
