@@ -79,13 +79,28 @@ step_package() {
   grep -q '^source = "git+file:' "$outside/quick-start/Cargo.lock"
 }
 
+unpack_release() { # COMMIT: into $outside/COMMIT
+  [ ! -d "$outside/$1" ] || return 0
+  git archive --prefix "$1/" "$1" | tar -xm -C "$outside"
+  # With a version that tells the builds apart.
+  sed -i -E "s/^version = .*/version = \"0.0.0-commit-$1\"/" "$outside/$1/Cargo.toml"
+}
+
+# Shows that the release locks the keys that tests/memory/upgrade expects of the upgraded programs.
+keys_before_upgrade() { # COMMIT
+  local example=$outside/$1/examples/keys_before_upgrade
+  unpack_release "$1"
+  mkdir "$example"
+  cp tests/memory/upgrade/before.rs "$example/main.rs"
+  cp tests/memory/upgrade/steps.rs "$example"
+  (cd "$example" && cargo run --example keys_before_upgrade)
+}
+
 # Builds examples of a release into target/releases, unless an earlier run has left them there.
 build_release() { # COMMIT EXAMPLE...
   local source=$outside/$1 example
   [ ! -x "$target/releases/${*: -1}-$1" ] || return 0
-  git archive --prefix "$1/" "$1" | tar -xm -C "$outside"
-  # With a version that tells the builds apart.
-  sed -i -E "s/^version = .*/version = \"0.0.0-commit-$1\"/" "$source/Cargo.toml"
+  unpack_release "$1"
   mkdir -p "$target/releases"
   for example in "${@:2}"; do
     (cd "$source" && cargo build --example "$example")
@@ -100,6 +115,7 @@ step_upgrade() {
   build_examples
   build_outside
   build_release "${last_release:?}" orders worker
+  keys_before_upgrade "$last_release"
   python3 tests/steps/side_by_side.py "$target/releases/orders-$last_release" "$ORDERS"
   python3 tests/steps/jobs_side_by_side.py "$target/releases/worker-$last_release" "$target/debug/examples/worker"
 }
