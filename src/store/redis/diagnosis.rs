@@ -6,14 +6,15 @@ use std::fmt;
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
-use super::connection::open::connector::{Connector, ON_REPLICA};
+use super::connection::open::connector::Connector;
 use super::protocol::classify::out_of_files;
 use super::routing::router::Router;
 use crate::log;
 use crate::store::{StoreError, prefix_problem};
 
 pub(super) const WATCH: &str = "watch";
-const ROLE: &str = "role";
+pub(super) const ROLE: &str = "role";
+pub(super) const TWO_HOLDERS: &str = "a lock can have two holders";
 pub(super) const SEVERAL_SERVERS: &str = "the address leads to several servers";
 
 /// The result of [`RedisStore::diagnose`](crate::RedisStore::diagnose). `Display` prints a report.
@@ -24,7 +25,7 @@ pub struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Returns the error that prevents locking, or `None` if locks work.
+    /// Returns the error that prevents locking or allows two holders, or `None` if locks work.
     pub fn error(&self) -> Option<&StoreError> {
         self.error.as_ref()
     }
@@ -63,6 +64,7 @@ pub(super) fn advice(error: &StoreError) -> &'static str {
         _ if says(SEVERAL_SERVERS) => {
             "Check the load balancer or proxy: it must send a key to the same master on every connection."
         }
+        _ if says(TWO_HOLDERS) => "Change the server's setting: guide/redis.md lists what locks need.",
         _ if says("is migrating") => "Repeat the check when the slot migration has finished.",
         _ if out_of_files(error).is_some() => "Raise this process's limit of open files.",
         _ if says("unknown command") && !says("selecting the database") => {
@@ -147,10 +149,6 @@ pub(super) fn sentinels(router: &Router) -> Option<Finding> {
     let advice = "If one sentinel names an outdated master, a lock can have two holders: \
         list each sentinel by its own address, as in redis+sentinel://host1,host2,host3/mymaster.";
     (names.len() == 1).then(|| Finding::weak("sentinels", "the URL names a single sentinel", advice))
-}
-
-pub(super) fn role(connector: &Connector) -> Option<Finding> {
-    connector.is_replica().then(|| Finding::weak(ROLE, "a replica that accepts writes", ON_REPLICA))
 }
 
 pub(super) fn prefix(prefix: &[u8]) -> Option<Finding> {

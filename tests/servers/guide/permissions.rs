@@ -41,14 +41,14 @@ async fn startup_check_error_names_the_step_that_the_redis_acl_forbids() {
     assert!(error.to_string().contains("acquiring a lock by script failed"), "{error}");
 }
 
-/// `client|tracking` and `evalsha` are optional.
+/// `client|tracking`, `evalsha` and `info` are optional.
 #[tokio::test]
 async fn startup_check_fails_if_any_documented_redis_permission_is_missing() {
     let redis = RedisServer::start().await;
     let rules = GUIDE.lines().find(|line| line.starts_with("ACL SETUSER")).unwrap();
     for missing in rules
         .split(' ')
-        .filter(|rule| rule.starts_with('+') && !["+client|tracking", "+evalsha"].contains(rule))
+        .filter(|rule| rule.starts_with('+') && !["+client|tracking", "+evalsha", "+info"].contains(rule))
     {
         let rules: Vec<_> = rules.split(' ').filter(|rule| *rule != missing).collect();
         let () = redis.command(&["ACL", "DELUSER", "locks"]).await;

@@ -53,7 +53,8 @@ async fn eviction_finding_names_a_separate_server_wherever_it_asks_for_noevictio
     let (state, advice) = finding_at(&redis.url()).await;
     assert_eq!(state, "allkeys-lru");
     assert!(advice.as_deref().is_some_and(names_both), "{advice:?}");
-    locker(&redis.url()).check().await.unwrap();
+    let error = locker(&redis.url()).check().await.unwrap_err().to_string();
+    assert!(names_both(&error), "{error}");
     assert!(logged.lines_with("evict held locks").iter().any(|line| names_both(line)), "{}", logged.text());
 }
 

@@ -176,7 +176,7 @@ async fn startup_check_suggests_check_without_fencing_if_the_time_command_is_for
 #[tokio::test]
 async fn check_with_the_documented_redis_permissions_causes_no_acl_denial() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
-    let user = "ACL SETUSER locks on >pw resetkeys ~p:* ~fence:* -@all +set +get +del +pexpire +pttl +time +eval +evalsha +client|tracking";
+    let user = "ACL SETUSER locks on >pw resetkeys ~p:* ~fence:* -@all +set +get +del +pexpire +pttl +time +eval +evalsha +client|tracking +info";
     let () = redis.command(&user.split(' ').collect::<Vec<_>>()).await;
     check_works(&format!("redis://locks:pw@{}", redis.addr())).await;
     assert_eq!(redis.command::<Vec<redis::Value>>(&["ACL", "LOG"]).await, []);
