@@ -3,7 +3,7 @@
 //! `cargo run --example faulty_job -- --listen 127.0.0.1:3000 --fault fails` serves `/metrics`.
 //! `POST /report` calls `run_once` with work that always fails.
 //!
-//! This job has no `max_hold`, so that `--fault hangs` can make it overdue. Copy `worker` instead.
+//! This job keeps the default `max_hold`, so `--fault hangs` makes it overdue. Copy `worker` instead.
 
 #![allow(missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]

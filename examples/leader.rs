@@ -16,7 +16,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use tower_redis_lock::{Leadership, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key};
+use tower_redis_lock::{
+    Leadership, LockError, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key,
+};
 
 /// Elects one leader among its instances. Prints `leading` when this instance becomes the leader,
 /// and `stopped` when it stops leading.
@@ -49,16 +51,10 @@ const STEP: Duration = Duration::from_millis(20);
 
 /// **If your work calls another service, give each call a timeout. Nothing else stops or reports a
 /// leader that hangs.** A call that timed out may still take effect. The recipe in `guide/jobs.md`
-/// has such a timeout, and rejoins the election after an error.
-async fn work(leader: Leadership, verbose: bool) {
+/// has such a timeout.
+async fn work(leader: Leadership, verbose: bool) -> Result<(), LockError> {
     // Give this number to the database, so that it can refuse the late writes of a former leader.
-    let fencing_token = loop {
-        match leader.held().fencing_token().await {
-            Ok(token) => break token,
-            Err(_) if leader.is_shutting_down() => return,
-            Err(_) => sleep(STEP * 10).await,
-        }
-    };
+    let fencing_token = leader.held().fencing_token().await?;
     let mut term = None;
     loop {
         let at_us = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
@@ -72,7 +68,7 @@ async fn work(leader: Leadership, verbose: bool) {
         }
         tokio::select! {
             () = sleep(STEP) => {}
-            () = leader.shutting_down() => return,
+            () = leader.shutting_down() => return Ok(()),
         }
     }
 }
@@ -134,15 +130,12 @@ async fn run() -> Result<(), Box<dyn Error>> {
         eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }
 
-    let key = lock_key!("leader")?;
-    let shutdown = async {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-        // Asks the work to return, and waits until the lock is released. The work needs one step.
-        locker.drain(Duration::from_secs(5)).await
-    };
-    tokio::join!(locker.run_as_leader(&key, |leader| work(leader, options.verbose)), shutdown);
+    tokio::spawn(locker.run_as_leader(&lock_key!("leader")?, move |leader| work(leader, options.verbose)));
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    // Asks the work to return, and waits until the lock is released. The work needs one step.
+    locker.drain(Duration::from_secs(5)).await;
     Ok(())
 }

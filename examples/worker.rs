@@ -4,7 +4,7 @@
 //! `REDIS_URL=redis://127.0.0.1/ cargo run --example worker -- --every 10s`
 //!
 //! With `--batches 5`, press Ctrl-C during a run: the run stops after its current batch, and
-//! another instance retries it if the tick's window is still open and a try is left.
+//! another instance retries it before the next tick, if a try is left.
 
 #![allow(clippy::print_stdout, missing_docs, reason = "a program, not a library")]
 #![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
@@ -75,8 +75,8 @@ async fn send_bills(run: Run, every: Duration, batches: u32, work: Duration) -> 
         // Without this check, a backlog would run until the drain stops it in the middle of a batch.
         if batch < batches && run.is_shutting_down() {
             println!("period {period}: stopped after batch {batch} of {batches}");
-            // `Ok` would mark the period as done. After an error, another instance retries it, but
-            // only within the window: until the next tick, and for at most an hour.
+            // `Ok` would mark the period as done. After an error, another instance retries it
+            // until the next tick.
             return Err("shutting down".into());
         }
     }
@@ -100,7 +100,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
             Locker::builder(MemoryStore::new(), "billing:")
         }
     };
-    // Without `max_hold`, a run that hangs would block all later periods on every instance. The
+    // By default, a run that hangs would block later periods on every instance for an hour. This
     // limit is three times the expected duration, plus 10 s for a slow Redis, so that a run that is
     // only slow still finishes.
     let expected = work.saturating_add(BATCH_OVERHEAD).saturating_mul(batches.get());

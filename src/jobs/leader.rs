@@ -2,18 +2,23 @@
 
 use std::convert::Infallible;
 use std::future::{Future, pending};
+use std::panic::AssertUnwindSafe;
 use std::ptr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio::task::yield_now;
 use tokio::time::sleep;
+use tower::BoxError;
 
+use super::failure::{describe, describe_panic};
 use super::standby::Standby;
+use crate::error::LostReason;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker, boxed_work};
-use crate::telemetry::Event;
+use crate::telemetry::{Details, Event};
 
 /// How often a leader candidate polls the lock if the store does not send change notifications. A
 /// shorter interval would detect a free lock sooner, but candidates may poll for days.
@@ -21,14 +26,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a store error. During an outage, acquisitions fail immediately, so a loop
 /// without a pause would spin.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The pause after the leader's work has ended. A standby that polls needs up to `POLL_INTERVAL` to
+/// take over. The pause also keeps work that fails immediately from flooding the store.
+const REJOIN_AFTER: Duration = Duration::from_secs(1);
 /// A warning is logged if the leader's work is still running this long after shutdown begins,
 /// because such work probably never checks for shutdown.
 const SLOW_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Leader election: runs `work` on one instance at a time. Call this method on every instance.
-    /// One becomes the leader, and the rest wait as standbys, even through store outages. When the
-    /// leader stops, a standby takes over.
+    /// Leader election: runs `work` on one instance at a time. Spawn the returned future on every
+    /// instance. One becomes the leader, and the rest wait as standbys, even through store outages.
+    /// When the leader stops, a standby takes over. The future ends only at shutdown.
     ///
     /// ```
     /// use std::time::Duration;
@@ -48,17 +56,7 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// let (outbox, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    /// tokio::spawn(async move {
-    ///     // Only `None` means that the process is ending. Work can also return `Ok`, as a consumer
-    ///     // does when its broker closes the connection.
-    ///     while let Some(result) = outbox.run_as_leader(&key, relay).await {
-    ///         if let Err(error) = result {
-    ///             eprintln!("relay failed: {error}");
-    ///         }
-    ///         sleep(Duration::from_secs(1)).await; // another instance can take over meanwhile
-    ///     }
-    /// });
+    /// tokio::spawn(locker.with_name("outbox").run_as_leader(&lock_key!("outbox")?, relay));
     /// # tokio::task::yield_now().await;
     ///
     /// // When the process ends:
@@ -70,17 +68,15 @@ impl Locker {
     ///
     /// **Give each step of `work` a timeout. Nothing else stops or reports a leader that hangs:** its
     /// lock is renewed forever, no standby takes over, and no alert fires. A step that timed out may
-    /// still take effect, so make it safe to repeat. The
-    /// [guide's recipe](crate::guide::jobs#leader-election) also rejoins the election after a panic.
+    /// still take effect, so make it safe to repeat.
     ///
     /// | event | effect |
     /// |---|---|
-    /// | the lock is lost | `work` is dropped, and restarted if this instance is re-elected |
-    /// | `work` returns, even with an error | the lock is released, unless it is kept (see below); the result is `Some(output)` |
-    /// | `work` panics | the lock is released, unless it is kept; the panic propagates to the caller |
-    /// | [`drain`](Self::drain) or `shutdown` is called on the leader | [`Leadership`] notifies `work`, which must then return |
-    /// | `work` has not returned when `drain` times out | `work` is dropped; the result is `None` |
-    /// | a standby is drained or shut down, or its [`serve_until`](Self::serve_until) receives the shutdown signal | the result is `None` |
+    /// | `work` returns, fails or panics | the cause is logged, and the lock is released. The instance pauses for 1 s, so that another can take over, and stands by again |
+    /// | the lock is lost | `work` is dropped, and the instance stands by again |
+    /// | [`drain`](Self::drain) or `shutdown` is called on the leader | [`Leadership`] notifies `work`, which must then return; the future ends |
+    /// | `work` has not returned when `drain` times out | `work` is dropped; the future ends |
+    /// | a standby is drained or shut down, or its [`serve_until`](Self::serve_until) receives the shutdown signal | the future ends |
     ///
     /// **The lock is not released while a thread or task still [keeps](HeldLock::keep) it,** so no
     /// instance can lead, and no alert fires. Give a thread `leader.held().clone()` instead, and let
@@ -88,9 +84,8 @@ impl Locker {
     /// then overlap with the next leader. If the thread runs for long, give it a clone of the whole
     /// [`Leadership`], and also check `is_shutting_down`, or a shutdown takes its whole timeout.
     ///
-    /// Once `work` returns or panics, this instance leaves the election until you call this method
-    /// again. However, if the lock was already lost when `work` returned, the output is discarded
-    /// and the instance becomes a standby again.
+    /// `work` is started again even after it returned `Ok`. For work that must be done only once, use
+    /// [`run_once`](Self::run_once).
     ///
     /// If the leader is killed, its lock expires after the TTL. The settings `max_wait`, `max_hold`
     /// and `on_lost` do not apply. Give each election key its own locker [name](Self::with_name),
@@ -98,49 +93,78 @@ impl Locker {
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time: `work` is dropped and the lock is released, unless it is kept.
-    /// Tasks spawned by `work` keep running, as they also do when the lock is lost. To stop them
-    /// together with `work`, spawn them in a `JoinSet`.
+    /// Can be dropped at any time: `work` is dropped, and the lock is left to expire. Tasks spawned by
+    /// `work` keep running, as they also do when the lock is lost. To stop them together with `work`,
+    /// spawn them in a `JoinSet`.
+    #[must_use = "the instance is in the election only while this future is polled: pass it to `tokio::spawn`"]
     #[doc(alias = "leader election")]
-    pub async fn run_as_leader<F: Future>(
+    pub fn run_as_leader<W, F, E>(
         &self,
         key: &LockKey,
-        mut work: impl FnMut(Leadership) -> F,
-    ) -> Option<F::Output> {
-        let candidate = self.candidate();
-        let signalled = &self.context.engine.shutdown.signalled;
-        loop {
-            // Yield to the runtime first. During shutdown this method has nothing to wait for, so
-            // an application that calls it in a loop would otherwise block its thread.
-            yield_now().await;
-            let guard = signalled.run_until_cancelled(candidate.stand_by(key)).await?;
-            // The shutdown signal may have arrived just as the lock was acquired. In that case, do
-            // not become the leader.
-            if signalled.is_cancelled() {
-                return None;
-            }
-            let held = guard.held();
-            let _term = Term::begin(held);
-            candidate.metrics().log().of_key(Event::Leading, held.key());
-            let ended = tokio::select! {
-                ended = held.run_until_lost(boxed_work(|| work(Leadership { held: held.clone() }))) => ended,
-                never = candidate.report_slow_stop(held.key()) => match never {},
-            };
-            if let Ok(output) = ended {
-                if !self.context.engine.shutdown.begun.is_cancelled() {
-                    // The work may have returned only because it noticed that the lock was lost,
-                    // for example when `fencing_token` failed. Handle this like any other lost
-                    // lock: discard the output and rejoin the election.
-                    if held.lost_reason().is_some() {
-                        continue;
-                    }
-                    candidate.metrics().log().of_key(Event::Resigned, held.key());
+        mut work: W,
+    ) -> impl Future<Output = ()> + use<W, F, E>
+    where
+        W: FnMut(Leadership) -> F,
+        F: Future<Output = Result<(), E>>,
+        E: Into<BoxError>,
+    {
+        let (candidate, key) = (self.candidate(), key.clone());
+        async move {
+            let signalled = &candidate.context.engine.shutdown.signalled;
+            loop {
+                // Yield to the runtime first. During shutdown this future has nothing to wait for,
+                // so an application that awaits it in a loop would otherwise block its thread.
+                yield_now().await;
+                let Some(guard) = signalled.run_until_cancelled(candidate.stand_by(&key)).await else {
+                    return;
+                };
+                // The shutdown signal may have arrived just as the lock was acquired. In that case,
+                // do not become the leader.
+                if signalled.is_cancelled() {
+                    return;
                 }
+                let Ok(result) = candidate.lead(guard.held(), &mut work).await else { continue };
+                candidate.log_end(guard.held().key(), result);
                 // The result is ignored: if the store does not answer, the background task retries
                 // the release.
                 let _ = guard.release().await;
-                return Some(output);
+                signalled.run_until_cancelled(sleep(REJOIN_AFTER)).await;
             }
+        }
+    }
+
+    /// Runs one term. The inner error describes the work's error or panic.
+    async fn lead<F, E>(
+        &self,
+        held: &HeldLock,
+        work: &mut impl FnMut(Leadership) -> F,
+    ) -> Result<Result<(), String>, LostReason>
+    where
+        F: Future<Output = Result<(), E>>,
+        E: Into<BoxError>,
+    {
+        let _term = Term::begin(held);
+        self.metrics().log().of_key(Event::Leading, held.key());
+        // The closure is called inside the future, so that its panic is caught too. The error becomes
+        // a string immediately, so that its type does not have to be `Send`.
+        let term = async {
+            let work = boxed_work(|| work(Leadership { held: held.clone() }));
+            held.run_until_lost(work.map(|result| result.map_err(|error| describe(&error.into())))).await
+        };
+        tokio::select! {
+            ended = AssertUnwindSafe(term).catch_unwind() => ended.unwrap_or_else(|panic| Ok(Err(describe_panic(&*panic)))),
+            never = self.report_slow_stop(held.key()) => match never {},
+        }
+    }
+
+    fn log_end(&self, key: &LockKey, result: Result<(), String>) {
+        let log = self.metrics().log();
+        match result {
+            Err(reason) => {
+                log.write(Event::LeaderFailed, Details { reason: Some(&reason), ..Details::of(key) })
+            }
+            Ok(()) if self.context.engine.shutdown.begun.is_cancelled() => {}
+            Ok(()) => log.of_key(Event::Resigned, key),
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! | | if the lock is held |
 //! |---|---|
-//! | [`run_once`] | the job is skipped |
+//! | [`run_once`] | the call polls until the holder has succeeded, or the lock is free |
 //! | [`scheduled`] | the instance waits until the lock is free, and reads the job's record. It queues only if a request or a manual run holds the key |
 //! | [`leader`] | the instance waits until the lock is free, and tries again |
 //! | [`single_flight`] | the caller waits until the lock is free, and checks the cache before trying again |
@@ -20,7 +20,9 @@ mod scheduled;
 mod run_once;
 mod leader;
 mod single_flight;
+mod failure;
 mod fill;
+mod hold_limit;
 mod schedule;
 mod standby;
 

@@ -1,52 +1,55 @@
-//! Runs a job once per period across all instances: [`Locker::run_once`].
+//! Runs a job once across all instances: [`Locker::run_once`].
+
+mod success;
 
 use std::future::Future;
 use std::time::Duration;
 
 use tokio::task::yield_now;
+use tokio::time::sleep;
 
+use super::hold_limit::limit_by_default;
+use super::standby::Standby;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, Locker, boxed_work};
+use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, LockGuard, Locker, boxed_work};
+use crate::store::Holder;
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
+/// A waiting call polls the key, because a watch reports only that a key is free, and a success
+/// leaves it taken. The first pause suits short work. The later ones are as long as those of a
+/// standby leader with a watch.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const PAUSE: Duration = Duration::from_secs(1);
+
 impl Locker {
-    /// Runs `work` unless another instance is running it or ran it less than `at_least` ago. Call
-    /// this method on every instance. For a periodic job, prefer
-    /// [`run_on_schedule`](Self::run_on_schedule).
+    /// Makes sure that `work` is done once, although every instance calls this method. For a periodic
+    /// job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
-    /// **Use a key that nothing else locks.** The job is skipped, with the result `None`, whenever
-    /// the key is locked, even by an unrelated request. If the job must not overlap with requests
-    /// for some resource, lock that resource separately inside `work`, using
-    /// [`with_lock`](Self::with_lock).
+    /// If another instance is running the work, the call waits, and takes over if that instance fails
+    /// or dies. After a success, calls skip the work for `at_least`. To skip the work instead of
+    /// waiting, use [`try_with_lock`](Self::try_with_lock).
     ///
-    /// **`None` does not mean that the job is done.** The holder may still be working, or may be dead:
-    /// the lock of a killed process stays for up to one TTL, 30 s by default. The same can happen
-    /// after a panic that ends the process. The job is done only if its [`holder`](Self::holder)
-    /// [has finished](crate::Holder::is_finished).
+    /// | result | meaning |
+    /// |---|---|
+    /// | `Ok(Ok(true))` | this call did the work |
+    /// | `Ok(Ok(false))` | another call did the work |
+    /// | `Ok(Err(_))` | `work` failed in this call. A waiting call, or the next one, runs it again |
+    /// | `Err(_)` | the lock was not acquired, or was lost |
     ///
     /// This function for a cron program returns `Ok` only when an instance has sent the invoices of
     /// `day`. The key names that work, so a late success for one day does not skip the next day:
     ///
     /// ```
     /// use std::time::Duration;
-    /// use tokio::time::sleep;
     /// use tower_redis_lock::{Locker, lock_key};
     ///
-    /// const AT_LEAST: Duration = Duration::from_secs(7 * 24 * 3600); // how long a repeat for a day is skipped
-    /// // Stops a run that hangs. Keep it below `AT_LEAST`, or each waiting instance repeats a slow run.
-    /// const RUN_LIMIT: Duration = Duration::from_secs(3600);
+    /// const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
     ///
     /// async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    ///     let settings = locker.settings().to_builder().max_hold(RUN_LIMIT).build()?;
-    ///     let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices", day)?);
-    ///     loop {
-    ///         match locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await? {
-    ///             Some(sent) => return Ok(sent?),
-    ///             None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => return Ok(()),
-    ///             None => sleep(Duration::from_secs(1)).await, // the holder is still working, or has died
-    ///         }
-    ///     }
+    ///     let key = lock_key!("nightly", "invoices", day)?;
+    ///     locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await??;
+    ///     Ok(())
     /// }
     ///
     /// // Your code:
@@ -58,40 +61,33 @@ impl Locker {
     /// run's scheduled time: by the clock, a retry after midnight would use up the next day's key.
     /// Runs for different days can overlap, so `send_invoices` must send only the invoices of its day.
     ///
-    /// A waiting instance takes over if the holder fails or dies. A job that keeps failing therefore
-    /// runs once on each instance, so **make the work safe to repeat.** If the program must not wait,
-    /// return an error instead of sleeping.
+    /// A job that keeps failing runs once on each instance, so **make the work safe to repeat.**
     ///
-    /// **`RUN_LIMIT` or a lost lock does not stop the work's [threads, tasks, child processes and
-    /// statements](crate::guide::guarantees#cancellation-and-timeouts),** which can then overlap with the
-    /// next instance's run.
+    /// A run is stopped after 1 hour, or after `at_least` if that is longer, but after 7 days at the
+    /// latest. Set [`max_hold`](crate::LockSettingsBuilder::max_hold) for another limit. **The work's
+    /// [threads, tasks, child processes and
+    /// statements](crate::guide::guarantees#cancellation-and-timeouts) are not stopped,** and can
+    /// overlap with the next instance's run.
     ///
-    /// A Redis error ends the wait, although the holder may still succeed. Let your scheduler retry a
-    /// program that failed. Call [`drain`](Self::drain) before the program exits.
+    /// Call [`drain`](Self::drain) before the program exits. **Return an error as a nonzero exit
+    /// status, and alert on that status,** because the program exits before Prometheus scrapes the
+    /// failure. The log says only that the job failed, so log the error yourself.
     ///
-    /// **Return an error as a nonzero exit status, and alert on that status.** The program exits
-    /// before Prometheus scrapes the failure, so `TowerLockJobFailing` does not fire, and
-    /// `TowerLockHeldLeak` does not report a run that `RUN_LIMIT` stopped.
-    ///
-    /// If `work` returns an error, panics or is dropped, and the process keeps running, the lock is
-    /// released immediately. The next call on any instance then runs the job again. If `work` returns
-    /// an error, the log says only that the job failed, so log the error yourself.
-    ///
-    /// After a success, the lock stays held for `at_least`, measured from when it was acquired. See
-    /// [`HeldLock::hold_at_least`]. An error nested inside `Ok`, such as the `Ok(Err(_))` from
-    /// `timeout(limit, job())`, counts as a success.
-    ///
-    /// During that time, [`holder`](Self::holder) shows `(finished)`. To allow another run, call
-    /// [`force_release`](Self::force_release).
+    /// Use a key that nothing else locks. Any holder that calls [`HeldLock::hold_at_least`] on it
+    /// counts as a success. If the job must not overlap with requests for some resource, lock that
+    /// resource separately inside `work`.
     ///
     /// # How long is `at_least`?
     ///
-    /// Choose a duration longer than the job takes. If the job outlasts `at_least`, an error is
-    /// logged and the lock is released as soon as the job ends, so another instance can repeat it.
+    /// The period is measured from the start of the successful run. During that time,
+    /// [`holder`](Self::holder) shows `(finished)`. To allow another run, call
+    /// [`force_release`](Self::force_release).
     ///
-    /// If the key names the period, as above, `at_least` only says how long a repeat for that period
-    /// is skipped. Cover the latest start on any instance: a monthly job can lock
-    /// `["invoices", "2026-12"]` with an `at_least` of more than a month.
+    /// Choose a duration longer than the job takes. If the job outlasts `at_least`, an error is
+    /// logged. The calls that waited for it do not repeat it, but a later call does.
+    ///
+    /// If the key names the period, as above, cover the latest start on any instance: a monthly job
+    /// can lock `["invoices", "2026-12"]` with an `at_least` of more than a month.
     ///
     /// The alternative is one fixed key, whose runs exclude each other. If a scheduler starts the job on
     /// all instances at the same time, use half the period: 12 hours for a nightly job. This tolerates
@@ -119,71 +115,140 @@ impl Locker {
     ///     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
     ///     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
     ///     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    ///     match locker.with_lock_scoped(&running, once).await?? {
-    ///         Some(sent) => Ok(sent?),
-    ///         None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => Ok(()),
-    ///         // The hourly key of a killed run can outlive its other locks.
-    ///         None => Err("an unfinished run holds this hour's key".into()),
-    ///     }
+    ///     locker.with_lock_scoped(&running, once).await???;
+    ///     Ok(())
     /// }
     ///
     /// // Your code:
     /// async fn send_bills() -> std::io::Result<()> { Ok(()) }
     /// ```
     ///
-    /// If an old instance is running the job, or a killed run still holds a key, `bill_as_before`
-    /// fails, and the scheduler retries within the tick's window.
-    /// The schedule's [`max_hold`](crate::guide::jobs#scheduled-jobs) limits the whole
-    /// function. Once no instance runs the loop, call `send_bills` directly.
+    /// If an old instance is running the job, `bill_as_before` fails, and the scheduler retries it.
+    /// Once no instance runs the loop, call `send_bills` directly.
     ///
     /// # Errors
     ///
-    /// Same as [`acquire`](Self::acquire), except that finding the lock held is not an error. If
-    /// the store is unavailable, the call retries for up to `max_wait`. Returns
-    /// [`AcquireError::Lost`] if `work` was stopped because the lock was lost.
+    /// - [`AcquireError::Store`] if the store cannot be used for `max_wait`. A call that waits for
+    ///   another holder retries for at least a TTL. That holder may still succeed.
+    /// - [`AcquireError::ShuttingDown`] after [`drain`](Self::drain), even for a waiting call.
+    /// - [`AcquireError::Lost`] if `work` was stopped, because the lock was lost or reached `max_hold`.
+    /// - [`AcquireError::Contended`] if the call runs under a lock on `key`, and would wait for itself.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time: `work` is dropped and the lock is released.
-    pub async fn run_once<F, T, E>(
+    /// Can be dropped at any time. If `work` has begun, it is dropped, and the lock is left to expire.
+    pub async fn run_once<F, E>(
         &self,
         key: &LockKey,
         at_least: Duration,
         work: impl FnOnce(HeldLock) -> F,
-    ) -> Result<Option<Result<T, E>>, AcquireError>
+    ) -> Result<Result<bool, E>, AcquireError>
     where
-        F: Future<Output = Result<T, E>>,
+        F: Future<Output = Result<(), E>>,
     {
         self.context.engine.names.runs_jobs(self.metrics().name());
-        let options = self.context.options(self.settings().max_wait());
-        let options = AcquireOptions { if_held: IfHeld::Skip, if_down: IfDown::Ask, ..options };
-        let guard = match self.run_call(key, options).await {
-            Err(error) if error.is_busy() => return Ok(None),
-            guard => guard?,
+        let Some(guard) = self.acquire_unless_done(key).await? else {
+            return Ok(Ok(false));
         };
+        let held = guard.held();
+        limit_by_default(held, at_least);
         let mut counted = CountedRun::new(self.metrics());
-        let work = boxed_work(|| work(guard.held().clone()));
-        let result = guard.held().run_as_set(work).await.map_err(AcquireError::Lost)?;
+        let result = held.run_as_set(boxed_work(|| work(held.clone()))).await.map_err(AcquireError::Lost)?;
         counted.ended(if result.is_ok() { RunOutcome::Succeeded } else { RunOutcome::Failed });
-        match result {
-            Ok(_) => {
-                guard.held().hold_at_least(at_least);
-                if !guard.held().hold().is_kept() {
-                    self.metrics().log().write(
-                        Event::JobCanRepeat,
-                        Details { at_least: Some(at_least), ..Details::of(guard.held().key()) },
-                    );
-                }
-            }
-            Err(_) => self.metrics().log().of_key(Event::JobFailed, guard.held().key()),
-        }
-        // The result is ignored: if the store does not answer, the background task retries the
-        // release.
-        let _ = guard.release().await;
-        if result.is_err() {
+        if let Err(error) = result {
+            self.metrics().log().of_key(Event::JobFailed, held.key());
+            // The result is ignored: if the store does not answer, the background task retries the
+            // release.
+            let _ = guard.release().await;
             // Yield, so that a caller retrying in a loop does not block its thread.
             yield_now().await;
+            return Ok(Err(error));
         }
-        Ok(Some(result))
+        held.hold_at_least(at_least);
+        if !held.hold().is_kept() {
+            let details = Details { at_least: Some(at_least), ..Details::of(held.key()) };
+            self.metrics().log().write(Event::JobCanRepeat, details);
+        }
+        success::announce(held, key, at_least).await;
+        success::release(guard).await;
+        Ok(Ok(true))
+    }
+
+    /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
+    async fn acquire_unless_done(&self, key: &LockKey) -> Result<Option<LockGuard>, AcquireError> {
+        let options = self.context.options(self.settings().max_wait());
+        let options = AcquireOptions { if_held: IfHeld::Skip, if_down: IfDown::Ask, ..options };
+        // The metrics count and time only this first acquisition. A wait of hours is no slow call.
+        let refusal = match self.run_call(key, options).await {
+            Err(error) if error.is_busy() => error,
+            guard => return guard.map(Some),
+        };
+        let holder = holder_in(&refusal);
+        if holder.is_some_and(|holder| success::is_shown_by(&self.context, holder)) {
+            return Ok(None);
+        }
+        let awaited = holder.and_then(Holder::token);
+        if awaited.is_some_and(|token| self.context.engine.is_held_by_caller(token)) {
+            return Err(refusal);
+        }
+        let Some(guard) = Box::pin(self.take_over(key)).await? else { return Ok(None) };
+        let is_done = Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
+        if !is_done.await.map_err(AcquireError::Store)? {
+            return Ok(Some(guard));
+        }
+        let _ = guard.release().await;
+        Ok(None)
+    }
+
+    /// Waits until the holder of `key` has ended, and acquires the key unless it is kept as finished.
+    async fn take_over(&self, key: &LockKey) -> Result<Option<LockGuard>, AcquireError> {
+        let (standby, settings) = (Standby::new(self, key), self.settings());
+        standby.found_held();
+        loop {
+            let is_finished = tokio::select! {
+                biased;
+                () = self.context.engine.caller_refused() => return Err(AcquireError::ShuttingDown),
+                is_finished = self.until_free_or_finished(key) => is_finished,
+            };
+            if is_finished {
+                return Ok(None);
+            }
+            // The holder survives an outage of up to a TTL, so this call does too.
+            let options = self.context.options(settings.max_wait().max(settings.ttl()));
+            let options = AcquireOptions { if_held: IfHeld::StandBy, if_down: IfDown::Ask, ..options };
+            match standby.acquire(options).await {
+                Err(error) if holder_in(&error).is_some_and(Holder::is_finished) => return Ok(None),
+                Err(error) if error.is_busy() => {}
+                guard => return guard.map(Some),
+            }
+        }
+    }
+
+    /// Polls `key`. Returns `true` if its holder has finished, and `false` if the key is free or the
+    /// store fails.
+    async fn until_free_or_finished(&self, key: &LockKey) -> bool {
+        let (places, timeout) = (self.context.prefixed(key).places(), self.settings().command_timeout());
+        let mut pause = FIRST_PAUSE;
+        loop {
+            sleep(pause).await;
+            pause = PAUSE;
+            for place in &places {
+                match self.context.engine.store.holder(place, timeout).await {
+                    Ok(Some(holder)) if success::is_shown_by(&self.context, &holder) => return true,
+                    Ok(Some(holder)) if holder.remaining().is_none() => {
+                        self.metrics().no_expiry(place, &holder)
+                    }
+                    Ok(Some(_)) => {}
+                    Ok(None) | Err(_) => return false,
+                }
+            }
+        }
+    }
+}
+
+fn holder_in(error: &AcquireError) -> Option<&Holder> {
+    match error {
+        AcquireError::Contended(holder) | AcquireError::LimitReached(holder) => Some(holder),
+        _ => None,
     }
 }

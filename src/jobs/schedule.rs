@@ -16,6 +16,8 @@ pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The maximum period of a schedule. Long enough for a yearly job, but below the 400-day limit on
 /// the TTL of a job's stored record.
 const LONGEST_PERIOD: Duration = DAY.saturating_mul(366);
+/// How long a schedule's last tick may be retried. The job's record lasts longer.
+const LAST_RETRY_WINDOW: Duration = DAY.saturating_mul(7);
 const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
 /// The minimum value of `start_within`. Timers always fire slightly late, so with a smaller value
 /// even on-time runs would count as missed.
@@ -81,6 +83,7 @@ pub struct Schedule {
     is_periodic: bool,
     offset: Duration,
     pub(super) start_within: Duration,
+    is_start_within_chosen: bool,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
     not_before: Option<WallTime>,
@@ -101,6 +104,8 @@ pub(super) struct Tick {
     pub(super) due: WallTime,
     /// The start window: how long after `due` a run may still start.
     pub(super) window: Duration,
+    /// How long after `due` a run that has begun may be retried. Never shorter than `window`.
+    pub(super) retry_window: Duration,
     /// The time from `due` to the next tick, if the schedule returns one.
     pub(super) period: Option<Duration>,
 }
@@ -109,7 +114,12 @@ impl Tick {
     /// Returns how much of the start window remains at `now`. If the tick is not due yet, the whole
     /// window remains.
     pub(super) fn time_left(&self, now: WallTime) -> Duration {
-        self.window.saturating_sub(now.duration_since(self.due).unwrap_or_default())
+        self.window.saturating_sub(self.age(now))
+    }
+
+    /// How long the tick has been due at `now`.
+    pub(super) fn age(&self, now: WallTime) -> Duration {
+        now.duration_since(self.due).unwrap_or_default()
     }
 }
 
@@ -152,6 +162,7 @@ impl Schedule {
             is_periodic: false,
             offset: Duration::ZERO,
             start_within: DEFAULT_START_WITHIN,
+            is_start_within_chosen: false,
             max_tries: DEFAULT_MAX_TRIES,
             max_concurrent: None,
             not_before: None,
@@ -169,28 +180,28 @@ impl Schedule {
     ///
     /// For random jitter, sleep at the start of the run instead. A sleeping run holds its lock, and
     /// counts towards `max_hold` and [`max_concurrent`](Self::max_concurrent). Keep the sleep well
-    /// below the [window](Self::start_within), or a run that fails is not retried.
+    /// below the period, or a run that fails is not retried.
     #[must_use]
     pub fn offset(self, offset: Duration) -> Self {
         Self { offset, ..self }
     }
 
-    /// Sets how long after its tick a run may still start or be retried. Default: one hour.
+    /// Sets how long after its tick a run may still start or be retried. By default, a run may start
+    /// for one hour, and a run that has begun may be retried until the next tick. A schedule's last
+    /// tick may be retried for 7 days.
     ///
     /// The time in which a run may start is called the *window*. The window closes early if the
     /// next tick comes first. Values below 0.1 s are raised to 0.1 s. If the store is slow, a run
     /// may start up to 1 s after its tick, even with a shorter window.
     ///
-    /// A short window also shortens the TTL of the job's locks, to half of the window. For example,
-    /// a 20 s window gives a TTL of at most 10 s. If the process is killed, its locks then expire
-    /// in time for a retry. The drawback is that a long run loses its lock sooner during a store
-    /// outage. The default TTL is affected only by windows under a minute.
+    /// **With this setting, retries end with the window too,** so it must outlast a run and a restart.
     ///
-    /// A killed run is retried only if its locks expire within the window. The job never reduces
-    /// the TTL below 3 s, so a window of a few seconds often leaves no time for a retry.
+    /// A killed run is retried only after its locks have expired, so a window under a minute
+    /// [shortens the default TTL](crate::guide::jobs#scheduled-jobs).
     #[must_use]
     pub fn start_within(self, start_within: Duration) -> Self {
-        Self { start_within: start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD), ..self }
+        let start_within = start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD);
+        Self { start_within, is_start_within_chosen: true, ..self }
     }
 
     /// The maximum number of tries per tick, across all instances. Default: 10.
@@ -371,8 +382,15 @@ impl Schedule {
     }
 
     fn tick(&self, due: WallTime) -> Tick {
-        let period = self.after(due).ok().and_then(|next| next.duration_since(due).ok());
-        Tick { due, period, window: self.start_within.min(period.unwrap_or(Duration::MAX)) }
+        let next = self.after(due);
+        let period = next.ok().and_then(|next| next.duration_since(due).ok());
+        let window = self.start_within.min(period.unwrap_or(Duration::MAX));
+        let retry_window = match next {
+            _ if self.is_start_within_chosen => window,
+            Err(NoTick::Ended) => LAST_RETRY_WINDOW,
+            _ => period.unwrap_or(window),
+        };
+        Tick { due, window, retry_window, period }
     }
 
     /// The number of ticks after `start` and before `end`, up to [`MAX_STEPS`].
@@ -453,7 +471,8 @@ mod tests {
     #[test]
     fn final_tick_of_a_schedule_can_start_late_and_then_the_schedule_ends() {
         let once = Schedule::from_fn(|time| Some(at(10)).filter(|tick| *tick > time));
-        assert_eq!(once.current(at(0), at(30)), Ok(Tick { due: at(10), window: HOUR, period: None }));
+        let tick = Tick { due: at(10), window: HOUR, retry_window: 7 * DAY, period: None };
+        assert_eq!(once.current(at(0), at(30)), Ok(tick));
         assert_eq!(once.current(at(10), at(30)), Err(NoTick::Ended));
     }
 

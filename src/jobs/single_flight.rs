@@ -10,6 +10,7 @@ use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::fill::{reported, to_end};
+use super::hold_limit::limit_by_default;
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
@@ -62,9 +63,9 @@ impl Locker {
     /// is fine if `fill` is quick and safe to repeat, and it lets `fill` borrow data. To keep
     /// `fill` running instead, use [`single_flight_to_end`](Self::single_flight_to_end).
     ///
-    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) keeps its lock, unless you set
-    /// [`max_hold`](crate::LockSettingsBuilder::max_hold). `look_up` also runs once under the lock,
-    /// so give your cache client a timeout.
+    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) is stopped after 1 hour, or at the
+    /// [`max_hold`](crate::LockSettingsBuilder::max_hold) that you set. `look_up` also runs once under
+    /// the lock, so give your cache client a timeout.
     ///
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
@@ -172,8 +173,8 @@ impl Locker {
     /// # Errors
     ///
     /// Same as [`single_flight`](Self::single_flight). After `limit`, the fill is dropped, and its
-    /// caller gets [`LostReason::MaxHold`]. A shorter `max_hold` has the same effect, except with
-    /// [`OnLost::Notify`](crate::OnLost::Notify). A panic in the fill propagates to its caller.
+    /// caller gets [`LostReason::MaxHold`]. A shorter `max_hold`, 1 hour by default, has the same
+    /// effect, except with [`OnLost::Notify`](crate::OnLost::Notify). A panic in the fill propagates to its caller.
     ///
     /// # Cancel safety
     ///
@@ -310,6 +311,7 @@ impl Locker {
         };
         call.end(AcquisitionOutcome::Acquired);
         let held = guard.held();
+        limit_by_default(held, Duration::ZERO);
         let work = async {
             // Another caller may have filled the cache since the last miss.
             if let Some(found) = look_up().await.transpose() {

@@ -1,4 +1,4 @@
-//! A standby: a leader candidate or scheduled job that waits for another process to release a lock.
+//! A standby: a leader candidate or a job that waits for another process to release a lock.
 //!
 //! A Redis failover can lose a lock while its holder is still working. When a connection closes,
 //! the store therefore suspects a failover, and makes new holders wait until the old holder has had
@@ -30,6 +30,11 @@ pub(super) struct Standby {
 impl Standby {
     pub(super) fn new(locker: &Locker, key: &LockKey) -> Self {
         Self { locker: locker.clone(), key: key.clone(), found_held_at: OnceLock::new() }
+    }
+
+    /// Uses the settings of `locker` from now on.
+    pub(super) fn use_locker(&mut self, locker: &Locker) {
+        self.locker = locker.clone();
     }
 
     /// Acquires the lock. If Redis may have failed over, waits before returning, so that a previous

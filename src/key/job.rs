@@ -6,6 +6,7 @@
 //! | lock held during a run | `job::NAME` | `KEY` |
 //! | marker for one scheduled time (tick) | `job::NAME:TICK` | `job:::KEY:TICK` |
 //! | persistent state (record) | `job::NAME:record` | `job:::KEY:record` |
+//! | last success of a slow `run_once` | `job::NAME:done` | `job:::KEY:done` |
 //!
 //! `NAME` is escaped, and so contains no colon. `TICK` is in milliseconds since 1970.
 
@@ -26,19 +27,14 @@ impl LockKey {
     /// # A manual run from a handler or a command
     ///
     /// Pass the job's name to `with_name` too, or the `TowerLockHeldLeak` alert mistakes a run of over
-    /// 10 minutes for a leaked lock. Set `max_hold` well above your slowest run.
+    /// 10 minutes for a leaked lock. Set `max_hold` if a run can take over an hour.
     ///
     /// ```
-    /// use std::time::Duration;
     /// use tower_redis_lock::{LockKey, Locker};
     ///
     /// async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
-    ///     // Without `max_hold`, a manual run that hangs would block every scheduled run.
-    ///     let settings = locker.settings().to_builder().max_hold(Duration::from_secs(3600)).build()?;
-    ///     let (locker, key) = (locker.with_name("bills").with_settings(settings), LockKey::of_job("bills"));
-    ///     let run = async move { locker.try_with_lock(&key, |_held| send_bills()).await };
-    ///     // In a task of its own, so that the run continues if a handler's client disconnects.
-    ///     match tokio::spawn(run).await?? {
+    ///     let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
+    ///     match locker.try_with_lock(&key, |_held| send_bills()).await? {
     ///         Some(sent) => Ok(format!("{} bills sent", sent?)),
     ///         None => Err("the job is busy: try again later".into()),
     ///     }
@@ -64,6 +60,11 @@ impl LockKey {
         self.job_subkey(&tick.to_string())
     }
 
+    /// Given the key of a `run_once`, returns the key that shows its last success to waiting calls.
+    pub(crate) fn job_success(&self) -> Self {
+        self.job_subkey("done")
+    }
+
     fn job_subkey(&self, last: &str) -> Self {
         debug_assert_eq!(self.0.prefix, 0, "the locker adds its prefix later");
         let has_name = self.as_bytes().strip_prefix(NAMED).is_some_and(|name| !name.contains(&b':'));
@@ -84,8 +85,10 @@ mod tests {
             ["bills", "1", "record", "bills:1", "bills:record", ":bills", ":", "job::bills:1", "job:::1"];
         let named = texts.iter().chain(&[""]).map(|name| LockKey::of_job(name));
         let keyed = texts[..7].iter().map(|text| LockKey::new(text).expect("valid"));
-        let keys: Vec<_> =
-            named.chain(keyed).flat_map(|key| [key.job_record(), key.job_mark(1), key]).collect();
+        let keys: Vec<_> = named
+            .chain(keyed)
+            .flat_map(|key| [key.job_record(), key.job_mark(1), key.job_success(), key])
+            .collect();
         assert_eq!(keys.iter().collect::<HashSet<_>>().len(), keys.len(), "{keys:?}");
     }
 }

@@ -19,6 +19,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/hyper_and_tonic.md", "Server::add_service", "tests/servers/guide/recipes/wrapped_body.rs"),
     ("guide/jobs.md", "State(locker)", "tests/servers/guide/recipes/handler.rs"),
     ("guide/jobs.md", "fn start_bills", "tests/servers/guide/recipes/nightly.rs"),
+    ("guide/jobs.md", "fn invoice_once", "tests/servers/guide/recipes/run_once.rs"),
     ("guide/jobs.md", "croner = ", "Cargo.toml"),
     ("guide/jobs.md", "jiff = ", "Cargo.toml"),
     ("guide/jobs.md", "fn three_in_berlin", "tests/servers/guide/schedule.rs"),
@@ -79,7 +80,6 @@ const COPIES: &[(&str, &str, &str)] = &[
 const EXCERPTS: &[(&str, &str, &str)] = &[
     ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/consumer.rs"),
     ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/kept_lock.rs"),
-    ("src/jobs/leader.rs", "outbox.run_as_leader", "tests/servers/guide/recipes/consumer.rs"),
 ];
 
 fn root() -> &'static Path {

@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use test_support::doubles::key;
 use test_support::eventually::secs;
-use tower_redis_lock::{Locker, OnLost, Schedule};
+use tower_redis_lock::{LockSettingsBuilder, Locker, OnLost, Schedule};
 
 use crate::clients::Seen::Nothing;
 use crate::simulation::{MINUTE, Service};
@@ -76,12 +76,22 @@ impl Work {
 
 /// Lets work hang from minute 0. Checks its state after `minutes`, and the alerts until then.
 fn check(kind: Kind, (max_hold, on_lost): Settings, minutes: u32, expected: State, alerts: &[&str]) {
+    check_with(kind, move |settings| settings.max_hold(max_hold).on_lost(on_lost), minutes, expected, alerts);
+}
+
+fn check_with(
+    kind: Kind,
+    set: impl Fn(LockSettingsBuilder) -> LockSettingsBuilder + Send + Sync + Copy + 'static,
+    minutes: u32,
+    expected: State,
+    alerts: &[&str],
+) {
     let (work, seen) =
         (Work(Arc::new(Mutex::new(State::NotStarted))), Arc::new(Mutex::new(State::NotStarted)));
     let last_seen = Arc::clone(&seen);
     let service = Service::default().process("a", 0..minutes, async move |turn| {
         if turn.number == 0 {
-            let settings = turn.locker.settings().to_builder().max_hold(max_hold).on_lost(on_lost);
+            let settings = set(turn.locker.settings().to_builder());
             let locker = turn.locker.with_settings(settings.build().unwrap());
             tokio::task::spawn_local(work.clone().run_as(kind, locker));
         }
@@ -128,6 +138,13 @@ fn max_hold_does_not_stop_work_that_uses_notify() {
 fn scheduled_run_that_hangs_without_max_hold_raises_job_overdue_one_period_after_its_window() {
     check(Kind::Schedule, UNLIMITED, 24, State::Hanging, &[]);
     check(Kind::Schedule, UNLIMITED, 30, State::Hanging, &["JobOverdue"]);
+}
+
+#[test]
+fn call_that_hangs_with_default_settings_is_stopped_after_an_hour_and_raises_held_leak() {
+    for kind in [Kind::RunOnce, Kind::SingleFlight] {
+        check_with(kind, |settings| settings, 64, State::Stopped, &["HeldLeak"]);
+    }
 }
 
 #[test]

@@ -49,9 +49,10 @@ fn start_background_work(turn: &Turn, name: &'static str) {
     let schedule = Schedule::every(secs(10)).unwrap();
     spawn_local(turn.locker.run_on_schedule(name, schedule, async |_| Ok::<_, Infallible>(())));
     for _ in 0..2 {
-        let locker = turn.locker.with_name(name);
         spawn_local(
-            async move { locker.run_as_leader(&key("leader"), |_| std::future::pending::<()>()).await },
+            turn.locker
+                .with_name(name)
+                .run_as_leader(&key("leader"), |_| std::future::pending::<std::io::Result<()>>()),
         );
     }
 }
@@ -98,8 +99,8 @@ fn dashboard_counts_callers_waiting_for_a_cache_fill_as_requests_but_not_cache_h
 fn dashboard_does_not_count_a_skipped_run_once_job_as_busy() {
     let service = Service::of(async |turn| {
         let key = key(&format!("report:{}", turn.number / 10));
-        let ran = turn.locker.run_once(&key, secs(40), async |_| Ok::<_, Infallible>(Served)).await;
-        ran.unwrap().map_or(Skipped, Result::unwrap)
+        let ran = turn.locker.run_once(&key, secs(40), async |_| Ok::<_, Infallible>(())).await;
+        if ran.unwrap().unwrap() { Served } else { Skipped }
     });
     service.clients_saw(90, Skipped).requests().latency().assert_with_alerts(&[]);
 }

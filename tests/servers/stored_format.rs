@@ -95,17 +95,18 @@ async fn existing_token_in_redis_blocks_acquisition_and_exposes_its_label_and_st
         assert!(matches!(locker.try_acquire(&order()).await, Err(AcquireError::Contended(_))));
         let holder = locker.holder(&order()).await.unwrap().unwrap();
         assert_eq!((holder.label(), holder.is_finished()), (Some(label), is_finished));
-        let run = locker.run_once(&order(), secs(60), async |_| Ok::<_, ()>(())).await;
-        assert_eq!(run.unwrap(), None);
     }
+    let run = locker.run_once(&order(), secs(60), async |_| Ok::<_, ()>(())).await;
+    assert_eq!(run.unwrap(), Ok(false));
 }
 
 #[tokio::test]
 async fn finished_job_is_stored_as_a_uuid_v8_token_until_its_minimum_interval_ends() {
     let redis = RedisServer::start().await;
-    let job = async |_| redis.get("shop:order:42").await.ok_or(());
+    let mut token = String::new();
+    let job = async |_| redis.get("shop:order:42").await.map(|stored| token = stored).ok_or(());
     let run = tolerant_locker(&redis.url(), "shop:").run_once(&order(), secs(600), job).await;
-    let mut token = run.unwrap().unwrap().unwrap();
+    assert_eq!(run.unwrap(), Ok(true));
     token.replace_range(12..13, "8");
     assert_eq!(redis.get("shop:order:42").await, Some(token));
     assert!((500_000..=610_000).contains(&redis.pttl("shop:order:42").await));

@@ -87,8 +87,8 @@ pub(crate) async fn run(url: &str, work: Work, tick: SystemTime) {
     wait_for_start().await;
     let task = match work {
         Work::Leader => {
-            let (locker, key) = (locker.clone(), LockKey::new("work").expect("valid"));
-            tokio::spawn(async move { drop(locker.run_as_leader(&key, move |_| endless.clone()()).await) })
+            let key = LockKey::new("work").expect("valid");
+            tokio::spawn(locker.run_as_leader(&key, move |_| endless.clone()()))
         }
         Work::Job => {
             let once = Schedule::from_fn(move |after| (after < tick).then_some(tick));

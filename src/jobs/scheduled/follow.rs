@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::Run;
-use super::failure::describe_panic;
 use super::followed::{Followed, Status};
 use super::job::Job;
 use super::order::{just_before, polling_priority};
@@ -24,6 +23,7 @@ use super::record::reconcile::MarkState;
 use super::retry_policy::{POLL_INTERVAL, READ_EVERY, RetryPolicy};
 use super::ticker::SLOW_STORE;
 use crate::clock::unix_millis;
+use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
 use crate::jobs::standby::Standby;
 use crate::lock::{Locker, Permit};
@@ -120,6 +120,11 @@ impl Job {
     ) -> Option<Status> {
         let signalled = self.signalled.clone();
         if matches!(status, Status::Open | Status::HeldByNonJob) {
+            // No retry follows the last try, so its locks have the full TTL.
+            if followed.retries.is_last(self.record.tries_of(&followed.tick).saturating_add(1)) {
+                followed.locker = self.locker.clone();
+                followed.standby.use_locker(&self.locker);
+            }
             let admitted = signalled.run_until_cancelled(pin!(self.admit(followed, status))).await?;
             return Some(match admitted {
                 Continue(admitted) => Box::pin(self.try_tick(followed, admitted, work)).await,
@@ -269,23 +274,22 @@ impl Job {
         }
     }
 
-    /// How much time is left to start a run of `tick`. `None` if it is too late.
+    /// How much time is left to start or retry a run of `tick`. `None` if it is too late.
     pub(super) fn time_left(&mut self, tick: &Tick) -> Option<Duration> {
-        Some(tick.time_left(self.ticker.now())).filter(|left| !left.is_zero())
+        self.record.window_of(tick).checked_sub(tick.age(self.ticker.now())).filter(|left| !left.is_zero())
     }
 
     /// Returns a copy of the locker with a TTL short enough that a crashed run can be retried. For
     /// example, if the run must start within 20 s, the TTL is capped at half of that, 10 s. The cap
     /// is never below `SHORTEST_TTL` or three times `command_timeout`.
+    ///
+    /// A shorter TTL lets a shorter stall stop a run. There is therefore no cap if the user chose the
+    /// TTL, or if even the shortest TTL outlasts the window.
     fn locker_for(&self, tick: &Tick) -> Locker {
         let settings = self.locker.settings();
         let shortest = SHORTEST_TTL.max(settings.command_timeout() * 3);
-        // If even the shortest TTL lasts past the deadline for starting this run, a retry after a
-        // crash is impossible. In that case, use the time between runs instead, so that a crashed
-        // run's locks do not block later runs too.
-        let span = if tick.window > shortest { tick.window } else { tick.period.unwrap_or(Duration::MAX) };
-        let ttl = (span / 2).max(shortest);
-        if ttl >= settings.ttl() {
+        let ttl = (tick.retry_window / 2).max(shortest);
+        if settings.is_ttl_chosen() || tick.retry_window <= shortest || ttl >= settings.ttl() {
             return self.locker.clone();
         }
         // The builder rounds the TTL down to whole milliseconds, which can put it just below the

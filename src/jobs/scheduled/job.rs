@@ -16,7 +16,7 @@ use super::record::reconcile::Reconciler;
 use super::retry_policy::{POLL_INTERVAL, READ_EVERY};
 use super::ticker::{NextTick, Ticker};
 use crate::clock::WallTime;
-use crate::jobs::schedule::Schedule;
+use crate::jobs::schedule::{Schedule, Tick};
 use crate::key::LockKey;
 use crate::lock::{Engine, JobGroup, Locker, Priority};
 use crate::telemetry::{Details, Event, JobMetrics};
@@ -83,11 +83,20 @@ impl Job {
         let _registered = self.register().await;
         let signalled = self.signalled.clone();
         let mut is_first = true;
+        // The tick that was last retried after its window. Each gets one such turn, so that this loop
+        // cannot spin if `follow` gives up early.
+        let mut resumed = None;
         while let Some(next) = signalled.run_until_cancelled(self.ticker.next()).await {
             let Some(next @ (NextTick::Due(tick) | NextTick::Ahead(tick))) = next else {
                 // The schedule has ended. Wait for the result of the final run, which may still be
                 // in progress on another instance.
-                signalled.run_until_cancelled(Box::pin(catch_up(&mut self.record, &self.group, None))).await;
+                let late = Box::pin(catch_up(&mut self.record, &self.group, None));
+                if let Some(late) = signalled.run_until_cancelled(late).await.flatten()
+                    && resumed.replace(late.due) != Some(late.due)
+                {
+                    Box::pin(self.follow(late, &mut work)).await;
+                    continue;
+                }
                 return self.metrics.write(Event::ScheduleEnded, Details::default());
             };
             if std::mem::take(&mut is_first) {
@@ -95,18 +104,24 @@ impl Job {
             }
             self.record.warn_of_future_success();
             // The futures are boxed, so that a sleeping job needs little memory.
-            match next {
-                NextTick::Due(_) => Box::pin(self.follow(tick, &mut work)).await,
+            let tick = match next {
+                NextTick::Due(_) => tick,
                 NextTick::Ahead(_) => tokio::select! {
                     biased;
-                    () = signalled.cancelled() => {}
-                    () = self.ticker.sleep_until(tick.due, || stagger(&self.key, &tick, self.group.size())) => {}
-                    () = async {
-                        Box::pin(catch_up(&mut self.record, &self.group, Some(tick.due))).await;
-                        pending().await
-                    } => {}
+                    () = signalled.cancelled() => continue,
+                    () = self.ticker.sleep_until(tick.due, || stagger(&self.key, &tick, self.group.size())) => continue,
+                    late = async {
+                        match Box::pin(catch_up(&mut self.record, &self.group, Some(tick.due))).await {
+                            Some(late) if resumed != Some(late.due) => late,
+                            _ => pending().await,
+                        }
+                    } => {
+                        resumed = Some(late.due);
+                        late
+                    }
                 },
-            }
+            };
+            Box::pin(self.follow(tick, &mut work)).await;
         }
     }
 
@@ -134,7 +149,8 @@ impl Job {
     }
 }
 
-/// Polls the job's record until the outcome of every past tick is known.
+/// Polls the job's record until the outcome of every past tick is known. Returns a tick whose
+/// window has closed, but whose run must be retried, as after a deployment.
 ///
 /// Outcomes can be unknown at startup, after an outage, or while a run outlasts its start window.
 /// Without polling, the gauges would be stale and a crashed run would go unnoticed until the next
@@ -142,7 +158,7 @@ impl Job {
 ///
 /// `awaited` is the next tick. `None` means that the schedule has ended, in which case polling
 /// stops at the first error.
-async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) {
+async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<WallTime>) -> Option<Tick> {
     let mut pause = POLL_INTERVAL;
     while record.settled().is_none() {
         let permit = group.store_permit(Priority::Routine).await;
@@ -150,11 +166,12 @@ async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<Wal
         drop(permit);
         let has_failed = !matches!(read, Ok(Ok(_)));
         if record.settled().is_some() || has_failed && awaited.is_none() {
-            return;
+            break;
         }
         sleep(pause).await;
         pause = (pause * 2).min(READ_EVERY);
     }
+    record.late_retry()
 }
 
 /// A guard that keeps a job registered in [`Engine::jobs`], so that duplicate keys can be detected.

@@ -37,7 +37,9 @@
 //!                                     └─ otherwise ────────────────────────────► Open
 //! ```
 //!
-//! When the tick's start window closes, the job reads the record one last time. The tick counts as
+//! When the tick's start window closes, the job reads the record again. If a run has begun and may
+//! be retried, the job goes on until the next tick, and so does a process that starts later.
+//! Otherwise that read is the last. The tick counts as
 //! missed unless a try has succeeded, or is still running and goes on to succeed.
 //!
 //! The transitions depend on three inputs: the clock (`NextTick`), the record (`TryState`) and the
@@ -49,13 +51,12 @@
 //! | `follow`, `followed` | the transitions above, and their state |
 //! | `admission` | the permits and the key that a try needs |
 //! | `order` | the start order of jobs that are due at the same time |
-//! | `run`, `failure` | runs one try, and formats its error |
+//! | `run` | runs one try |
 //! | `pacing` | slows down an instance on which every run fails |
 //! | `retry_policy` | when the next try may start |
 //! | `record` | the job's state in the store |
 
 mod admission;
-mod failure;
 mod follow;
 mod followed;
 mod job;
@@ -72,8 +73,8 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tower::BoxError;
 
-use self::failure::describe;
 use self::job::Job;
+use super::failure::describe;
 use super::schedule::Schedule;
 use crate::clock::WallTime;
 use crate::key::LockKey;
@@ -106,8 +107,6 @@ impl Locker {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
     /// let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
-    /// // Stops a run that hangs, in time for a retry.
-    /// let locker = locker.with_settings(locker.settings().to_builder().max_hold(HOUR / 3).build()?);
     /// tokio::spawn(locker.run_on_schedule("bills", nightly, |run: Run| send_bills(run.due())));
     /// # Ok(())
     /// # }
@@ -118,29 +117,26 @@ impl Locker {
     /// [`LockKey::of_job`]. For one job per tenant, use
     /// [`run_on_schedule_for`](Self::run_on_schedule_for).
     ///
-    /// **Each retry in this table needs an open window (see below) and a try that is left.** Choose a
-    /// [`start_within`](Schedule::start_within) that outlasts the run.
+    /// A run must start within its tick's *window*, which lasts for an hour or until the next tick,
+    /// whichever is shorter. **A run that has begun may be retried until the next tick,** while a try
+    /// is left. [`start_within`](Schedule::start_within) sets one limit for both.
     ///
     /// | event | effect |
     /// |---|---|
     /// | no instance can start at the tick | the run starts late, but only within [`start_within`](Schedule::start_within) |
     /// | several ticks were missed | only the newest one runs |
     /// | the schedule is changed | ticks older than the last successful one are skipped |
-    /// | `work` returns an error or panics | the failure is logged. If the window is still open after [a pause](Schedule::max_tries), the run is retried, on another instance if there is one |
+    /// | `work` returns an error or panics | the failure is logged. After [a pause](Schedule::max_tries), the run is retried, on another instance if there is one |
     /// | the process is killed | once the locks expire, another instance logs the crash and retries. From the second crash on, each retry follows a pause |
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
-    /// | [`max_tries`](Schedule::max_tries) is reached | the tick is abandoned, and counts as missed once `start_within` has passed |
+    /// | [`max_tries`](Schedule::max_tries) is reached | the tick is abandoned, and counts as missed once its window has closed |
     /// | [`serve_until`](Self::serve_until) receives its shutdown signal | no new run starts; the future completes when the current run ends |
     /// | [`drain`](Self::drain) or `shutdown` is called | as above, and [`Run`] notifies `work` of the shutdown. A run that [stops early](Run::is_shutting_down) needs a retry. After the signal, `serve_until` waits at most a tenth of its timeout before it starts draining |
     /// | the schedule has no more ticks | the future ends |
     ///
-    /// A run must start within its tick's *window*, which lasts for `start_within` or until the
-    /// next tick, whichever is shorter. If a process is killed, its run can be retried only after
-    /// its locks expire. The job therefore caps the lock TTL at half of the window.
-    ///
-    /// The cap is at least 3 s, and at least three times `command_timeout`. A very short window,
-    /// such as 2 s, closes before the locks expire, so a killed run is not retried. For such a
-    /// window, the cap is half of the schedule's period instead.
+    /// A killed run can be retried only after its locks expire, so a short window
+    /// [shortens the default TTL](crate::guide::jobs#scheduled-jobs). The job never shortens it below
+    /// three times `command_timeout`.
     ///
     /// Between ticks, a wrong password or a dead Redis raises no alert, and is not logged. Call
     /// [`check`](Self::check) at startup, and monitor Redis itself.
@@ -148,20 +144,20 @@ impl Locker {
     /// A run holds two locks: the job's key, and a lock for its tick. A drain or a lock loss
     /// therefore logs two lines for one run.
     ///
-    /// A run that hangs prevents all later ones. To limit the duration of a run, set
-    /// [`max_hold`](crate::LockSettingsBuilder::max_hold). A run that is stopped at that limit
-    /// counts as a failure, and its threads and spawned tasks continue. A run that finishes anyway
-    /// keeps its result. Choose a limit well above your slowest run, and at most a third of the
-    /// window, so that a stopped run can be retried.
+    /// A run is stopped after 1 hour, or at the next tick if that is later, but after 7 days at the
+    /// latest. It then counts as a failure, and its threads and spawned tasks continue. A run that
+    /// finishes anyway keeps its result. Set [`max_hold`](crate::LockSettingsBuilder::max_hold) if a run
+    /// needs longer, or to retry a run that hangs before the next tick.
     ///
     /// # When a tick can run twice
     ///
     /// - A run fails, or is interrupted by a crash, a lost lock or a drain timeout. The run is then
-    ///   retried from its beginning, if its window is open and a try is left.
+    ///   retried from its beginning, if time and a try are left.
     /// - Redis loses its data or is unreachable while a run is in progress or finishing.
     /// - Redis loses its data after a run, and another instance then reaches the same tick within
     ///   `start_within`. That instance may be late because it has just started, was paused, had
     ///   other jobs to run first, or has a clock that is behind.
+    /// - Redis goes back to a snapshot from during a run, and an instance starts before the next tick.
     /// - Redis loses its data before every instance has seen the success. That takes up to 0.5 s.
     ///   If over 500 jobs share a name, it takes 1 ms per job, up to 5 s.
     /// - The clocks of two instances differ by more than 5 minutes.
@@ -171,8 +167,8 @@ impl Locker {
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time: `work` is dropped and its locks are released. This process then
-    /// stops reporting the job's deadline in its metrics. Other instances treat a dropped run as a
+    /// Can be dropped at any time: `work` is dropped and its locks are left to expire. This process
+    /// then stops reporting the job's deadline in its metrics. Other instances treat a dropped run as a
     /// crash.
     #[must_use = "the job runs only while this future is polled: pass it to `tokio::spawn`"]
     #[doc(alias = "cron")]
@@ -202,8 +198,7 @@ impl Locker {
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
-    /// let settings = locker.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
-    /// let reports = locker.with_name("reports").with_settings(settings); // stops a report that hangs
+    /// let reports = locker.with_name("reports");
     /// let nightly = Schedule::every(Duration::from_secs(86_400))?;
     /// for tenant in [7, 8] {
     ///     let key = lock_key!("report", tenant)?;
@@ -271,7 +266,7 @@ impl Locker {
     ///     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
     ///         job.abort(); // removed or changed
     ///     }
-    ///     // Without `max_hold`, ten reports that hang would stop all others.
+    ///     // By default, ten reports that hang would stop all others for a day.
     ///     let settings = reports.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
     ///     let reports = reports.with_settings(settings);
     ///     let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
@@ -298,8 +293,8 @@ impl Locker {
     ///    database pool. Additional jobs wait, and miss their tick if the window closes first.
     ///    [`Schedule::max_concurrent`] shows how long the window must be.
     /// 2. Set `max_hold` well above your slowest report. A run that takes longer is cancelled, and
-    ///    counts as a failure. Without `max_hold`, a run that hangs counts towards `max_concurrent`
-    ///    until the process ends.
+    ///    counts as a failure. By default, a run that hangs counts towards `max_concurrent` until
+    ///    the next tick.
     /// 3. Make `send_report` safe to repeat, because a run that fails or is killed after sending is
     ///    retried. For example, build an idempotency key from the tenant and [`Run::due`].
     ///
@@ -365,14 +360,9 @@ impl Run {
     /// unless that task [counts as a holder](Locker::drain).
     ///
     /// To stop early, return an error. The run then counts as a try, but not as a failure in the
-    /// metrics. **Another instance does the rest only if the tick's window is still open and a try is
-    /// left:**
-    ///
-    /// - [`start_within`](Schedule::start_within) counts from the tick, and must outlast the run,
-    ///   including a late start and a restart. With the default of one hour, a run that stops 70 minutes
-    ///   after its tick is never completed. The next tick also closes the window.
-    /// - With [`max_tries(1)`](Schedule::max_tries), continue instead of stopping early. The run may
-    ///   still finish before the drain times out.
+    /// metrics. Another instance does the rest, unless the next tick or a chosen
+    /// [`start_within`](Schedule::start_within) comes first. With [`max_tries(1)`](Schedule::max_tries),
+    /// continue instead of stopping early, because the run may still finish before the drain times out.
     pub fn is_shutting_down(&self) -> bool {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }

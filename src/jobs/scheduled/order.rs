@@ -48,7 +48,8 @@ mod tests {
     #[test]
     fn job_starts_are_staggered_only_above_1000_jobs_and_by_at_most_a_tenth_of_the_window() {
         let latest = |jobs, window| {
-            let tick = Tick { due: from_unix_millis(0), window: Duration::from_secs(window), period: None };
+            let window = Duration::from_secs(window);
+            let tick = Tick { due: from_unix_millis(0), window, retry_window: window, period: None };
             let keys = (0..1000).map(|tenant| LockKey::new(format!("t{tenant}")).expect("valid"));
             keys.map(|key| stagger(&key, &tick, jobs).as_millis()).max().expect("some keys")
         };

@@ -35,7 +35,7 @@ impl Job {
         if !self.competes_to_run() {
             return;
         }
-        let time_left = self.time_left(&followed.tick).unwrap_or_default();
+        let time_left = followed.tick.time_left(self.ticker.now());
         // Later tries pause for longer, because few are left and first tries have had their turn.
         let for_all_jobs = followed.tick.window.mul_f64(PART_OF_WINDOW).saturating_mul(number);
         // A job that waits behind the pauses of all others must still get its turn in time.

@@ -15,7 +15,6 @@ use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 
 use super::admission::Admitted;
-use super::failure::describe_panic;
 use super::followed::{Followed, Status};
 use super::job::Job;
 use super::record::format::TryState;
@@ -23,6 +22,8 @@ use super::record::reconcile::LATE_END;
 use super::{CLOCK_DIFFERENCE, Run};
 use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
+use crate::jobs::failure::describe_panic;
+use crate::jobs::hold_limit::{held_for, limit_by_default};
 use crate::jobs::schedule::Tick;
 use crate::lock::{HeldLock, KeptLock, Permit, Priority, ProvisionalLocks};
 use crate::telemetry::{Details, Event, RunOutcome};
@@ -84,7 +85,7 @@ impl Job {
         let number = match begun {
             Ok(Continue(number)) => number,
             Ok(Break(status)) => {
-                self.finish(&locks).await;
+                self.finish(&locks, None).await;
                 return status;
             }
             Err(_) => return followed.later(),
@@ -106,9 +107,13 @@ impl Job {
         // pauses, so that one permit returns soon and can show that the fault is over.
         let in_a_row = (may_run && self.has_failed).then(|| self.group.run_failed());
         let locks = followed.provisional();
+        let unrecorded = (status == Status::Succeeded).then(|| Unrecorded {
+            mark: Some(mark.held().clone()),
+            time_left: self.time_left(&followed.tick).unwrap_or_default(),
+        });
         locks.put_after_work(KEY, key);
         locks.put_after_work(MARK, mark);
-        self.finish(&locks).await;
+        self.finish(&locks, unrecorded).await;
         if let Some(in_a_row) = in_a_row {
             drop(run_permit.slot);
             self.pause_after_failure(followed, number, in_a_row, began).await;
@@ -119,7 +124,7 @@ impl Job {
 
     pub(super) fn start_window(&self, tick: &Tick) -> StartWindow {
         StartWindow {
-            times: tick.due..tick.due + tick.window.max(MIN_START_WINDOW),
+            times: tick.due..tick.due + self.record.window_of(tick).max(MIN_START_WINDOW),
             clock: self.locker.context.engine.clock.clone(),
             signalled: self.signalled.clone(),
         }
@@ -197,6 +202,9 @@ impl Job {
         followed.retries.ended(number, TryState::Failed, began);
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
+        let until_next = tick.period.unwrap_or_default().saturating_sub(tick.age(self.ticker.now()));
+        limit_by_default(key, until_next);
+        limit_by_default(mark, until_next);
         let run = Run { due: tick.due, held: key.clone() };
         // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
@@ -232,7 +240,7 @@ impl Job {
             ..Details::of_tick(tick.due)
         };
         let Some(reason) = reason else {
-            keep_mark(mark, time_left);
+            keep_mark(mark, tick.time_left(self.ticker.now()));
             self.group.run_succeeded();
             self.record.succeeded(tick.due);
             let is_frequent = tick.period.is_some_and(|period| period < MIN_PERIOD_FOR_INFO_LOG);
@@ -275,10 +283,14 @@ impl Job {
     /// Stores the run's result, then releases the per-tick lock (the mark), then the job's key. The
     /// order matters: another instance must not find a lock free before the result is stored, or it
     /// could assume a crash.
-    async fn finish(&mut self, locks: &ProvisionalLocks) {
+    async fn finish(&mut self, locks: &ProvisionalLocks, mut unrecorded: Option<Unrecorded>) {
         let finish = async {
             let _permit = self.permit_with_locks().await;
             self.record.flush().await;
+            match unrecorded.take() {
+                Some(mut recorded) if !self.record.has_pending_write() => recorded.mark = None,
+                unrecorded => drop(unrecorded),
+            }
             for position in [MARK, KEY] {
                 if let Some(lock) = locks.take([position]).pop() {
                     // If the store does not answer, the background task retries the release.
@@ -296,7 +308,21 @@ impl Job {
 ///
 /// This takes effect even if the job is then dropped or the store does not reply, because the
 /// background task takes over setting the TTL.
-fn keep_mark(mark: &HeldLock, time_left: Option<Duration>) {
-    let held_for = mark.hold().context().engine.clock.now().since(mark.hold().starts_at());
-    mark.hold_at_least(held_for + time_left.unwrap_or_default() + CLOCK_DIFFERENCE);
+fn keep_mark(mark: &HeldLock, time_left: Duration) {
+    mark.hold_at_least(held_for(mark) + time_left + CLOCK_DIFFERENCE);
+}
+
+/// Keeps the mark of a success until no retry can start, unless the record has that success. A record
+/// that still says `Running` would otherwise pass for a crash once the mark has expired.
+struct Unrecorded {
+    mark: Option<HeldLock>,
+    time_left: Duration,
+}
+
+impl Drop for Unrecorded {
+    fn drop(&mut self) {
+        if let Some(mark) = self.mark.as_ref().filter(|mark| mark.is_held()) {
+            keep_mark(mark, self.time_left);
+        }
+    }
 }

@@ -32,7 +32,7 @@ pub(super) enum NextTick {
 }
 
 impl From<Tick> for ExpectedRun {
-    fn from(Tick { due, window, period }: Tick) -> Self {
+    fn from(Tick { due, window, period, .. }: Tick) -> Self {
         Self { due, window, period: period.unwrap_or(window) }
     }
 }

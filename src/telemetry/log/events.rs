@@ -125,19 +125,19 @@ events! {
 
     // Jobs, leaders and cache fills. These are logged because the caller may ignore the result, or
     // may have been dropped.
-    JobFailed: WARN, FiveIn10s, "job returned an error: the next call of run_once runs it again";
+    JobFailed: WARN, FiveIn10s, "job returned an error: a waiting or later call of run_once runs it again";
     JobCanRepeat: ERROR, FiveIn10s,
-        "job took longer than at_least, the period in which run_once prevents a repeat, so the job may run \
-         again. Set at_least well above the job's duration";
+        "job took longer than at_least, the period in which run_once prevents a repeat, so a later call may \
+         run it again. Set at_least well above the job's duration";
     Scheduled: INFO, Unlimited, "job scheduled";
     RunStarted: DEBUG, Unlimited, "job run started";
     RunSucceeded: INFO, Unlimited, "job succeeded";
     FrequentRunSucceeded: DEBUG, Unlimited, "job succeeded";
     RunFailed: ERROR, FiveIn10s,
-        "job failed: it will be retried after a backoff, unless its start_within deadline passes first";
+        "job failed: it will be retried after a backoff, unless the next tick or a chosen start_within comes first";
     RunStopped: WARN, FiveIn10s,
-        "job stopped before it finished: this or another instance will retry it, unless its start_within \
-         deadline passes first";
+        "job stopped before it finished: this or another instance will retry it, unless the next tick \
+         or a chosen start_within comes first";
     LastRunFailed: ERROR, FiveIn10s, "job failed: this scheduled run will not be retried";
     LastRunStopped: WARN, FiveIn10s,
         "job stopped before it finished: this scheduled run will not be retried";
@@ -161,9 +161,10 @@ events! {
     ScheduleBroken: ERROR, OneIn10s, "job's schedule is faulty";
     ScheduleEnded: INFO, Unlimited, "job ended: its schedule has no more runs";
     Leading: INFO, FiveInAMinute, "leader started: this instance won the leader election";
-    Resigned: WARN, Unlimited,
-        "leader's work returned, so this instance left the leader election: call run_as_leader again to \
-         rejoin";
+    Resigned: WARN, FiveInAMinute,
+        "leader's work returned before a shutdown: this instance rejoins the election after a pause";
+    LeaderFailed: ERROR, FiveInAMinute,
+        "leader's work failed: unless it is shutting down, this instance rejoins the election after a pause";
     LeaderContinues: WARN, Unlimited,
         "leader still works after shutdown began, which delays the exit: make the function passed to \
          run_as_leader return when Leadership::shutting_down completes";
@@ -202,7 +203,9 @@ pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
         }
         LostReason::TakenOver => "Another holder has the lock now: check for duplicate work",
         LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
-        LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise the limit",
+        LostReason::MaxHold => {
+            "The work exceeded its time limit: look for a slow call, or raise max_hold (for a cache fill, also its limit)"
+        }
         LostReason::Drained => "The work outlasted the shutdown timeout: raise that timeout to let it finish",
         LostReason::Released => "The lock was released before its work had ended",
     }

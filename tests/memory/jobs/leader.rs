@@ -1,17 +1,17 @@
 //! `run_as_leader`: one instance works, and the others stand by.
 
+use std::future::{Ready, pending, ready};
 use std::num::NonZeroU8;
-use std::panic::AssertUnwindSafe;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use futures_util::FutureExt;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{ms, secs};
 use test_support::running::Running;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::*;
 use tower_redis_lock::{LockKey, Locker, OnLost};
@@ -21,7 +21,7 @@ struct Instance {
     locker: Locker,
     /// The work has a clone while it exists.
     work: Arc<()>,
-    call: Running<Option<&'static str>>,
+    call: Running<()>,
 }
 
 impl Instance {
@@ -32,20 +32,17 @@ impl Instance {
 
     async fn of(locker: Locker, key: LockKey) -> Self {
         let work = Arc::new(());
-        let (candidate, weak) = (locker.clone(), Arc::downgrade(&work));
-        let call = Running::start(async move {
-            let call = candidate.run_as_leader(&key, |leader| {
-                let running = weak.upgrade();
-                async move {
-                    leader.shutting_down().await;
-                    sleep(ms(100)).await;
-                    assert!(leader.is_shutting_down() && leader.held().is_held());
-                    drop(running);
-                    "finished"
-                }
-            });
-            call.await
-        });
+        let weak = Arc::downgrade(&work);
+        let call = Running::start(locker.run_as_leader(&key, move |leader| {
+            let running = weak.upgrade();
+            async move {
+                leader.shutting_down().await;
+                sleep(ms(100)).await;
+                drop(running);
+                // A failure shows in the log.
+                if leader.is_shutting_down() && leader.held().is_held() { Ok(()) } else { Err("not held") }
+            }
+        }));
         sleep(ms(10)).await;
         Self { locker, work, call }
     }
@@ -57,15 +54,17 @@ impl Instance {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_lets_the_work_finish_and_another_instance_takes_over() {
+    let logged = Logged::start();
     for (store, delay) in [(ScriptedStore::with_watch(), ms(5)), (ScriptedStore::new(), ms(255))] {
         let [a, b, c] =
             [Instance::start(&store).await, Instance::start(&store).await, Instance::start(&store).await];
         assert_eq!([a.leads(), b.leads(), c.leads()], [true, false, false]);
         let started = Instant::now();
         assert_eq!(c.locker.shutdown(secs(60)).await.unfinished(), 0);
-        assert_eq!(c.call.end().await, None);
+        c.call.end().await;
         assert_eq!(a.locker.shutdown(secs(60)).await.unfinished(), 0);
-        assert_eq!((a.call.end().await, started.elapsed()), (Some("finished"), ms(100)));
+        a.call.end().await;
+        assert_eq!((started.elapsed(), logged.lines_with("leader's work").len()), (ms(100), 0));
         sleep(delay).await;
         assert!(b.leads());
     }
@@ -114,21 +113,44 @@ async fn standby_waits_through_a_store_outage_and_then_becomes_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn leader_lock_is_released_if_the_work_fails_panics_or_is_cancelled() {
-    let (store, logged, k) = (ScriptedStore::new(), Logged::start(), key("k"));
-    let locker = locker(store.clone(), quick());
-    assert_eq!(locker.run_as_leader(&k, async |_| Err::<(), _>("broken")).await, Some(Err("broken")));
-    assert!(store.is_free(&k));
-    assert_eq!(logged.lines_with("leader's work returned").len(), 1);
+async fn leader_whose_work_ends_immediately_logs_the_cause_and_leads_again_once_a_second() {
+    type Work = fn() -> Ready<Result<(), &'static str>>;
+    let cases: [(Work, &str); 3] = [
+        (|| ready(Ok(())), "leader's work returned"),
+        (|| ready(Err("the database is down")), "the database is down"),
+        (|| resume_unwind(Box::new("a defect")), "panic: a defect"),
+    ];
+    for (work, cause) in cases {
+        let (store, logged, mut terms) = (ScriptedStore::new(), Logged::start(), 0);
+        let locker = locker(store.clone(), quick());
+        let call = locker.run_as_leader(&key("k"), |_| {
+            terms += 1;
+            work()
+        });
+        timeout(ms(59_500), call).await.expect_err("only a shutdown ends the call");
+        assert_eq!((terms, store.commands(), store.is_free(&key("k"))), (60, 120, true), "{cause}");
+        assert_eq!(logged.lines_with(cause).len(), 5, "{}", logged.text());
+        assert!(logged.text().lines().count() <= 10, "{}", logged.text());
+    }
+}
 
-    let panics = locker.run_as_leader(&k, async |_| panic!("in the work"));
-    assert!(AssertUnwindSafe(panics).catch_unwind().await.is_err());
-    let next = Instance::start(&store).await;
-    assert!(next.leads());
-
-    drop(next.call);
-    sleep(locker.settings().ttl()).await; // an aborted leader's lock expires
-    assert!(store.is_free(&k));
+#[tokio::test(start_paused = true)]
+async fn standby_takes_over_from_a_leader_that_fails_and_a_shutdown_ends_the_pause() {
+    for store in [ScriptedStore::with_watch(), ScriptedStore::new()] {
+        let broken = locker(store.clone(), quick());
+        let call = Running::start(broken.run_as_leader(&key("k"), async |_| {
+            sleep(ms(100)).await;
+            Err("the disk is full")
+        }));
+        sleep(ms(10)).await;
+        let healthy = Instance::start(&store).await;
+        sleep(ms(400)).await;
+        assert!(healthy.leads() && !broken.is_leader(&key("k")));
+        let started = Instant::now();
+        broken.drain(secs(60)).await;
+        call.end().await;
+        assert_eq!(started.elapsed(), ms(0));
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -178,17 +200,17 @@ async fn leader_work_that_returns_after_losing_its_lock_is_restarted() {
             if terms == 1 {
                 store.delete(k);
             }
-            leader.held().fencing_token().await.map(|_| terms)
+            leader.held().fencing_token().await.map(drop)
         }
     });
-    assert_eq!(call.await.unwrap().unwrap(), 2);
+    timeout(ms(1500), call).await.unwrap_err();
+    assert_eq!(terms, 2);
 }
 
 #[tokio::test(start_paused = true)]
 async fn work_that_ignores_the_shutdown_keeps_its_lock_and_is_logged() {
     let (locker, logged) = (locker(ScriptedStore::new(), quick()), Logged::start());
-    let leader = locker.clone();
-    let _call = Running::start(async move { leader.run_as_leader(&key("k"), |_| sleep(secs(60))).await });
+    let _call = Running::start(locker.run_as_leader(&key("k"), |_| pending::<std::io::Result<()>>()));
     sleep(ms(10)).await;
     assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 1);
     assert_eq!(logged.lines_with("leader still works after shutdown").len(), 1);

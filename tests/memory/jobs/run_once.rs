@@ -17,13 +17,13 @@ use tower_redis_lock::{AcquireError, Locker, LostReason};
 
 const HOUR: Duration = secs(3600);
 
-/// Runs a job of 20 ms. Returns `false` if another instance runs it or has run it.
+/// Runs a job of 20 ms. Returns `false` if another call has run it.
 async fn runs(locker: &Locker, at_least: Duration) -> bool {
     let work = async |_held| {
         sleep(ms(20)).await;
-        Ok::<_, Infallible>("done")
+        Ok::<_, Infallible>(())
     };
-    locker.run_once(&key("k"), at_least, work).await.unwrap().is_some()
+    locker.run_once(&key("k"), at_least, work).await.unwrap().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -89,7 +89,7 @@ async fn job_that_fails_or_panics_runs_again_immediately() {
 
     let logged = Logged::start();
     let failed = locker.run_once(&key("k"), HOUR, async |_held| Err::<(), _>("failed")).await;
-    assert_eq!(failed.unwrap(), Some(Err("failed")));
+    assert_eq!(failed.unwrap(), Err("failed"));
     assert_eq!(logged.lines_with("job returned an error").len(), 1);
     check_free("the lock of a failed job to be free").await;
 
@@ -163,7 +163,7 @@ async fn immediate_retry_of_a_failed_job_runs_even_if_its_lock_release_failed() 
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect); 2]);
     let failed = locker.run_once(&key("k"), HOUR, async |_held| Err::<(), _>("no disk space")).await;
-    assert_eq!(failed.unwrap(), Some(Err("no disk space")));
+    assert_eq!(failed.unwrap(), Err("no disk space"));
     assert!(runs(&locker, HOUR).await);
     assert!(!runs(&locker, HOUR).await);
 }
@@ -187,7 +187,7 @@ async fn job_does_not_rerun_if_its_lock_expires_while_it_is_being_marked_finishe
         sleep(ms(2900)).await;
         Ok::<_, Infallible>(())
     };
-    assert_eq!(a.run_once(&key("k"), HOUR, work).await.unwrap(), Some(Ok(())));
+    assert_eq!(a.run_once(&key("k"), HOUR, work).await.unwrap(), Ok(true));
     sleep(secs(1)).await;
     assert!(!runs(&b, HOUR).await);
 }
@@ -217,7 +217,7 @@ async fn finished_job_is_skipped_even_if_writing_its_finished_marker_failed() {
         sleep(ms(2900)).await;
         Ok::<_, Infallible>(())
     };
-    assert_eq!(locker.run_once(&key("k"), HOUR, work).await.unwrap(), Some(Ok(())));
+    assert_eq!(locker.run_once(&key("k"), HOUR, work).await.unwrap(), Ok(true));
     assert!(!runs(&locker, HOUR).await);
 }
 
@@ -228,9 +228,9 @@ async fn job_does_not_run_again_if_its_process_was_paused_until_its_lock_had_exp
     let paused = async |_held| {
         // Polled once, so that the background task does not run.
         assert!(advance(secs(10)).now_or_never().is_none());
-        Ok::<_, Infallible>("done")
+        Ok::<_, Infallible>(())
     };
-    assert_eq!(a.run_once(&key("k"), HOUR, paused).await.unwrap(), Some(Ok("done")));
+    assert_eq!(a.run_once(&key("k"), HOUR, paused).await.unwrap(), Ok(true));
     assert_eq!(a.shutdown(secs(1)).await.unfinished(), 0);
     assert!(!runs(&b, HOUR).await);
 }
@@ -244,7 +244,7 @@ async fn late_renewal_does_not_shorten_the_minimum_hold_time() {
         eventually("a renewal to be sent", secs(3), async || store.count(Op::Renew) == 1).await;
         Ok::<_, Infallible>(())
     };
-    assert!(locker.run_once(&key("k"), HOUR, until_renewal).await.unwrap().is_some());
+    assert!(locker.run_once(&key("k"), HOUR, until_renewal).await.unwrap().unwrap());
     sleep(secs(60)).await;
     assert!(!store.is_free(&key("k")));
 }
@@ -255,7 +255,7 @@ async fn run_once_returns_an_error_instead_of_skipping_the_job_if_the_store_fail
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
     for _ in 0..3 {
-        let result = locker.run_once(&key("k"), HOUR, async |_held| Ok::<_, Infallible>("ran")).await;
+        let result = locker.run_once(&key("k"), HOUR, async |_held| Ok::<_, Infallible>(())).await;
         assert!(matches!(result, Err(AcquireError::Store(_))), "{result:?}");
     }
 }
@@ -276,7 +276,7 @@ async fn job_whose_lock_is_lost_is_stopped_and_reported() {
     let work = async |_held| {
         store.delete(&key("k"));
         sleep(HOUR).await;
-        Ok::<_, Infallible>("done")
+        Ok::<_, Infallible>(())
     };
     let result = locker.run_once(&key("k"), HOUR, work).await;
     assert!(matches!(result, Err(AcquireError::Lost(LostReason::Deleted))), "{result:?}");

@@ -75,7 +75,7 @@ async fn scheduled_jobs_and_leader_election_do_not_increment_the_call_metric() {
     let locker = locker(ScriptedStore::new(), quick());
     tokio::select! {
         _ = locker.run_on_schedule("job", Schedule::every(secs(1)).unwrap(), async |_| Ok::<_, String>(())) => {}
-        _ = locker.run_as_leader(&k, |_| pending::<()>()) => {}
+        _ = locker.run_as_leader(&k, |_| pending::<std::io::Result<()>>()) => {}
         () = sleep(secs(5)) => {}
     }
     assert!(recorded.acquisitions("acquired") > 2.0);

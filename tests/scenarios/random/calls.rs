@@ -114,9 +114,13 @@ impl<D: LockStore + Clone> Call<D> {
             "fill to end" => {
                 drop(locker.single_flight_to_end(&key, ms(30), || async { Ok(None) }, fill).await)
             }
-            "leader" => {
-                drop(timeout(ms(50), locker.run_as_leader(&key, |leader| work(leader.held().clone()))).await)
-            }
+            "leader" => drop(
+                timeout(
+                    ms(50),
+                    locker.run_as_leader(&key, |leader| work(leader.held().clone()).map(Ok::<_, String>)),
+                )
+                .await,
+            ),
             "acquire_all" => {
                 if let Ok(guards) = locker.acquire_all(&[key, any_key(&mut random)]).await {
                     let _lost = guards.run(work_on(guards.held().to_vec(), IfDropped::Expire)).await;

@@ -6,7 +6,6 @@
 mod journal;
 mod observed;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
@@ -17,7 +16,7 @@ use test_support::running::{Running, ends};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tower_redis_lock::store::LockStore;
-use tower_redis_lock::{LockSettings, Locker};
+use tower_redis_lock::{HeldLock, LockSettings, Locker};
 
 use self::journal::Journal;
 use self::observed::Observed;
@@ -42,8 +41,11 @@ pub(crate) trait Faults {
 
 #[derive(Clone, Copy, Debug)]
 enum Method {
-    WithLock { max_wait: Duration },
+    WithLock {
+        max_wait: Duration,
+    },
     TryWithLock,
+    /// What `run_once` does, without its wait: the work leaves a cooldown.
     RunOnce,
 }
 
@@ -107,21 +109,22 @@ async fn call(locker: Locker, instance: usize, journal: Journal, mut random: Rng
     let (locker, key) = (locker.with_owner(owner(&number.to_string())), key("k"));
     let duration = some_time(&mut random);
     let (is_running, work_ends) = oneshot::channel::<()>();
-    let has_begun = AtomicBool::new(false);
-    let work = |_| {
+    let work = |held: HeldLock| {
         let journal = journal.clone();
-        has_begun.store(true, Ordering::Relaxed);
         async move {
             let _is_running = is_running;
             sleep(duration).await;
+            if matches!(method, Method::RunOnce) {
+                held.hold_at_least(COOLDOWN);
+            }
             journal.work_ended(number);
-            Ok::<(), ()>(())
         }
     };
     let mut call = Box::pin(async {
         match method {
-            Method::TryWithLock => matches!(locker.try_with_lock(&key, work).await, Ok(None)),
-            Method::RunOnce => matches!(locker.run_once(&key, COOLDOWN, work).await, Ok(None)),
+            Method::TryWithLock | Method::RunOnce => {
+                matches!(locker.try_with_lock(&key, work).await, Ok(None))
+            }
             Method::WithLock { max_wait } => {
                 let settings = locker.settings().to_builder().max_wait(max_wait).build().unwrap();
                 locker.with_settings(settings).with_lock(&key, work).await.is_err_and(|error| error.is_busy())
@@ -130,14 +133,7 @@ async fn call(locker: Locker, instance: usize, journal: Journal, mut random: Rng
     });
     let is_busy = match caller {
         Caller::Stays => (&mut call).await,
-        Caller::LeavesAfter(time) => match timeout(time, &mut call).await {
-            Ok(is_busy) => is_busy,
-            // Cut work would block the key for the rest of the test, and so explain any refusal.
-            Err(_) if matches!(method, Method::RunOnce) && has_begun.load(Ordering::Relaxed) => {
-                (&mut call).await
-            }
-            Err(_) => false,
-        },
+        Caller::LeavesAfter(time) => timeout(time, &mut call).await.unwrap_or(false),
         Caller::StallsAfter(time) => match timeout(time, &mut call).await {
             Ok(is_busy) => is_busy,
             Err(_) => {

@@ -108,7 +108,7 @@ async fn flushdb_of_a_cache_repeats_a_finished_job_only_in_the_same_database() {
     let runs_in = async |database: u8| {
         let locker = locker(&format!("redis://{}/{database}", redis.addr()));
         let work = |_held| async { Ok::<_, Infallible>(()) };
-        locker.run_once(&lock_key!("bills").unwrap(), secs(3600), work).await.unwrap().is_some()
+        locker.run_once(&lock_key!("bills").unwrap(), secs(3600), work).await.unwrap().unwrap()
     };
     assert_eq!([runs_in(0).await, runs_in(1).await], [true, true]);
     redis.command::<()>(&["FLUSHDB"]).await;

@@ -8,6 +8,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::twemproxy::Twemproxy;
+use tokio::sync::mpsc::unbounded_channel;
 use tower_redis_lock::{Leadership, RedisStore, lock_key};
 
 use super::advice::locker;
@@ -21,8 +22,11 @@ async fn first_line_with(logged: &Logged, event: &str) -> String {
 #[tokio::test]
 async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_rule_out_keep() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
-    let lead = |leader: Leadership| ready(leader.held().clone());
-    let held = locker(&redis.url()).run_as_leader(&lock_key!("outbox").unwrap(), lead).await.unwrap();
+    let (sender, mut terms) = unbounded_channel();
+    let lead = move |leader: Leadership| ready(sender.send(leader.held().clone()));
+    let _leader = Running::start(locker(&redis.url()).run_as_leader(&lock_key!("outbox").unwrap(), lead));
+    let held = terms.recv().await.unwrap();
+    eventually("the end of the term", secs(60), async || !held.is_held()).await;
 
     let error = held.fencing_token().await.unwrap_err().to_string();
     assert!(error.starts_with("lock was released before: "), "{error}");

@@ -110,10 +110,10 @@ async fn after_failover_the_new_leader_starts_only_when_the_old_one_has_lost_its
         let (sender, terms) = unbounded_channel();
         let lead = move |leader: Leadership| {
             sender.send(leader.held().clone()).unwrap();
-            pending::<()>()
+            pending::<std::io::Result<()>>()
         };
         let key = lock_key!("outbox").unwrap();
-        (Running::start(async move { locker.run_as_leader(&key, lead).await }), terms)
+        (Running::start(locker.run_as_leader(&key, lead)), terms)
     };
     let (_old_instance, mut old_terms) = start_candidate(&old);
     eventually("the old leader", secs(60), async || !old_terms.is_empty()).await;

@@ -51,7 +51,7 @@ async fn restart(redis: &mut RedisServer, shutdown: &[&str], options: &[&str]) {
 /// Whether a nightly job runs, or is skipped because Redis remembers its success.
 async fn job_runs(redis: &RedisServer) -> bool {
     let work = |_held| async { Ok::<_, Infallible>(()) };
-    locker(&redis.url()).run_once(&lock_key!("bills").unwrap(), secs(3600), work).await.unwrap().is_some()
+    locker(&redis.url()).run_once(&lock_key!("bills").unwrap(), secs(3600), work).await.unwrap().unwrap()
 }
 
 #[tokio::test]

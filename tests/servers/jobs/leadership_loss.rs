@@ -29,7 +29,7 @@ async fn check_is_announced(
     let _leader = Running::start(async move {
         let work = |_| async {
             own_gate.pass().await;
-            let _ended = block_in_place(|| end.lock().recv());
+            block_in_place(|| end.lock().recv())
         };
         own.run_as_leader(&key("leader"), work).await
     });

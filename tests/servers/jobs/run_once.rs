@@ -3,23 +3,26 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use test_support::doubles::gate::Gate;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::lockers::redis_locker;
+use test_support::lockers::{redis_locker, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
+use test_support::running::Running;
 use tokio::time::sleep;
 use tower_redis_lock::{LockSettings, Locker};
 
 const HOUR: Duration = secs(3600);
 
-/// Runs a job of 20 ms. Returns `false` if another instance runs it or has run it.
+/// Runs a job of 20 ms. Returns `false` if another call has run it.
 async fn runs(locker: &Locker, at_least: Duration) -> bool {
     let work = async |_held| {
         sleep(ms(20)).await;
-        Ok::<_, Infallible>("done")
+        Ok::<_, Infallible>(())
     };
-    locker.run_once(&key("k"), at_least, work).await.unwrap().is_some()
+    locker.run_once(&key("k"), at_least, work).await.unwrap().unwrap()
 }
 
 #[tokio::test]
@@ -37,15 +40,44 @@ async fn job_does_not_rerun_if_redis_is_unreachable_when_it_finishes() {
                 } else {
                     proxy.freeze();
                 }
-                Ok::<_, Infallible>("done")
+                Ok::<_, Infallible>(())
             })
             .await;
-        assert_eq!(job.unwrap(), Some(Ok("done")));
-        assert!(!runs(&other, HOUR).await);
+        assert_eq!(job.unwrap(), Ok(true));
+        let waiting = other.clone();
+        let waiting = Running::start(async move { runs(&waiting, HOUR).await });
+        sleep(ms(50)).await;
         proxy.close_all();
         proxy.unfreeze();
+        assert!(!waiting.end().await);
         eventually("the lock to be kept", secs(30), async || redis.pttl("k").await > 3_500_000).await;
         assert!(!runs(&other, HOUR).await);
         let () = redis.command(&["DEL", "k"]).await;
+    }
+}
+
+#[tokio::test]
+async fn calls_that_waited_for_a_run_longer_than_at_least_skip_it_and_a_later_call_runs() {
+    let redis = RedisServer::start().await;
+    // The second round replaces the success of the first.
+    for round in 1..=2 {
+        let gate = Gate::new();
+        let start = || {
+            let (locker, gate) = (tolerant_locker(&redis.url(), ""), gate.clone());
+            Running::start(async move {
+                let work = |_held| gate.pass().map(Ok::<_, Infallible>);
+                locker.run_once(&key("k"), ms(1), work).await.unwrap().unwrap()
+            })
+        };
+        let holder = start();
+        gate.until_started(1).await;
+        let sets = async || redis.calls().await["set"];
+        let before = sets().await;
+        let waiter = start();
+        eventually("the waiter's attempt", secs(30), async || sets().await > before).await;
+        sleep(ms(5)).await;
+        gate.open_for(2);
+        assert_eq!((holder.end().await, waiter.end().await), (true, false), "round {round}");
+        assert!((200_000..=300_000).contains(&redis.pttl("job:::k:done").await));
     }
 }

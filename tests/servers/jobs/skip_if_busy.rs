@@ -41,7 +41,7 @@ async fn leadership_changed_reports_each_gain_and_loss_of_leadership() {
     let changed = async |was| within("a change", secs(30), locker.leadership_changed(&k, was)).await;
     let guard = locker.acquire(&k).await.unwrap();
     let own = locker.with_name("relay");
-    let leader = Running::start(async move { own.run_as_leader(&key("k"), |_| pending::<()>()).await });
+    let leader = Running::start(own.run_as_leader(&key("k"), |_| pending::<std::io::Result<()>>()));
     assert!(!locker.is_leader(&k), "an ordinary holder does not lead");
 
     drop(guard);

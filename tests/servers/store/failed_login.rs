@@ -189,8 +189,8 @@ async fn short_login_failure_delays_the_locks_of_several_keys() {
 async fn run_once_retries_a_short_login_failure() {
     for_each_fault(secs(60), async |setup, fault| {
         setup.disconnect(fault, SHORT).await;
-        let result = setup.locker.run_once(&key("k"), secs(60), |_held| async { Ok::<_, ()>(7) }).await;
-        assert_eq!(result.unwrap(), Some(Ok(7)), "{fault:?}");
+        let result = setup.locker.run_once(&key("k"), secs(60), |_held| async { Ok::<_, ()>(()) }).await;
+        assert_eq!(result.unwrap(), Ok(true), "{fault:?}");
     })
     .await;
 }

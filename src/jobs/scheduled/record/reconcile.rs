@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use super::cas::{self, Version};
 use super::format::{Record, TryState};
+use super::tries::Tries;
 use crate::clock::{WallTime, from_unix_millis, unix_millis};
-use crate::jobs::schedule::{DAY, Schedule};
+use crate::jobs::schedule::{DAY, Schedule, Tick};
 use crate::jobs::scheduled::CLOCK_DIFFERENCE;
 use crate::key::LockKey;
 use crate::lock::{JobGroup, LockContext, Locker, ProvisionalLocks, StoreLimit};
@@ -79,6 +80,8 @@ pub(crate) struct Reconciler {
     pending: Option<PendingWrite>,
     /// The newest tick that this instance has seen succeed.
     success: Option<u64>,
+    /// Outlives `known`, so that a failed read does not end the retries of a tick.
+    tries: Tries,
     /// The due time of a run that was still in progress when the deadline for retries passed. If
     /// this run fails, it is reported as missed.
     overrun: Option<u64>,
@@ -105,6 +108,7 @@ impl Reconciler {
             known: None,
             pending: None,
             success: None,
+            tries: Tries::default(),
             overrun: None,
             missed: None,
             future_success: None,
@@ -126,6 +130,10 @@ impl Reconciler {
         known.record.is_none_or(|record| record.state != TryState::Running).then_some(known)
     }
 
+    pub(crate) fn has_pending_write(&self) -> bool {
+        self.pending.is_some()
+    }
+
     /// The newest tick that any instance has tried, or zero if none. `None` if the record is unknown.
     pub(crate) fn last_tried(&self) -> Option<u64> {
         Some(self.known.as_ref()?.record.map_or(0, |record| record.tick))
@@ -133,6 +141,20 @@ impl Reconciler {
 
     pub(crate) fn last_success(&self) -> Option<u64> {
         self.success
+    }
+
+    pub(crate) fn tries_of(&self, tick: &Tick) -> u32 {
+        self.tries.of(tick)
+    }
+
+    /// How long after its due time a try of `tick` may start.
+    pub(crate) fn window_of(&self, tick: &Tick) -> Duration {
+        self.tries.window_of(tick, &self.schedule)
+    }
+
+    /// The tick whose window has closed, but whose run has begun and may still be retried.
+    pub(crate) fn late_retry(&self) -> Option<Tick> {
+        self.tries.late_retry(&self.schedule, self.now()).filter(|_| self.success < Some(self.tries.tick))
     }
 
     /// Warns if the last successful tick is in the future, which means that an instance whose clock
@@ -201,7 +223,8 @@ impl Reconciler {
             version = new;
         }
         self.pending = None;
-        if let Some(Record { success, owed, .. }) = version.record {
+        if let Some(Record { tick, tries, success, owed, .. }) = version.record {
+            self.tries = Tries { tick, count: tries };
             let owed = owed.and_then(|owed| self.schedule.first_from(from_unix_millis(owed)));
             self.metrics.progress(success.map(from_unix_millis), owed.map(Into::into));
         }
@@ -282,7 +305,7 @@ impl Reconciler {
     }
 
     /// Checks the result of a run that was still in progress when its start window closed, and
-    /// counts the tick as missed if the run did not succeed.
+    /// counts the tick as missed if the run did not succeed and cannot be retried.
     async fn resolve_overrun(&mut self, version: &Version) -> Result<Checked, StoreError> {
         let Some(tick) = self.overrun else { return Ok(Checked::UpToDate) };
         match version.record {
@@ -293,6 +316,7 @@ impl Reconciler {
             _ => match self.mark(tick).await? {
                 MarkState::Held => return Ok(Checked::UpToDate),
                 MarkState::Finished => self.succeeded(from_unix_millis(tick)),
+                MarkState::Free if self.late_retry().is_some_and(|late| unix_millis(late.due) == tick) => {}
                 MarkState::Free => self.miss(from_unix_millis(tick), LATE_END),
             },
         }
@@ -359,6 +383,7 @@ impl Reconciler {
 
     /// Queues a record update to say that this instance's try ended unsuccessfully.
     pub(crate) fn ended(&mut self, due: WallTime, number: u32, state: TryState) {
+        self.tries = Tries { tick: unix_millis(due), count: number };
         self.pending = Some(PendingWrite::Ended { tick: unix_millis(due), number, state });
     }
 
@@ -416,7 +441,7 @@ impl Reconciler {
 
 /// The reason that is logged when a tick is missed because its last run ended too late for a retry.
 pub(crate) const LATE_END: &str =
-    "the last attempt did not succeed, and the start_within deadline has passed";
+    "the last attempt did not succeed, and max_tries, start_within or the next tick allows no retry";
 
 impl PendingWrite {
     /// Applies this pending write to the record in `version`. Returns `None` if nothing needs to

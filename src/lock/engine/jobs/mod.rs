@@ -22,17 +22,30 @@ use self::flights::Flights;
 pub(crate) use self::flights::{Filled, Woken};
 pub(crate) use self::job_group::{JobGroup, StoreLimit};
 pub(crate) use self::limiter::{Limiter, Permit, Priority};
+use super::Engine;
+use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::hold::Hold;
+use crate::lock::hold::{Hold, is_of_current_work};
+use crate::store::OwnerToken;
 
 #[derive(Default)]
 pub(crate) struct Jobs {
     pub(crate) flights: Flights,
     /// The keys of the scheduled jobs that run on this engine, and how many jobs use each key.
     pub(crate) scheduled: Mutex<BTreeMap<LockKey, u32>>,
+    /// The tokens of successful `run_once` calls that the store has not flagged as finished yet, and
+    /// when each expires at the latest.
+    pub(crate) unconfirmed_successes: Mutex<Vec<(OwnerToken, Moment)>>,
     /// The concurrency limits for scheduled jobs, keyed by job name.
     groups: Mutex<BTreeMap<&'static str, Weak<JobGroup>>>,
     /// The locks for the leader elections in which this process is currently the leader.
     /// `is_leader` searches this list, and `leadership_changed` waits for it to change.
     pub(crate) leaders: watch::Sender<Vec<Weak<Hold>>>,
+}
+
+impl Engine {
+    /// Whether the calling code runs under the lock with this token, and so must not wait for it.
+    pub(crate) fn is_held_by_caller(&self, token: &OwnerToken) -> bool {
+        is_of_current_work(token)
+    }
 }

@@ -2,7 +2,9 @@
 //! and Redis.
 
 mod crashes;
+mod hold_limits;
 mod keys;
+mod late_retries;
 mod many;
 mod offsets;
 mod overloaded_store;

@@ -59,7 +59,7 @@ async fn no_job_or_leader_starts_after_the_shutdown_signal_and_the_job_runs_else
         leaving.store_does(Act::Distant(ms(10)));
         let (locker, leader) =
             (leaving.locker.clone(), service.locker().acquire(&key("outbox")).await.unwrap());
-        let standby = Running::start(async move { locker.run_as_leader(&key("outbox"), async |_| ()).await });
+        let standby = Running::start(locker.run_as_leader(&key("outbox"), async |_| Err("elected")));
         // A request keeps the server from ending.
         let server = |_stop| pending::<Result<(), ()>>();
         let served = leaving.locker.serve_until(sleep(signal), secs(20), server);
@@ -67,7 +67,12 @@ async fn no_job_or_leader_starts_after_the_shutdown_signal_and_the_job_runs_else
             sleep(ms(1100)).await;
             leader.release().await.unwrap();
         });
-        assert_eq!((service.ticks(), standby.end().await), (vec![], None), "{signal:?}");
+        standby.end().await;
+        assert_eq!(
+            (service.ticks(), service.logged.lines_with("leader started")),
+            (vec![], vec![]),
+            "{signal:?}"
+        );
         assert_eq!(report.unwrap().stopped(), 0);
         service.check_logged(&["WARN", "server dropped"]);
         let _staying = service.start(&nightly().max_tries(1), succeeds);

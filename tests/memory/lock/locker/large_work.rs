@@ -5,6 +5,7 @@ use std::future::{pending, ready};
 use std::hint::black_box;
 use std::io;
 
+use futures_util::FutureExt;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{secs, within};
 use tokio::sync::mpsc::unbounded_channel;
@@ -40,8 +41,16 @@ async fn check<F: Future<Output = bool> + Send + 'static>(call: impl Fn(Locker) 
 async fn methods_that_acquire_a_lock_run_work_of_64_kib() {
     check(async |locker| locker.with_lock(&key("k"), |_| large(())).await.is_ok()).await;
     check(async |locker| locker.try_with_lock(&key("k"), |_| large(())).await.unwrap().is_some()).await;
-    check(async |locker| locker.run_once(&key("k"), secs(60), |_| large(())).await.unwrap().is_some()).await;
-    check(async |locker| locker.run_as_leader(&key("k"), |_| large(())).await.is_some()).await;
+    check(async |locker| locker.run_once(&key("k"), secs(60), |_| large(())).await.unwrap().unwrap()).await;
+    check(async |locker| {
+        let (sender, mut terms) = unbounded_channel();
+        let lead = locker.run_as_leader(&key("k"), move |_| {
+            let sender = sender.clone();
+            large_around(move || ready(sender.send(())))
+        });
+        tokio::select! { () = lead => false, term = terms.recv() => term.is_some() }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,17 +79,9 @@ async fn serve_until_runs_a_server_and_a_signal_of_64_kib() {
 async fn nested(locker: &Locker) -> io::Result<()> {
     let [a, b, c, d] = ["a", "b", "c", "d"].map(key);
     let fill = || locker.single_flight(&d, || large(None), async |held| held.run(large(())).await.unwrap());
-    let once = || locker.run_once(&c, secs(0), |_| large_around(fill));
+    let once = || locker.run_once(&c, secs(0), |_| large_around(fill).map(Result::unwrap));
     let tried = || locker.try_with_lock_scoped(&b, |_| large_around(once));
-    locker
-        .with_lock_scoped(&a, |_| large_around(tried))
-        .await
-        .unwrap()
-        .unwrap()
-        .unwrap()
-        .unwrap()
-        .unwrap()
-        .unwrap()
+    locker.with_lock_scoped(&a, |_| large_around(tried)).await.unwrap().unwrap().unwrap().unwrap().map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

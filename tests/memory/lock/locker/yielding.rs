@@ -16,7 +16,7 @@ fn check_all_yield(locker: &Locker) {
     assert!(locker.with_lock(&k, work).now_or_never().is_none());
     assert!(locker.run_once(&k, secs(1), work).now_or_never().is_none());
     assert!(locker.single_flight(&k, async || Ok(None), work).now_or_never().is_none());
-    assert!(locker.run_as_leader(&k, async |_| ()).now_or_never().is_none());
+    assert!(locker.run_as_leader(&k, async |_| Err("failed")).now_or_never().is_none());
 }
 
 #[tokio::test(start_paused = true)]

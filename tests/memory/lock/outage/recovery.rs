@@ -84,9 +84,9 @@ async fn job_is_run_once_after_an_outage_that_is_shorter_than_max_wait() {
         store.always(Op::Acquire, Act::Do);
     };
     let name = key("k");
-    let job = locker.run_once(&name, secs(60), async |_held| Ok::<_, Infallible>("done"));
+    let job = locker.run_once(&name, secs(60), async |_held| Ok::<_, Infallible>(()));
     let (result, ()) = tokio::join!(job, back);
-    assert_eq!(result.unwrap(), Some(Ok("done")));
+    assert_eq!(result.unwrap(), Ok(true));
 }
 
 #[tokio::test(start_paused = true)]

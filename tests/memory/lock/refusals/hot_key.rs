@@ -219,7 +219,7 @@ async fn call_with_another_command_timeout_sends_its_own_attempt() {
 async fn run_once_retries_for_its_max_wait_while_earlier_attempts_fail() {
     let (_, locker, [_first, second]) = two_attempts([Act::Hang; 2]).await;
     let result = locker.run_once(&key("k"), secs(60), async |_| Ok::<(), ()>(())).await;
-    assert!(matches!(result, Ok(Some(_))), "{result:?}");
+    assert!(matches!(result, Ok(Ok(true))), "{result:?}");
     let error = second.end().await.unwrap_err();
     assert!(error.to_string().contains(StoreErrorKind::Timeout.as_str()), "{error}");
 }

@@ -70,7 +70,7 @@ async fn run_once_runs_if_its_max_wait_outlasts_the_removal_of_an_own_token() {
     after_each_cause(&key("k"), async |locker, cause| {
         let locker = locker.with_settings(LockSettings::builder().max_wait(secs(10)).build().unwrap());
         let result = locker.run_once(&key("k"), secs(60), async |_| Ok::<(), ()>(())).await;
-        assert!(matches!(result, Ok(Some(_))), "{cause:?}: {result:?}");
+        assert!(matches!(result, Ok(Ok(true))), "{cause:?}: {result:?}");
     })
     .await;
 }
@@ -102,7 +102,7 @@ async fn run_once_is_skipped_during_a_cooldown_that_the_store_has_not_confirmed(
     store.always(Op::HandOver, Act::Hang);
     let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
     let run = async || locker.run_once(&key, secs(60), async |_| Ok::<(), ()>(())).await.unwrap();
-    assert_eq!([run().await, run().await], [Some(Ok(())), None]);
+    assert_eq!([run().await, run().await], [Ok(true), Ok(false)]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,11 +1,10 @@
-//! The loops of the two leader recipes, around work that returns `Ok` when its broker disconnects.
+//! The leader recipe, around work that returns `Ok` when its broker disconnects.
 //!
 //! The broker is a second Redis, with Pub/Sub.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::StreamExt;
 use test_support::eventually::{eventually, secs};
@@ -17,57 +16,20 @@ use tower_redis_lock::{KeyError, Leadership, Locker, lock_key};
 /// The broker's URL.
 type Database = Arc<str>;
 
-thread_local!(static BROKER: std::cell::RefCell<Database> = Default::default());
-
 /// "Leader election" in `guide/jobs.md`.
 fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     let (locker, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    tokio::spawn(async move {
-        loop {
-            let (locker, key, db) = (locker.clone(), key.clone(), db.clone());
-            let lead = async move { locker.run_as_leader(&key, |me| relay(&db, me)).await };
-            // In a task of its own, so that a panic does not end this loop.
-            match tokio::spawn(lead).await {
-                Ok(None) => return,    // the process is ending
-                Ok(Some(Ok(()))) => {} // for example, a broker closed the connection
-                Ok(Some(Err(error))) => eprintln!("relay failed: {error}"),
-                Err(panic) => eprintln!("relay failed: {panic}"),
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
-    });
+    tokio::spawn(locker.run_as_leader(&key, move |leader| relay(db.clone(), leader)));
     Ok(())
 }
 
-/// The example of `Locker::run_as_leader`.
-fn start_example(locker: &Locker, db: Database) -> Result<(), KeyError> {
-    // The example's `relay` takes only the leadership, and its loop copies that function.
-    BROKER.set(db);
-    let relay = |me| async move { relay(&BROKER.with_borrow(Arc::clone), me).await };
-
-    let (outbox, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    tokio::spawn(async move {
-        // Only `None` means that the process is ending. Work can also return `Ok`, as a consumer
-        // does when its broker closes the connection.
-        while let Some(result) = outbox.run_as_leader(&key, relay).await {
-            if let Err(error) = result {
-                eprintln!("relay failed: {error}");
-            }
-            sleep(Duration::from_secs(1)).await; // another instance can take over meanwhile
-        }
-    });
-    Ok(())
-}
-
-async fn relay(broker: &Database, leader: Leadership) -> redis::RedisResult<()> {
-    let mut connection = redis::Client::open(&**broker)?.get_async_pubsub().await?;
+async fn relay(broker: Database, leader: Leadership) -> redis::RedisResult<()> {
+    let mut connection = redis::Client::open(&*broker)?.get_async_pubsub().await?;
     connection.subscribe("orders").await?;
     let mut messages = Box::pin(connection.into_on_message().take_until(leader.shutting_down()));
     while let Some(_message) = messages.next().await {}
     Ok(())
 }
-
-type Recipe = fn(&Locker, Database) -> Result<(), KeyError>;
 
 struct Setup {
     redis: RedisServer,
@@ -79,9 +41,9 @@ impl Setup {
         Self { redis: RedisServer::start().await, broker: RedisServer::start().await }
     }
 
-    fn instance(&self, recipe: Recipe) -> Locker {
+    fn instance(&self) -> Locker {
         let locker = tolerant_locker(&self.redis.url(), "shop:");
-        recipe(&locker, self.broker.url().into()).unwrap();
+        start_relay(&locker, self.broker.url().into()).unwrap();
         locker
     }
 
@@ -97,9 +59,10 @@ impl Setup {
     }
 }
 
-async fn check_consumes_after_disconnects(recipe: Recipe) {
+#[tokio::test]
+async fn guides_leader_loop_consumes_again_after_more_disconnects_than_there_are_instances() {
     let setup = Setup::start().await;
-    let _instances = [setup.instance(recipe), setup.instance(recipe)];
+    let _instances = [setup.instance(), setup.instance()];
     for _ in 0..4 {
         setup.until_one_consumer().await;
         assert_eq!(setup.broker.command::<u32>(&["CLIENT", "KILL", "TYPE", "pubsub"]).await, 1);
@@ -107,28 +70,16 @@ async fn check_consumes_after_disconnects(recipe: Recipe) {
     setup.until_one_consumer().await;
 }
 
-#[tokio::test]
-async fn guides_leader_loop_consumes_again_after_more_disconnects_than_there_are_instances() {
-    check_consumes_after_disconnects(start_relay).await;
-}
-
-#[tokio::test]
-async fn examples_leader_loop_consumes_again_after_more_disconnects_than_there_are_instances() {
-    check_consumes_after_disconnects(start_example).await;
-}
-
 async fn check_ends_on_a_standby_and_a_leader(shut_down: impl AsyncFn(Locker)) {
-    for recipe in [start_relay, start_example] {
-        let setup = Setup::start().await;
-        let leader = setup.instance(recipe);
-        setup.until_one_consumer().await;
-        let standby = setup.instance(recipe);
-        sleep(secs(1)).await;
-        shut_down(standby).await;
-        shut_down(leader).await;
-        setup.until_all_loops_have_ended().await;
-        assert_eq!(setup.redis.get("shop:outbox").await, None);
-    }
+    let setup = Setup::start().await;
+    let leader = setup.instance();
+    setup.until_one_consumer().await;
+    let standby = setup.instance();
+    sleep(secs(1)).await;
+    shut_down(standby).await;
+    shut_down(leader).await;
+    setup.until_all_loops_have_ended().await;
+    assert_eq!(setup.redis.get("shop:outbox").await, None);
 }
 
 #[tokio::test]

@@ -20,27 +20,14 @@ use super::{FastForward, MINUTE, at};
 
 fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     let (locker, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    tokio::spawn(async move {
-        loop {
-            let (locker, key, db) = (locker.clone(), key.clone(), db.clone());
-            let lead = async move { locker.run_as_leader(&key, |me| relay(&db, me)).await };
-            // In a task of its own, so that a panic does not end this loop.
-            match tokio::spawn(lead).await {
-                Ok(None) => return,    // the process is ending
-                Ok(Some(Ok(()))) => {} // for example, a broker closed the connection
-                Ok(Some(Err(error))) => eprintln!("relay failed: {error}"),
-                Err(panic) => eprintln!("relay failed: {panic}"),
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
-    });
+    tokio::spawn(locker.run_as_leader(&key, move |leader| relay(db.clone(), leader)));
     Ok(())
 }
 
 /// The guide's relay, except that its batch gets the lock.
-async fn relay(db: &Database, leader: Leadership) -> std::io::Result<()> {
+async fn relay(db: Database, leader: Leadership) -> std::io::Result<()> {
     loop {
-        timeout(Duration::from_secs(30), send_next_batch(db, leader.held().clone())).await??;
+        timeout(Duration::from_secs(30), send_next_batch(&db, leader.held().clone())).await??;
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => {}
             () = leader.shutting_down() => return Ok(()),
@@ -194,8 +181,7 @@ async fn leaders_thread_that_also_checks_for_a_shutdown_lets_the_drain_end_befor
         locker.leadership_changed(&key, false).await;
         locker.drain(secs(60)).await
     };
-    let (result, report) = tokio::join!(locker.run_as_leader(&key, work), drain);
-    assert!(matches!(result, Some(Ok(()))));
+    let ((), report) = tokio::join!(locker.run_as_leader(&key, work), drain);
     assert_eq!((report.stopped(), report.unfinished()), (0, 0));
 }
 
@@ -213,7 +199,7 @@ async fn jobs_thread_keeps_the_lock_after_a_timeout_unless_the_job_has_a_max_hol
         service.skip(secs(30)).await;
         assert!(job.end().await.unwrap().is_err(), "the step has not timed out");
         if let Some(max_hold) = max_hold {
-            service.check_stopped_after(max_hold, "shop:outbox").await;
+            check_released_after(&service, max_hold).await;
         } else {
             service.skip(18 * MINUTE).await;
             outbox.until_first_batch_continues(2).await;
@@ -236,5 +222,13 @@ async fn requests_thread_keeps_the_lock_after_a_timeout_only_until_the_default_m
     outbox.until_first_batch_continues(1).await;
     service.skip(secs(30)).await;
     assert_eq!(request.end().await, 200);
-    service.check_stopped_after(5 * MINUTE, "shop:outbox").await;
+    check_released_after(&service, 5 * MINUTE).await;
+}
+
+/// The thread ends by itself when its lock is lost, so nothing is cut, and the lock is released.
+async fn check_released_after(service: &FastForward, limit: Duration) {
+    service.skip(limit / 2).await;
+    assert!(service.redis.get("shop:outbox").await.is_some(), "the lock was released early");
+    service.skip(limit / 2).await;
+    service.redis.until_no_key("shop:outbox", secs(20)).await;
 }

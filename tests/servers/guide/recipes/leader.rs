@@ -14,26 +14,13 @@ use super::{End, FastForward, Work, at};
 
 fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     let (locker, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    tokio::spawn(async move {
-        loop {
-            let (locker, key, db) = (locker.clone(), key.clone(), db.clone());
-            let lead = async move { locker.run_as_leader(&key, |me| relay(&db, me)).await };
-            // In a task of its own, so that a panic does not end this loop.
-            match tokio::spawn(lead).await {
-                Ok(None) => return,    // the process is ending
-                Ok(Some(Ok(()))) => {} // for example, a broker closed the connection
-                Ok(Some(Err(error))) => eprintln!("relay failed: {error}"),
-                Err(panic) => eprintln!("relay failed: {panic}"),
-            }
-            sleep(Duration::from_secs(1)).await;
-        }
-    });
+    tokio::spawn(locker.run_as_leader(&key, move |leader| relay(db.clone(), leader)));
     Ok(())
 }
 
-async fn relay(db: &Database, leader: Leadership) -> std::io::Result<()> {
+async fn relay(db: Database, leader: Leadership) -> std::io::Result<()> {
     loop {
-        timeout(Duration::from_secs(30), send_next_batch(db)).await??;
+        timeout(Duration::from_secs(30), send_next_batch(&db)).await??;
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => {}
             () = leader.shutting_down() => return Ok(()),

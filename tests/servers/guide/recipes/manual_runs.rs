@@ -1,7 +1,5 @@
 //! The manual run in the documentation of `LockKey::of_job`.
 
-use std::time::Duration;
-
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -10,12 +8,8 @@ use tower_redis_lock::{LockKey, Locker, Schedule};
 use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
 
 async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
-    // Without `max_hold`, a manual run that hangs would block every scheduled run.
-    let settings = locker.settings().to_builder().max_hold(Duration::from_secs(3600)).build()?;
-    let (locker, key) = (locker.with_name("bills").with_settings(settings), LockKey::of_job("bills"));
-    let run = async move { locker.try_with_lock(&key, |_held| send_bills()).await };
-    // In a task of its own, so that the run continues if a handler's client disconnects.
-    match tokio::spawn(run).await?? {
+    let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
+    match locker.try_with_lock(&key, |_held| send_bills()).await? {
         Some(sent) => Ok(format!("{} bills sent", sent?)),
         None => Err("the job is busy: try again later".into()),
     }
@@ -78,11 +72,12 @@ async fn manual_run_holds_the_job_lock_and_continues_after_its_caller_is_dropped
 }
 
 #[tokio::test(start_paused = true)]
-async fn panic_in_a_manual_run_returns_an_error_and_releases_the_job_lock() {
+async fn panic_in_a_manual_run_releases_the_job_lock() {
     let service = Service::starting_at(at(0, 0));
     Work::end(End::Panic);
     Work::end(End::Success);
-    assert!(bill_by_hand(&service.instance()).await.is_err());
+    let locker = service.instance();
+    assert!(tokio::spawn(async move { bill_by_hand(&locker).await }).await.unwrap_err().is_panic());
     service.sleep_until(at(0, 1)).await;
     assert_eq!(bill_by_hand(&service.instance()).await.unwrap(), "3 bills sent");
 }

@@ -8,16 +8,17 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, secs};
+use test_support::lockers::{builder_on, tolerant};
+use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tower_redis_lock::{ConfigError, Locker, Run, Schedule};
+use tower_redis_lock::{Clock, ConfigError, Locker, RedisStore, Run, Schedule};
 
-use super::{End, FastForward, MINUTE, Service, Work, at};
+use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn start_bills(locker: &Locker, db: Pool) -> Result<(), ConfigError> {
     let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
-    let locker = locker.with_settings(locker.settings().to_builder().max_hold(HOUR / 3).build()?);
     tokio::spawn(locker.run_on_schedule("bills", nightly, move |run| send_bills(db.clone(), run)));
     Ok(())
 }
@@ -26,7 +27,7 @@ async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
     let mut result = Ok(());
     for bill in unsent_bills(&db, run.due()).await? {
         if run.is_shutting_down() {
-            return Err(io::Error::other("shutting down")); // a retry within the window sends the rest
+            return Err(io::Error::other("shutting down")); // a retry sends the rest
         }
         let idempotency_key = format!("bill-{bill}");
         let send = send_and_mark_sent(&db, bill, &idempotency_key);
@@ -45,8 +46,6 @@ struct Pool {
     tries: Arc<Mutex<Vec<SystemTime>>>,
     /// A try that finds no bill adds one, so each tick has work.
     unsent: Arc<Mutex<Vec<u64>>>,
-    /// The query of the first try never returns.
-    first_query_hangs: bool,
     marking_fails: bool,
     /// The bills that the provider has delivered: one for each idempotency key.
     delivered: Arc<Mutex<HashMap<String, u64>>>,
@@ -54,9 +53,6 @@ struct Pool {
 
 async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
     db.tries.lock().push(due);
-    if db.first_query_hangs && db.tries.lock().len() == 1 {
-        std::future::pending::<()>().await;
-    }
     let mut unsent = db.unsent.lock();
     if unsent.is_empty() {
         unsent.push(0);
@@ -124,24 +120,26 @@ async fn nightly_job_that_always_fails_is_tried_ten_times() {
 const KEY: &str = "shop:job::bills";
 
 #[tokio::test]
-async fn run_that_hangs_is_stopped_after_20_minutes() {
-    let service = FastForward::starting_at(at(2, 0)).await;
-    let db = Pool { first_query_hangs: true, ..Pool::default() };
-    start_bills(&service.instance(), db.clone()).unwrap();
-    eventually("the first try", secs(60), async || db.tries.lock().len() == 1).await;
-    service.check_stopped_after(20 * MINUTE, KEY).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn run_that_hangs_is_retried_in_its_window_and_the_next_tick_runs() {
-    let (service, db) = (Service::starting_at(at(2, 0)), Pool { first_query_hangs: true, ..Pool::default() });
-    for _ in 0..2 {
-        start_bills(&service.instance(), db.clone()).unwrap();
-        Work::end(End::Success);
+async fn run_that_was_killed_is_retried_by_an_instance_that_starts_five_hours_later() {
+    let start = |url: &str, time| {
+        let builder = builder_on(RedisStore::new(url).unwrap(), "shop:", tolerant());
+        let (locker, db) = (builder.clock(Clock::tokio_at(time)).build().unwrap(), Pool::default());
+        start_bills(&locker, db.clone()).unwrap();
+        db
+    };
+    if let Some(url) = other_process::url() {
+        start(&url, at(2, 0));
+        return std::future::pending().await;
     }
-    service.sleep_until(at(30, 0)).await;
-    assert_eq!(*db.tries.lock(), [at(2, 0), at(2, 0), at(26, 0)]);
-    assert!(db.unsent.lock().is_empty());
+    let redis = RedisServer::start().await;
+    other_process::holding(&redis, &format!("{KEY}:record")).await.kill();
+    // Five hours would let the locks expire.
+    for (key, _) in redis.keys("shop:*").await.iter().filter(|(key, _)| !key.ends_with(":record")) {
+        let () = redis.command(&["DEL", key]).await;
+    }
+    let db = start(&redis.url(), at(7, 0));
+    Work::until_started(1).await;
+    assert_eq!(*db.tries.lock(), [at(2, 0)]);
 }
 
 #[tokio::test]

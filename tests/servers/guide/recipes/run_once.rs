@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use test_support::doubles::locker;
 use test_support::doubles::scripted_store::ScriptedStore;
-use test_support::eventually::{eventually, secs, within};
+use test_support::eventually::{secs, within};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::{RedisServer, connect};
 use test_support::running::{Running, ends};
@@ -14,22 +14,14 @@ use tokio::time::sleep;
 use tower::BoxError;
 use tower_redis_lock::{KeyError, LockSettings, Locker, Run, Schedule, lock_key};
 
-use super::{End, FastForward, Service, Work, at, other_process};
+use super::{End, Service, Work, at, other_process};
 
-const AT_LEAST: Duration = Duration::from_secs(7 * 24 * 3600); // how long a repeat for a day is skipped
-// Stops a run that hangs. Keep it below `AT_LEAST`, or each waiting instance repeats a slow run.
-const RUN_LIMIT: Duration = Duration::from_secs(3600);
+const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
 
 async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let settings = locker.settings().to_builder().max_hold(RUN_LIMIT).build()?;
-    let (locker, key) = (locker.with_settings(settings), lock_key!("nightly", "invoices", day)?);
-    loop {
-        match locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await? {
-            Some(sent) => return Ok(sent?),
-            None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => return Ok(()),
-            None => sleep(Duration::from_secs(1)).await, // the holder is still working, or has died
-        }
-    }
+    let key = lock_key!("nightly", "invoices", day)?;
+    locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await??;
+    Ok(())
 }
 
 thread_local! {
@@ -67,14 +59,13 @@ async fn cron_program_sends_the_next_nights_invoices_after_a_rerun_at_15_00() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cron_program_sends_the_next_nights_invoices_after_13_runs_hung_and_a_waiter_took_over() {
+async fn cron_program_sends_the_next_nights_invoices_after_a_run_hung_and_a_waiter_took_over() {
     let service = Service::starting_at(at(2, 0));
-    let mut running = start(service.instance(), DAY);
-    for hour in 2..15 {
-        service.sleep_until(at(hour, 59)).await;
-        let hanging = std::mem::replace(&mut running, start(service.instance(), DAY));
-        assert!(hanging.end().await.is_err());
-    }
+    let hanging = start(service.instance(), DAY);
+    service.sleep_until(at(2, 1)).await;
+    let running = start(service.instance(), DAY);
+    service.sleep_until(at(13, 59)).await;
+    assert!(hanging.end().await.is_err());
     Work::end(End::Success);
     running.end().await.unwrap();
     service.sleep_until(at(26, 0)).await;
@@ -84,11 +75,11 @@ async fn cron_program_sends_the_next_nights_invoices_after_13_runs_hung_and_a_wa
 }
 
 #[tokio::test(start_paused = true)]
-async fn cron_program_skips_a_day_for_a_week_after_its_success() {
+async fn cron_program_skips_a_day_for_12_hours_after_its_success() {
     let service = Service::starting_at(at(2, 0));
     Work::end(End::Success);
     Work::end(End::Success);
-    for (hour, runs) in [(2, 1), (15, 1), (7 * 24 + 1, 1), (7 * 24 + 3, 2)] {
+    for (hour, runs) in [(2, 1), (13, 1), (15, 2)] {
         service.sleep_until(at(hour, 0)).await;
         start(service.instance(), DAY).end().await.unwrap();
         assert_eq!(Work::started(), runs, "at hour {hour}");
@@ -160,27 +151,14 @@ async fn cron_program_fails_if_redis_restarts_and_the_next_one_sends_the_invoice
     assert_eq!(Work::started(), 2);
 }
 
-#[tokio::test]
-async fn cron_program_that_hangs_fails_after_an_hour() {
-    let service = FastForward::starting_at(at(0, 0)).await;
-    let hanging = start(service.instance(), DAY);
-    Work::until_started(1).await;
-    service.check_stopped_after(HOUR, INVOICES).await;
-    assert!(hanging.end().await.is_err());
-}
-
 const HOUR: Duration = Duration::from_secs(3600);
 
 async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    match locker.with_lock_scoped(&running, once).await?? {
-        Some(sent) => Ok(sent?),
-        None if locker.holder(&key).await?.is_some_and(|holder| holder.is_finished()) => Ok(()),
-        // The hourly key of a killed run can outlive its other locks.
-        None => Err("an unfinished run holds this hour's key".into()),
-    }
+    locker.with_lock_scoped(&running, once).await???;
+    Ok(())
 }
 
 /// Hangs in the process that is killed.
@@ -198,7 +176,7 @@ async fn migration_from_run_once_to_a_schedule_bills_each_hour_once() {
     let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
     sleep(secs(5400 - now % 3600)).await;
     let hour = lock_key!("bills", now / 3600 + 1).unwrap();
-    locker.run_once(&hour, 2 * HOUR, |_| send_bills()).await.unwrap();
+    locker.run_once(&hour, 2 * HOUR, |_| send_bills()).await.unwrap().unwrap();
     let own = locker.clone();
     let work = move |run| bill_as_before(own.clone(), run);
     let _job = Running::start(locker.run_on_schedule("bills", Schedule::every(HOUR).unwrap(), work));
@@ -232,7 +210,7 @@ async fn hourly_job(url: &str) -> (Running<()>, mpsc::UnboundedReceiver<bool>) {
 }
 
 #[tokio::test]
-async fn migrated_job_is_retried_if_the_hourly_key_of_a_killed_run_expires_last() {
+async fn migrated_job_waits_if_the_hourly_key_of_a_killed_run_expires_last() {
     if let Some(url) = other_process::url() {
         return hourly_job(&url).await.0.end().await;
     }
@@ -246,17 +224,18 @@ async fn migrated_job_is_retried_if_the_hourly_key_of_a_killed_run_expires_last(
         }
     }
     let (_job, mut tries) = hourly_job(&redis.url()).await;
-    assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(false), 0));
+    redis.until_key("shop:bills:running").await;
+    sleep(secs(1)).await;
+    assert_eq!(Work::started(), 0);
     let () = redis.command(&["PEXPIRE", &hourly_key, "1"]).await;
-    eventually("a try that succeeds", secs(60), async || tries.try_recv() == Ok(true)).await;
-    assert_eq!(Work::started(), 1);
+    assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(true), 1));
 }
 
 #[tokio::test]
 async fn migrated_job_succeeds_without_billing_if_the_loop_has_finished_that_hour() {
     let redis = RedisServer::start().await;
     let key = lock_key!("bills", set_tick(&redis).await).unwrap();
-    tolerant_locker(&redis.url(), "shop:").run_once(&key, 2 * HOUR, |_| send_bills()).await.unwrap();
+    tolerant_locker(&redis.url(), "shop:").run_once(&key, 2 * HOUR, |_| send_bills()).await.unwrap().unwrap();
     let (_job, mut tries) = hourly_job(&redis.url()).await;
     assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(true), 1));
 }

@@ -96,16 +96,11 @@ async fn thread_of_a_scheduled_run_overlaps_with_its_retry_after_a_shutdown_time
     }
 }
 
-/// Calls `run_once` until it runs, as the cron recipe does.
 fn start_once<F>(locker: Locker, work: impl Fn(HeldLock) -> F + Send + Sync + 'static) -> Running<()>
 where
     F: Future<Output = std::io::Result<()>> + Send,
 {
-    Running::start(async move {
-        while let Ok(None) = locker.run_once(&key("k"), secs(600), &work).await {
-            sleep(ms(50)).await;
-        }
-    })
+    Running::start(async move { drop(locker.run_once(&key("k"), secs(600), &work).await) })
 }
 
 #[tokio::test]
@@ -194,14 +189,15 @@ async fn leaders_spawned_task_survives_each_redis_restart_unless_it_is_in_a_join
                     pending::<()>().await;
                 };
                 if remedy == Remedy::NotUsed {
-                    return tokio::spawn(worker).await.unwrap();
+                    return tokio::spawn(worker).await;
                 }
                 let mut tasks = JoinSet::new();
                 tasks.spawn(worker);
                 tasks.join_all().await;
+                Ok(())
             }
         };
-        let _leader = Running::start(async move { locker.run_as_leader(&key("k"), lead).await });
+        let _leader = Running::start(locker.run_as_leader(&key("k"), lead));
         for term in 1..=2 {
             workers.until_started(term).await;
             redis.restart().await;

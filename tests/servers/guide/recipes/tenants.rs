@@ -40,7 +40,7 @@ async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<
     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
         job.abort(); // removed or changed
     }
-    // Without `max_hold`, ten reports that hang would stop all others.
+    // By default, ten reports that hang would stop all others for a day.
     let settings = reports.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
     let reports = reports.with_settings(settings);
     let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);

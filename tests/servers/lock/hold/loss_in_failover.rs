@@ -154,15 +154,19 @@ async fn no_work_starts_after_redis_data_loss_until_the_old_holder_has_noticed()
         }
     }));
     let work = |_held| ready(Ok::<_, Infallible>(overlaps()));
+    let (sender, mut terms) = tokio::sync::mpsc::unbounded_channel();
+    let lead = lockers[2].run_as_leader(&keys[2], |_leadership| ready(sender.send(overlaps())));
     let (request, job, leader, fill) = tokio::join!(
         send(&service, post("/request")),
-        lockers[1].run_once(&keys[1], secs(60), work),
-        lockers[2].run_as_leader(&keys[2], |_leadership| ready(overlaps())),
+        lockers[1].run_once(&keys[1], secs(60), |_held| ready(if overlaps() { Err(()) } else { Ok(()) })),
+        async {
+            tokio::select! { () = lead => None, overlaps = terms.recv() => overlaps }
+        },
         lockers[3].single_flight(&keys[3], || ready(Ok(None)), work),
     );
     assert_eq!(
         (request.text.as_str(), job.unwrap(), leader, fill.unwrap()),
-        ("false", Some(Ok(false)), Some(false), Ok(false)),
+        ("false", Ok(true), Some(false), Ok(false)),
         "whether the request, the job, the leader and the fill ran beside the old holder"
     );
 }

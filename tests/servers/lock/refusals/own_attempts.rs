@@ -39,9 +39,7 @@ async fn has_run(locker: Locker, method: Method) -> bool {
     match method {
         Method::TryWithLock => locker.try_with_lock(&key, async |_| ()).await.unwrap().is_some(),
         Method::TryAcquire => locker.try_acquire(&key).await.is_ok(),
-        Method::RunOnce => {
-            locker.run_once(&key, secs(60), async |_| Ok::<_, ()>(())).await.unwrap().is_some()
-        }
+        Method::RunOnce => locker.run_once(&key, secs(60), async |_| Ok::<_, ()>(())).await.unwrap().unwrap(),
         Method::AcquireAll => locker.acquire_all(&[key]).await.is_ok(),
         Method::WithLock => locker.with_lock(&key, async |_| ()).await.is_ok(),
     }

@@ -166,9 +166,7 @@ async fn note_and_continue(starts: Starts) -> Result<(), String> {
 #[tokio::test]
 async fn standby_leader_waits_for_the_failover_delay_after_redis_is_replaced() {
     let lead = |locker: Locker, starts: Starts| {
-        Running::start(async move {
-            drop(locker.run_as_leader(&key("k"), |_| note_and_continue(starts.clone())).await)
-        })
+        Running::start(locker.run_as_leader(&key("k"), move |_| note_and_continue(starts.clone())))
     };
     check_many(async |random| replaced_under_standbys(random, lead).await).await;
 }

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tower_redis_lock::telemetry::names::{HANDLERS_ABORTED, HANDOVERS, LOST, WAITING};
 use tower_redis_lock::{
-    HeldLock, HoldUntil, LockLayer, Locker, OnDisconnect, OnLost, ReleaseMode, Run, Schedule,
+    HeldLock, HoldUntil, Leadership, LockLayer, Locker, OnDisconnect, OnLost, ReleaseMode, Run, Schedule,
 };
 
 use super::{WORK, locker, until_all_locks_ended, unwatched};
@@ -167,7 +167,7 @@ async fn loss_under_run_once_counts_once_whether_or_not_the_work_outlasts_at_lea
     for at_least in [ms(1), secs(3600)] {
         check(async |locker, work, _| {
             let result = locker.run_once(&key("k"), at_least, |held| work.run(held)).await;
-            assert_eq!(result.unwrap(), Some(Ok(())));
+            assert_eq!(result.unwrap(), Ok(true));
         })
         .await;
     }
@@ -193,8 +193,10 @@ async fn loss_under_a_scheduled_run_counts_once() {
 #[tokio::test]
 async fn loss_under_a_leader_that_resigns_counts_once() {
     check(async |locker, work, _| {
-        let output = locker.run_as_leader(&key("k"), |leader| work.run(leader.held().clone())).await;
-        assert_eq!(output, Some(Ok(())));
+        let has_run = Notify::new();
+        let lead = |leader: Leadership| work.run(leader.held().clone()).inspect(|_| has_run.notify_one());
+        let drain = has_run.notified().then(|()| locker.drain(secs(60)));
+        tokio::join!(locker.run_as_leader(&key("k"), lead), drain);
     })
     .await;
 }

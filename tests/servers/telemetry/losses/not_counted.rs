@@ -1,7 +1,6 @@
 //! No loss is counted if Redis kept each key for as long as its work ran.
 
 use std::cell::Cell;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -20,18 +19,19 @@ use tower_redis_lock::{HeldLock, LockKey, RedisStore};
 use super::{WORK, locker, locker_on, until_all_locks_ended, unwatched};
 
 #[tokio::test]
-async fn release_resent_after_the_period_of_run_once_counts_no_loss() {
+async fn release_resent_after_the_period_of_hold_at_least_counts_no_loss() {
     check_in_one_of_four_rounds(async || {
         let (redis, recorded) = (RedisServer::start().await, Recorded::start());
         let proxy = Proxy::to(redis.addr()).await;
         let locker = locker(&proxy.url(), unwatched());
-        let work = async |lost_replies| {
+        // The first round loads the script.
+        for (name, at_least, lost_replies) in [("first", secs(60), 0), ("k", ms(100), 1)] {
+            let guard = locker.acquire(&key(name)).await.unwrap();
             sleep(WORK).await;
+            guard.held().hold_at_least(at_least);
             proxy.swallow(lost_replies);
-            Ok::<_, Infallible>(())
-        };
-        locker.run_once(&key("loads the script"), secs(60), |_| work(0)).await.unwrap();
-        assert_eq!(locker.run_once(&key("k"), ms(100), |_| work(1)).await.unwrap(), Some(Ok(())));
+            let _ = guard.release().await;
+        }
         assert_eq!(recorded.sum(LOST, &[]), 0.0);
         if recorded.releases("not_owned") == 1.0 { Ok(()) } else { Err("the work took 100 ms".to_owned()) }
     })

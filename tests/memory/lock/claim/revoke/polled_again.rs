@@ -18,7 +18,7 @@ async fn job_whose_lock_was_revoked_while_unpolled_still_runs_when_polled_again(
     let mut job = pin!(own.run_once(&key, secs(60), async |_| Ok::<_, ()>(())));
     assert!(poll!(&mut job).is_pending());
     sleep(secs(3)).await;
-    assert_eq!(job.await.unwrap(), Some(Ok(())), "no other job has the lock");
+    assert_eq!(job.await.unwrap(), Ok(true), "no other job has the lock");
 }
 
 #[tokio::test(start_paused = true)]

@@ -120,7 +120,7 @@ async fn acquiring_a_held_lock_during_shutdown_fails_with_shutting_down() {
     for result in [locker.acquire(&key("k")).await, locker.try_acquire(&key("k")).await] {
         assert!(matches!(result, Err(AcquireError::ShuttingDown)), "{result:?}");
     }
-    let job = locker.run_once(&key("k"), secs(60), async |_held| Ok::<_, ()>("ran")).await;
+    let job = locker.run_once(&key("k"), secs(60), async |_held| Ok::<_, ()>(())).await;
     assert!(matches!(job, Err(AcquireError::ShuttingDown)), "not a job that another instance runs: {job:?}");
 }
 

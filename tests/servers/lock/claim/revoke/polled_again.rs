@@ -19,7 +19,7 @@ async fn job_left_unpolled_while_connecting_still_runs_when_polled_again() {
         let mut job = pin!(own.run_once(&key, secs(60), async |_| Ok::<_, ()>(())));
         assert!(poll!(&mut job).is_pending());
         sleep(secs(3) + ms(50) * round).await;
-        job.await.unwrap().is_none()
+        !job.await.unwrap().unwrap()
     });
     let skipped = futures_util::future::join_all(rounds).await;
     assert!(!skipped.contains(&true), "skipped on free locks: {skipped:?}");

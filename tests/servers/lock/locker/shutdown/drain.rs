@@ -60,7 +60,7 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
     let drain = start_drain(&locker, 60).await;
     assert!(matches!(without_lock.end().await, Err(AcquireError::ShuttingDown)));
     in_the_way.release().await.unwrap();
-    assert!(matches!(job.end().await, Ok(Some(Ok(())))));
+    assert!(matches!(job.end().await, Ok(Ok(true))));
     assert_eq!((drain.end().await, billed.load(Ordering::Relaxed)), ((0, 0), 10));
     assert_eq!(redis.keys("p:order*").await, []);
 }
@@ -108,15 +108,14 @@ async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders(
 async fn drain_timeout_stops_a_leader_and_a_job_and_leaves_their_locks_to_expire() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
-    let own = locker.clone();
-    let leader = Running::start(async move { own.run_as_leader(&key("leader"), |_| pending::<()>()).await });
+    let leader = Running::start(locker.run_as_leader(&key("leader"), |_| pending::<std::io::Result<()>>()));
     let own = locker.clone();
     let job = Running::start(async move { own.with_lock_scoped(&key("job"), |_| pending::<()>()).await });
     eventually("both locks", secs(10), async || locker.inspect().held().len() == 2).await;
 
     let report = locker.drain(ms(100)).await;
     assert_eq!((report.stopped(), report.unfinished(), redis.keys("p:*").await.len()), (2, 0, 2));
-    assert_eq!(leader.end().await, None);
+    leader.end().await;
     assert!(matches!(job.end().await, Err(LockError::Lost(LostReason::Drained))));
 }
 

@@ -21,11 +21,10 @@ async fn drain_with_no_held_locks_returns_immediately_while_redis_is_down() {
     for max_wait in [Duration::ZERO, ms(300)] {
         assert!(matches!(locker.acquire_within(&key("k"), max_wait).await, Err(AcquireError::Store(_))));
     }
-    let own = locker.clone();
-    let standby = Running::start(async move { own.run_as_leader(&key("leader"), async |_| ()).await });
+    let standby = Running::start(locker.run_as_leader(&key("leader"), async |_| Err("elected")));
     sleep(ms(50)).await;
 
     let report = within("the drain", secs(3), locker.drain(secs(60))).await;
     assert_eq!((report.stopped(), report.unfinished()), (0, 0));
-    assert_eq!(standby.end().await, None);
+    standby.end().await;
 }

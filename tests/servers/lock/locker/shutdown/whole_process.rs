@@ -72,7 +72,10 @@ async fn bill_again_and_again(locker: Locker) {
 }
 
 async fn lead(locker: Locker) {
-    let lead = async |leader: Leadership| work(leader.held(), leader.shutting_down()).await;
+    let lead = async |leader: Leadership| {
+        work(leader.held(), leader.shutting_down()).await;
+        Ok::<_, LockError>(())
+    };
     locker.run_as_leader(&lock_key!("leader").unwrap(), lead).await;
 }
 
@@ -232,5 +235,8 @@ async fn rolling_deployment_of_three_instances_under_load_interrupts_no_job() {
     history.check();
     redis.until_no_key("p:bills", secs(5)).await;
     let left = redis.keys("p:*").await;
-    assert!(left.iter().all(|(key, _)| key.starts_with("p:queue:")), "{left:?}");
+    assert!(
+        left.iter().all(|(key, _)| key.starts_with("p:queue:") || key == "p:job:::bills:done"),
+        "{left:?}"
+    );
 }

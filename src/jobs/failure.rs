@@ -1,4 +1,4 @@
-//! Formats a failed run's error or panic for the log.
+//! Formats the error or panic of a scheduled run or a leader for the log.
 
 use std::any::Any;
 use std::iter::successors;

@@ -1,0 +1,107 @@
+//! Shows a success of `run_once` to the calls that waited for it.
+//!
+//! Normally the job's key does that, because it stays as a finished token for `at_least`. If little
+//! or nothing is left of that period, a waiting call would find the key free, and repeat the work.
+//! Keeping the key for longer would also turn away later calls, which may run. The holder therefore
+//! stores its finished token under a second key, which only calls that waited read.
+
+use std::time::Duration;
+
+use crate::clock::Moment;
+use crate::error::LockError;
+use crate::jobs::hold_limit::held_for;
+use crate::key::LockKey;
+use crate::lock::{HeldLock, LockContext, LockGuard, Observer};
+use crate::store::{Acquire, Attempt, Holder, Owned, OwnerToken, Release, StoreError, Unanswered};
+
+/// The TTL of the second key. Subtracting the remaining TTL gives the age of the success by the
+/// store's clock, so all versions must agree on this value.
+const TTL: Duration = Duration::from_secs(300);
+/// A waiting call reads the job's key once a second, so it sees a token that stays for this long.
+const SHORTEST_NOTICE: Duration = Duration::from_secs(3);
+/// How long the job's own key stays if the second key cannot be written. This is just enough for
+/// one poll, because the key also turns away later calls.
+const FALLBACK_NOTICE: Duration = Duration::from_secs(2);
+
+/// Makes sure that waiting calls see the success of the work under `held`. Call this before the
+/// release, with the period that was passed to `hold_at_least`.
+pub(super) async fn announce(held: &HeldLock, key: &LockKey, at_least: Duration) {
+    let context = held.hold().context();
+    // Like a holder, a waiting call may be paused or cut off from the store for up to a TTL.
+    let notice = context.settings.ttl().clamp(SHORTEST_NOTICE, TTL);
+    if at_least >= held_for(held) + notice {
+        return;
+    }
+    let mut fallback = KeepKey(Some(held));
+    if let Ok(true) = write(context, &key_of(context, key), &held.hold().owned().token.finished()).await {
+        fallback.0 = None;
+    }
+}
+
+/// Keeps the job's own key if the write fails or is cancelled. The background task retries that
+/// until the store confirms it.
+struct KeepKey<'a>(Option<&'a HeldLock>);
+
+impl Drop for KeepKey<'_> {
+    fn drop(&mut self) {
+        if let Some(held) = self.0 {
+            held.hold_at_least(held_for(held) + FALLBACK_NOTICE);
+        }
+    }
+}
+
+/// Releases the lock of a successful run. If the store does not confirm that, the background task
+/// retries, and [`is_shown_by`] recognizes the token meanwhile.
+pub(super) async fn release(guard: LockGuard) {
+    let held = guard.held().clone();
+    if matches!(guard.release().await, Err(LockError::Store(_))) && held.hold().is_kept() {
+        let LockContext { engine, settings, .. } = held.hold().context();
+        let now = engine.clock.now();
+        let mut unconfirmed = engine.jobs.unconfirmed_successes.lock();
+        unconfirmed.retain(|(_, expires)| now < *expires);
+        unconfirmed.push((held.hold().owned().token.clone(), now + settings.ttl()));
+    }
+}
+
+/// Whether `holder` is a run that has succeeded.
+pub(super) fn is_shown_by(context: &LockContext, holder: &Holder) -> bool {
+    let is_holder = |(token, _): &(OwnerToken, Moment)| holder.token() == Some(token);
+    holder.is_finished() || context.engine.jobs.unconfirmed_successes.lock().iter().any(is_holder)
+}
+
+/// Stores `token` instead of any earlier success, and returns whether it did.
+async fn write(context: &LockContext, key: &LockKey, token: &OwnerToken) -> Result<bool, StoreError> {
+    let (store, timeout) = (&context.engine.store, context.settings.command_timeout());
+    let unanswered = Unanswered::new();
+    match store.acquire(Attempt::new(key, token, TTL, timeout, &unanswered)).await? {
+        Acquire::Held(earlier) => {
+            let Some(earlier) = earlier.token() else { return Ok(false) };
+            Ok(store.hand_over(Owned::new(key, earlier, timeout), token, TTL).await? == Release::Released)
+        }
+        _ => Ok(true),
+    }
+}
+
+/// Whether a run succeeded while a call waited. The call `began` then, and first found the lock held
+/// by `awaited`. The caller must hold the job's key.
+pub(super) async fn came_during_wait(
+    context: &LockContext,
+    key: &LockKey,
+    began: Moment,
+    awaited: Option<&OwnerToken>,
+) -> Result<bool, StoreError> {
+    let timeout = context.settings.command_timeout();
+    let Some(success) = context.engine.store.holder(&key_of(context, key), timeout).await? else {
+        return Ok(false);
+    };
+    // The age covers a run that took over unseen, between two polls. The token covers a call that
+    // began between a run's announcement and its release.
+    let waited = context.engine.clock.now().since(began);
+    let is_recent = success.remaining().is_some_and(|left| TTL.saturating_sub(left) < waited);
+    let is_awaited = awaited.is_some_and(|awaited| success.token() == Some(&awaited.finished()));
+    Ok(success.is_finished() && (is_recent || is_awaited))
+}
+
+fn key_of(context: &LockContext, key: &LockKey) -> LockKey {
+    context.prefixed(&context.prefixed(key).without_prefix().job_success())
+}
