@@ -6,6 +6,8 @@
 //! | the mark of a tick | `job::NAME:TICK` | `job:::KEY:TICK` |
 //! | the record | `job::NAME:record` | `job:::KEY:record` |
 //!
+//! `run_once` can leave a mark of its success at `job:::KEY:done`.
+//!
 //! `NAME` is escaped, and so contains no colon. `TICK` is in milliseconds since 1970.
 
 use std::collections::BTreeSet;
@@ -43,7 +45,7 @@ fn beside(job: &LockKey, last: &str) -> Result<LockKey, KeyError> {
 }
 
 pub(crate) fn is_mark_or_record(key: &[u8]) -> bool {
-    job_of(key).is_some()
+    job_of(key).is_some() || (key.starts_with(KEYED) && key.ends_with(b":done"))
 }
 
 /// Returns the key of the job that a mark or a record belongs to.

@@ -72,6 +72,9 @@ async fn random_workload_on_a_failing_store_keeps_locks_exclusive_and_leaks_none
             // already waited for the tokens of such attempts to be removed.
             assert_eq!(locker.shutdown(secs(35)).await.unfinished(), 0, "seed {seed}");
         }
-        assert!(store.memory().is_empty(), "seed {seed}: {:?} are left", store.held_keys());
+        // A short `at_least` leaves the success of `run_once` under a second key, which is no lock.
+        let mut left = store.held_keys();
+        left.retain(|key| !key.as_bytes().ends_with(b":done"));
+        assert!(left.is_empty(), "seed {seed}: {left:?} are left");
     }
 }

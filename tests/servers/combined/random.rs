@@ -75,5 +75,7 @@ async fn random_workload_on_broken_connections_keeps_locks_exclusive_and_leaks_n
     let redis = RedisServer::start().await;
     let network = ProxiedRedis { proxy: Proxy::to(redis.addr()).await, redis };
     let _lockers = check(1, secs(3), &network).await;
-    eventually("no key", secs(12), async || network.redis.keys("*").await.is_empty()).await;
+    // A short `at_least` leaves the success of `run_once` under a second key, which is no lock.
+    let has_no_lock = async || network.redis.keys("*").await.iter().all(|(key, _)| key.ends_with(":done"));
+    eventually("no lock", secs(12), has_no_lock).await;
 }

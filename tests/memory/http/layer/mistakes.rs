@@ -260,7 +260,7 @@ async fn refusal_by_a_local_job_or_semaphore_is_not_logged_as_held_by_another_pr
     let traced = Traced::start(LevelFilter::INFO);
     let locker = locker(ScriptedStore::new(), quick());
     for _ in 0..2 {
-        locker.run_once(&key("job"), secs(3600), async |_held| Ok::<_, ()>(())).await.unwrap();
+        locker.run_once(&key("job"), secs(3600), async |_held| Ok::<_, ()>(())).await.unwrap().unwrap();
     }
     let one = key("export").at_most(NonZeroU8::MIN);
     let _export = locker.acquire(&one).await.unwrap();

@@ -55,23 +55,23 @@ async fn steps_done(schedule: Schedule, step: Duration, at_shutdown: AtShutdown)
 }
 
 #[tokio::test(start_paused = true)]
-async fn run_that_stops_at_minute_70_is_completed_only_if_start_within_outlasts_it() {
-    assert_eq!(steps_done(nightly(), 7 * MINUTE, AtShutdown::Stop).await, 10);
-    assert_eq!(steps_done(nightly().start_within(180 * MINUTE), 7 * MINUTE, AtShutdown::Stop).await, 20);
-}
-
-#[tokio::test(start_paused = true)]
-async fn run_of_40_minutes_that_starts_50_minutes_late_needs_a_longer_window_for_its_retry() {
+async fn run_that_stops_after_its_window_is_completed_unless_a_chosen_start_within_has_passed() {
     let late = || nightly().offset(70 * MINUTE);
-    assert_eq!(steps_done(late(), 2 * MINUTE, AtShutdown::Stop).await, 10);
-    assert_eq!(steps_done(late().start_within(90 * MINUTE), 2 * MINUTE, AtShutdown::Stop).await, 20);
+    for (schedule, step, done) in [
+        (nightly(), 7 * MINUTE, 20),
+        (nightly().start_within(60 * MINUTE), 7 * MINUTE, 10),
+        (late(), 2 * MINUTE, 20),
+        (late().start_within(90 * MINUTE), 2 * MINUTE, 20),
+    ] {
+        assert_eq!(steps_done(schedule.clone(), step, AtShutdown::Stop).await, done, "{schedule:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
 async fn run_that_stops_after_the_next_tick_is_not_completed_despite_a_long_start_within() {
-    let hourly = || Schedule::every(60 * MINUTE).unwrap().start_within(360 * MINUTE);
-    assert_eq!(steps_done(hourly(), 7 * MINUTE, AtShutdown::Stop).await, 10);
-    assert_eq!(steps_done(hourly(), 5 * MINUTE, AtShutdown::Stop).await, 20);
+    let often = || Schedule::every(30 * MINUTE).unwrap().start_within(360 * MINUTE);
+    assert_eq!(steps_done(often(), 4 * MINUTE, AtShutdown::Stop).await, 10);
+    assert_eq!(steps_done(often(), 2 * MINUTE, AtShutdown::Stop).await, 20);
 }
 
 #[tokio::test(start_paused = true)]
