@@ -301,7 +301,7 @@ def tracking_hangs(service: Quiet) -> None:
 @cause("TowerLockAllRejected", 13, ("panel", "Refused and failed requests", {"status": "500"}), service=Recipe, quick=True)
 def misrouted(service: Recipe) -> None:
     """Since a deployment, the key names a parameter that the route does not have."""
-    service.replace_instance(0, LOCK_KEY="order:{number}")
+    service.replace_instance(0, LOCK_PARAMETER="number")
 
 
 @cause("TowerLockRequestsGone", 28, service=Recipe, busy_yesterday=True)
