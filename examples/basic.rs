@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::{Router, extract::Path, routing::post};
 use tokio::signal::{ctrl_c, unix::SignalKind, unix::signal};
 use tower_redis_lock::telemetry::prometheus;
-use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RedisStore, RouteKey};
+use tower_redis_lock::{HeldLock, LockLayer, Locker, RedisStore, RouteKey};
 
 // With `HeldLock` as a parameter, the handler never runs without a lock.
 async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
@@ -23,8 +23,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     locker.check().await?; // fails if Redis is unusable
 
     let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?; // 42 and 042 are one order
-    // A disconnect must not release the lock in the middle of a write.
-    let locks = LockLayer::new(locker.clone(), per_order).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::new(locker.clone(), per_order);
     let app = Router::new()
         .route("/orders/{id}/ship", post(ship).route_layer(locks))
         .route_service("/metrics", metrics); // in production, use a private port

@@ -28,7 +28,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tower::{ServiceBuilder, ServiceExt, util::BoxCloneService};
-use tower_redis_lock::{ConfigError, LockLayer, LockedBody, OnDisconnect, PathKey, RequestBody};
+use tower_redis_lock::{ConfigError, LockLayer, LockedBody, PathKey, RequestBody};
 use tower_redis_lock::{Locker, MemoryStore, RedisStore, StopSignal, with_buckets};
 
 /// Only the account in the path is locked. To change a second account, lock both with
@@ -47,7 +47,7 @@ fn locked_transfers(locker: Locker) -> Result<Locked, ConfigError> {
     let locks = LockLayer::new(locker, per_account).max_wait(Duration::from_millis(500));
     Ok(ServiceBuilder::new()
         .map_request(|request: Request<Incoming>| request.map(RequestBody::new)) // detects a cut-off upload
-        .layer(locks.on_disconnect(OnDisconnect::RunToEnd)) // a disconnect must not interrupt a write
+        .layer(locks)
         .service_fn(transfer)
         .boxed_clone())
 }

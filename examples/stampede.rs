@@ -25,7 +25,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 use tower_redis_lock::telemetry::names::STORE_OPERATION_DURATION;
-use tower_redis_lock::{LockLayer, Locker, MemoryStore, OnDisconnect, RedisStore, RouteKey};
+use tower_redis_lock::{LockLayer, Locker, MemoryStore, RedisStore, RouteKey};
 
 const CLIENTS: usize = 300;
 const REQUESTS_PER_CLIENT: usize = 10;
@@ -82,8 +82,7 @@ fn instance(shop: &Arc<Shop>, store: &MemoryStore, options: &Options) -> Result<
         let locker = locker
             .with_settings(locker.settings().to_builder().command_timeout(Duration::from_secs(5)).build()?);
         let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<usize>("id")?);
-        // A disconnect must not release the lock in the middle of a write.
-        ship = ship.route_layer(locks.on_disconnect(OnDisconnect::RunToEnd));
+        ship = ship.route_layer(locks);
     }
     Ok(Router::new().route("/orders/{id}/ship", ship).with_state(Arc::clone(shop)))
 }

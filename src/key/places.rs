@@ -71,7 +71,7 @@ impl LockKey {
     /// use std::{num::NonZeroU8, time::Duration};
     ///
     /// use axum::{BoxError, Router, extract::Path, routing::post};
-    /// use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, OnDisconnect, lock_key};
+    /// use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, lock_key};
     ///
     /// /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
     /// const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
@@ -88,12 +88,10 @@ impl LockKey {
     ///     let one = LockLayer::from_fn(locker.clone(), async |Path(ids): Path<(u64, u64)>| {
     ///         let (tenant, seat) = ids;
     ///         [lock_key!("seat", tenant, seat), tenant_key(tenant)]
-    ///     })
-    ///     .on_disconnect(OnDisconnect::RunToEnd);
+    ///     });
     ///     let all = LockLayer::from_fn(locker, async |Path(tenant): Path<u64>| {
     ///         tenant_key(tenant).map(|key| key.places())
-    ///     })
-    ///     .on_disconnect(OnDisconnect::RunToEnd);
+    ///     });
     ///     Router::new()
     ///         .route("/{tenant}/seats/{seat}", post(book).route_layer(one))
     ///         .route("/{tenant}/import", post(import).route_layer(all.max_wait(IMPORT_WAIT)))

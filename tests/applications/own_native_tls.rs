@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let mut exists = redis::cmd("EXISTS");
         exists.arg("shop:order:42");
         let ask = async |_| exists.query_async::<bool>(&mut own).await;
-        assert!(locker.with_lock(&lock_key!("order", 42)?, ask).await??);
+        assert!(locker.with_lock_scoped(&lock_key!("order", 42)?, ask).await??);
     }
     Ok(())
 }

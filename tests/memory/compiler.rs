@@ -86,6 +86,29 @@ const MISTAKES: &[Mistake] = &[
         ],
         right: r#"lock_key!(r"order", id)?;"#,
     },
+    Mistake {
+        wrong: &[r#"use tower::{Service, ServiceBuilder};
+            let mut service = ServiceBuilder::new()
+                .layer(LockLayer::new(locker, lock_key!("upload")?))
+                .service_fn(async |_: http::Request<hyper::body::Incoming>| {
+                    Ok::<_, std::convert::Infallible>(http::Response::new(String::new()))
+                });
+            fn serve(_: impl Service<http::Request<hyper::body::Incoming>>) {}
+            serve(service);"#],
+        message: &[
+            "a LockLayer cannot notice a cut-off upload in a request body of type `Incoming`",
+            "`.map_request(|request: Request<_>| request.map(tower_redis_lock::RequestBody::new))`",
+        ],
+        right: r#"use {http::Request, tower::{Service, ServiceBuilder}};
+            let mut service = ServiceBuilder::new()
+                .map_request(|request: Request<_>| request.map(tower_redis_lock::RequestBody::new))
+                .layer(LockLayer::new(locker, lock_key!("upload")?))
+                .service_fn(async |_: Request<RequestBody>| {
+                    Ok::<_, std::convert::Infallible>(http::Response::new(String::new()))
+                });
+            fn serve(_: impl Service<Request<hyper::body::Incoming>>) {}
+            serve(service);"#,
+    },
 ];
 
 #[test]

@@ -11,7 +11,7 @@ use test_support::redis_server::RedisServer;
 use test_support::service::{self, send};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
-use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, lock_key};
+use tower_redis_lock::{HeldLock, LockLayer, Locker, lock_key};
 use tower_sessions::{MemoryStore, Session, SessionManagerLayer};
 
 type Sessions = SessionManagerLayer<MemoryStore>;
@@ -71,7 +71,7 @@ fn recipe(locker: Locker, backend: Backend, sessions: Sessions) -> Router {
     });
     let add = post(add_to_cart)
         .route_layer(sessions.clone()) // reloads and saves the session
-        .route_layer(locks.on_disconnect(OnDisconnect::RunToEnd));
+        .route_layer(locks);
     let auth = AuthManagerLayerBuilder::new(backend, sessions.with_always_save(false)).build();
     let app = Router::new().route("/cart", add).layer(auth);
     app

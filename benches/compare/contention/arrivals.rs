@@ -64,7 +64,7 @@ pub(crate) async fn send(lockers: &[Locker], arrivals: impl Iterator<Item = Arri
                 waited = Some(sent.elapsed());
                 sleep(work).map(|()| Instant::now())
             };
-            let ended = locker.with_lock(&key, handler).await.ok();
+            let ended = locker.with_lock_scoped(&key, handler).await.ok();
             Request { sent, waited: waited.unwrap_or_else(|| sent.elapsed()), ended }
         }));
     }

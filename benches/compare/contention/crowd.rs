@@ -124,7 +124,7 @@ pub(crate) async fn call(url: &str, max_wait: Duration, delay: Duration) {
         sleep(delay).await;
         loop {
             // A Redis that the crowd overloads causes timeouts too. They count as refusals.
-            turns.extend(locker.with_lock(&key, handler).await.ok());
+            turns.extend(locker.with_lock_scoped(&key, handler).await.ok());
         }
     };
     wait_for_start().await;

@@ -61,7 +61,7 @@ impl Instance {
                 return Ok(value);
             }
             if let Way::WithLock = way {
-                return locker.with_lock(&key, |_| fill_if_missing()).await.expect("not refused");
+                return locker.with_lock_scoped(&key, |_| fill_if_missing()).await.expect("not refused");
             }
             let key = self.handwritten.key(name);
             if let Some(token) = self.handwritten.try_acquire(&key).await {

@@ -12,7 +12,7 @@ use axum::routing::post;
 use futures_util::future::{join, join_all};
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::{LockLayer, Locker, OnDisconnect, RedisStore, RouteKey};
+use tower_redis_lock::{LockLayer, Locker, RedisStore, RouteKey};
 
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock, poll_pause};
 use crate::contenders::reconnecting;
@@ -171,8 +171,7 @@ pub(crate) async fn serve(url: &str, lock: &str) {
             let layer = LockLayer::new(
                 locker,
                 RouteKey::new("{name}").expect("valid").typed::<String>("name").expect("valid"),
-            )
-            .on_disconnect(OnDisconnect::RunToEnd);
+            );
             Router::new()
                 .route(route, handler.clone().route_layer(layer.clone()))
                 .route("/semaphore/{name}", handler.route_layer(layer.at_most(PLACES)))

@@ -21,7 +21,7 @@ use tonic::service::LayerExt;
 use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Channel, Server};
 use tonic::{Request, Response, Status, Streaming};
-use tower_redis_lock::{LockLayer, Locker, MemoryStore, OnDisconnect, lock_key};
+use tower_redis_lock::{LockLayer, Locker, MemoryStore, lock_key};
 
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(10);
 const SLOW_STEP: Duration = Duration::from_millis(20);
@@ -113,8 +113,7 @@ async fn check(give_up: impl AsyncFn(&mut AccountsClient<Channel>, &Importer)) {
         let (importer, locker) = (Arc::new(importer), Locker::new(MemoryStore::new(), "p:").unwrap());
         let locks = LockLayer::from_body_fn(locker.clone(), async |_, _| lock_key!("account"))
             .read_body_if(|_| false)
-            .max_wait(NEVER_REACHED)
-            .on_disconnect(OnDisconnect::RunToEnd);
+            .max_wait(NEVER_REACHED);
         let service = locks.named_layer(AccountsServer::from_arc(Arc::clone(&importer)));
         let listener = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());

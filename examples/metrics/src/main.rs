@@ -17,7 +17,7 @@ use axum::routing::{get, post};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_recipes::{beside_axum_prometheus, first_metrics, own_builder, prometheus_crate};
 use prometheus::TextEncoder;
-use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, RedisStore, RouteKey};
+use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, RedisStore, RouteKey};
 
 const USAGE: &str = "name a recipe (first-metrics, own-builder, axum-prometheus, prometheus-crate), \
     or a mistake that raises an alert (no-buckets, no-recorder)";
@@ -41,7 +41,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let parameter = env::var("LOCK_PARAMETER").unwrap_or_else(|_| "id".to_owned());
     // If your handler parses its id, use that type, or `42` and `042` are different locks.
     let key = RouteKey::new(&format!("order:{{{parameter}}}"))?.typed::<String>(&parameter)?;
-    let layer = LockLayer::new(locker.with_name("orders"), key).on_disconnect(OnDisconnect::RunToEnd);
+    let layer = LockLayer::new(locker.with_name("orders"), key);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(layer));
 
     let app = match env::args().nth(1).ok_or(USAGE)?.as_str() {

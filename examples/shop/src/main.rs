@@ -27,11 +27,11 @@ use axum::routing::{post, put};
 use sqlx::{AnyPool, Executor, any::AnyPoolOptions};
 use tokio::time::timeout;
 use tower_redis_lock::{
-    HeldLock, LockError, LockLayer, LockSettings, Locker, MemoryStore, OnDisconnect, OnLost, RedisStore,
-    Rejection, RouteKey,
+    HeldLock, LockError, LockLayer, LockSettings, Locker, MemoryStore, OnLost, RedisStore, Rejection,
+    RouteKey,
 };
 
-/// With `Notify` and `RunToEnd`, only the handler's own timeouts stop it. This one covers what `statement_timeout` does not:
+/// With `Notify`, only the handler's own timeouts stop it. This one covers what `statement_timeout` does not:
 /// a `COMMIT`, and a database that has stopped answering. Keep it below the shutdown timeout.
 const SHIP_TIMEOUT: Duration = Duration::from_secs(15);
 const CARRIER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -197,9 +197,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let terminated = signals::termination()?;
     locker.check().await?;
     let per_order = RouteKey::new("order:{id}")?.typed::<i64>("id")?;
-    let locks = LockLayer::new(locker.clone(), per_order)
-        // Records a booked parcel even if the client has disconnected. Otherwise, a second click would book another one.
-        .on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::new(locker.clone(), per_order);
 
     let app = Router::new()
         .route("/orders/{id}", put(create))

@@ -38,7 +38,7 @@ async fn retry_gets_409_while_the_disconnected_first_request_is_still_committing
     commits.until_blocked(1).await;
     drop(client);
 
-    // Without `RunToEnd`, this request acquires the lock, and its handler blocks behind the commit.
+    // If the disconnect had released the lock, this request's handler would block behind the commit.
     let (status, body) = second.send("POST /orders/1/ship");
     assert!(status == 409 && body.contains("urn:tower-redis-lock:contended"), "{status} {body}");
 

@@ -21,13 +21,13 @@ use crate::store::ConfigError;
 /// them with [`LockKey::hashed`].
 ///
 /// ```
-/// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, OnDisconnect, RouteKey};
+/// use tower_redis_lock::{HeaderKey, JoinedKey, LockLayer, RouteKey};
 ///
 /// // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
 /// let tenant = HeaderKey::new("x-tenant")?.typed::<String>(); // set by the gateway, not by the client
 /// let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
 /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:prod:")?;
-/// let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
+/// let layer = LockLayer::new(locker, key);
 /// # drop(layer);
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```

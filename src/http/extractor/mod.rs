@@ -43,17 +43,17 @@ use crate::store::ConfigError;
 ///
 /// ```
 /// use http::request::Parts;
-/// use tower_redis_lock::{KeyError, LockLayer, OnDisconnect, PathKey, lock_key};
+/// use tower_redis_lock::{KeyError, LockLayer, PathKey, lock_key};
 ///
 /// # struct UserId(u64);
 /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "wiki:prod:")?;
 /// // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
 /// let page = PathKey::new("/wiki/{*page}", "page:{page}")?.typed::<String>("page")?;
-/// let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
+/// let per_page = LockLayer::new(locker.clone(), page);
 ///
 /// // Your authentication middleware has inserted the `UserId`.
 /// let user = |head: &Parts| lock_key!("drafts", head.extensions.get::<UserId>().ok_or(KeyError::Missing)?.0);
-/// let per_user = LockLayer::new(locker, user).on_disconnect(OnDisconnect::RunToEnd);
+/// let per_user = LockLayer::new(locker, user);
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 #[diagnostic::on_unimplemented(

@@ -21,7 +21,7 @@ use crate::store::ConfigError;
 ///
 /// ```
 /// use axum::{Router, extract::Path, routing::post};
-/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, OnDisconnect, RouteKey};
+/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, RouteKey};
 ///
 /// async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
 ///     format!("order {id} shipped")
@@ -29,8 +29,7 @@ use crate::store::ConfigError;
 ///
 /// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
 /// let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
-/// let locks = LockLayer::new(locker, per_order)
-///     .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not cut off a write
+/// let locks = LockLayer::new(locker, per_order);
 /// let app: Router = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
 /// # drop(app);
 /// # Ok::<_, Box<dyn std::error::Error>>(())

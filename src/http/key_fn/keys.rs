@@ -95,8 +95,7 @@ impl Keys {
     ///     let keys = if note.is_read_once { Keys::new(lock_key!("note", id)) } else { Keys::unlocked() };
     ///     Ok(keys.with(NoteId(id)))
     /// }
-    /// let locks = LockLayer::from_fn_with_state(locker, db.clone(), note_key)
-    ///     .on_disconnect(OnDisconnect::RunToEnd);
+    /// let locks = LockLayer::from_fn_with_state(locker, db.clone(), note_key);
     /// let app = Router::new().route("/notes/{name}", get(read_note).route_layer(locks)).with_state(db);
     /// ```
     ///

@@ -31,7 +31,7 @@ impl LockLayer<FromFn<RequestBody>> {
     /// use http::{Request, Response};
     /// use http_body_util::BodyExt;
     /// use tower::{BoxError, ServiceBuilder};
-    /// use tower_redis_lock::{KeyError, LockLayer, OnDisconnect, RequestBody, lock_key};
+    /// use tower_redis_lock::{KeyError, LockLayer, RequestBody, lock_key};
     ///
     /// fn order(body: &[u8]) -> Result<u64, KeyError> {
     ///     serde_json::from_slice(body).map_err(|_| KeyError::Invalid("not a number".into()))
@@ -45,8 +45,7 @@ impl LockLayer<FromFn<RequestBody>> {
     /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
     /// let locks = LockLayer::from_body_fn(locker, async |_head, body| {
     ///     lock_key!("order", order(&body)?)
-    /// })
-    /// .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not cut off a write
+    /// });
     /// let service = ServiceBuilder::new().layer(locks).service_fn(ship);
     /// # fn check(_: impl tower::Service<Request<hyper::body::Incoming>>) {}
     /// # check(service);
@@ -60,7 +59,7 @@ impl LockLayer<FromFn<RequestBody>> {
     ///
     /// ```
     /// use http::{Uri, request::Parts};
-    /// use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, OnDisconnect, RequestBody, lock_key};
+    /// use tower_redis_lock::{FromFn, KeyError, LockLayer, Locker, RequestBody, lock_key};
     ///
     /// // A method that is not listed here runs without a lock. Add any other that writes in your server.
     /// const WRITES: &[&str] = &["PUT", "PATCH", "POST", "DELETE", "MOVE", "COPY", "MKCOL", "PROPPATCH", "LOCK"];
@@ -77,7 +76,6 @@ impl LockLayer<FromFn<RequestBody>> {
     ///     LockLayer::from_body_fn(locker, keys)
     ///         .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
     ///         .methods(WRITES.iter().map(|method| method.parse().unwrap()))
-    ///         .on_disconnect(OnDisconnect::RunToEnd)
     /// }
     ///
     /// // Your code:

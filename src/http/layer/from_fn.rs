@@ -27,7 +27,7 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// ```
     /// use axum::{Form, Router, routing::post};
-    /// use tower_redis_lock::{HeldLock, LockLayer, OnDisconnect, lock_key};
+    /// use tower_redis_lock::{HeldLock, LockLayer, lock_key};
     ///
     /// #[derive(serde::Deserialize)]
     /// struct Booking {
@@ -38,8 +38,7 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// # let locker = tower_redis_lock::Locker::new(tower_redis_lock::MemoryStore::new(), "shop:")?;
     /// let per_seat = async |Form(booking): Form<Booking>| lock_key!("seat", booking.seat);
-    /// let locks = LockLayer::from_fn(locker, per_seat)
-    ///     .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not cut off a write
+    /// let locks = LockLayer::from_fn(locker, per_seat);
     /// let app: Router = Router::new().route("/bookings", post(book).route_layer(locks));
     /// # Ok::<_, Box<dyn std::error::Error>>(())
     /// ```
@@ -73,7 +72,7 @@ impl LockLayer<FromFn<Body>> {
     /// });
     /// let add = post(add_to_cart)
     ///     .route_layer(sessions.clone()) // reloads and saves the session
-    ///     .route_layer(locks.on_disconnect(OnDisconnect::RunToEnd));
+    ///     .route_layer(locks);
     /// let auth = AuthManagerLayerBuilder::new(backend, sessions.with_always_save(false)).build();
     /// let app = Router::new().route("/cart", add).layer(auth);
     /// ```

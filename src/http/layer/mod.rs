@@ -53,7 +53,7 @@ use crate::lock::Locker;
 ///
 /// ```
 /// use axum::{Router, extract::Path, routing::{get, post}};
-/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, OnDisconnect, RouteKey};
+/// use tower_redis_lock::{HeldLock, LockLayer, Locker, MemoryStore, RouteKey};
 ///
 /// async fn show(Path(id): Path<u64>) -> String {
 ///     format!("order {id}")
@@ -65,8 +65,7 @@ use crate::lock::Locker;
 ///
 /// // In production: RedisStore::new("redis://127.0.0.1/")?
 /// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-/// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?)
-///     .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not cut off a write
+/// let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?);
 /// let app: Router = Router::new()
 ///     .route("/orders/{id}", get(show).merge(post(ship).route_layer(locks)));
 /// # drop(app);

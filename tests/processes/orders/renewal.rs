@@ -8,7 +8,7 @@ use test_support::proxy::Proxy;
 use test_support::redis_monitor::PttlSamples;
 use test_support::redis_server::{RIVAL, RedisServer};
 use test_support::running::{Running, ends};
-use test_support::settled::{check_lost, check_no_orphans, check_settled};
+use test_support::settled::{check_lost, check_no_orphans, check_orphans_expire, check_settled};
 
 /// Runs a handler for 8 s with a TTL of 6 s, while Redis is unusable for longer than the 2 s
 /// between two renewals.

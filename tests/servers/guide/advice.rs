@@ -12,7 +12,7 @@ use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::process::output_of_this_test;
 use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
-use tower_redis_lock::{LockLayer, Locker, OnDisconnect, RouteKey, lock_key};
+use tower_redis_lock::{LockLayer, Locker, RouteKey, lock_key};
 
 /// No lock expires, and no command times out, during a test.
 pub(super) fn locker(url: &str) -> Locker {
@@ -80,7 +80,6 @@ async fn end_with_request_in_flight(locker: Locker, path: &str, last_step: impl 
     };
     let locks =
         LockLayer::new(locker.clone(), RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap());
-    let locks = locks.on_disconnect(OnDisconnect::RunToEnd);
     let app = Router::new().route("/{id}", post(handler).route_layer(locks));
     tokio::spawn(app.oneshot(Request::post(path).body(Body::empty()).unwrap()));
     within("the handler to start", secs(60), has_started.recv()).await.unwrap();

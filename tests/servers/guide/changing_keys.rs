@@ -14,7 +14,7 @@ use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::service::{self, send};
-use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RouteKey};
+use tower_redis_lock::{HeldLock, LockLayer, Locker, RouteKey};
 
 use self::Release::{Interim, New, Old};
 
@@ -50,7 +50,7 @@ fn layer(locker: &Locker, template: &str) -> LockLayer {
     let key = RouteKey::new(template).unwrap().typed::<u64>("id").unwrap();
     // Only the new template has a tenant.
     let key = key.clone().typed::<String>("tenant").unwrap_or(key);
-    LockLayer::new(locker.clone(), key).on_disconnect(OnDisconnect::RunToEnd)
+    LockLayer::new(locker.clone(), key)
 }
 
 impl Instance {

@@ -4,7 +4,7 @@ use prost::Message;
 use tonic::service::{LayerExt, interceptor::InterceptedService};
 use tonic::transport::{Server, server::Router};
 use tonic::{Request, Status, body::Body};
-use tower_redis_lock::{Keys, LockLayer, Locker, OnDisconnect, lock_key};
+use tower_redis_lock::{Keys, LockLayer, Locker, lock_key};
 
 use crate::accounts::TransferRequest;
 use crate::accounts::accounts_server::{Accounts, AccountsServer};
@@ -13,8 +13,7 @@ pub fn router(locker: Locker, bank: impl Accounts) -> Router {
     let locks = LockLayer::from_body_fn(locker, async |head, body| {
         keys(head.uri.path(), &body).map_err(Status::into_http::<Body>)
     })
-    .body_limit(4 * 1024 * 1024 + 5) // tonic's default limit, plus the message's header
-    .on_disconnect(OnDisconnect::RunToEnd);
+    .body_limit(4 * 1024 * 1024 + 5); // tonic's default limit, plus the message's header
     let accounts = locks.named_layer(AccountsServer::new(bank));
     Server::builder().add_service(InterceptedService::new(accounts, authenticate))
 }

@@ -199,7 +199,7 @@ async fn invalid_key_becomes_invalid_argument() {
 async fn lock_lost_in_with_lock_becomes_internal() {
     let (locker, key) = (locker(Duration::ZERO), lock_key!("account", 7).unwrap());
     let started = Barrier::new(2);
-    let work = locker.with_lock(&key, async |_| {
+    let work = locker.with_lock_scoped(&key, async |_| {
         started.wait().await;
         pending::<()>().await
     });

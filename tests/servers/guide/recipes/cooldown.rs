@@ -6,7 +6,7 @@ use axum::{Router, http::Method, http::StatusCode, routing::post};
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, RouteKey, lock_key};
+use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, RouteKey, lock_key};
 
 use super::{End, Server, Work};
 
@@ -17,9 +17,8 @@ async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
 }
 
 fn one_code_a_minute(locker: Locker) -> Result<Router, ConfigError> {
-    let locks = LockLayer::new(locker, RouteKey::new("code:{id}")?.typed::<u64>("id")?)
-        .max_wait(Duration::ZERO)
-        .on_disconnect(OnDisconnect::RunToEnd); // a disconnect does not skip the cooldown
+    let per_user = RouteKey::new("code:{id}")?.typed::<u64>("id")?;
+    let locks = LockLayer::new(locker, per_user).max_wait(Duration::ZERO);
     Ok(Router::new().route("/users/{id}/code", post(send_code).route_layer(locks)))
 }
 

@@ -7,9 +7,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower::BoxError;
-use tower_redis_lock::{
-    HeaderKey, JoinedKey, KeyError, LockLayer, Locker, OnDisconnect, PathKey, RouteKey, lock_key,
-};
+use tower_redis_lock::{HeaderKey, JoinedKey, KeyError, LockLayer, Locker, PathKey, RouteKey, lock_key};
 
 use super::semaphore::three_per_tenant;
 use super::{End, Server, Work};
@@ -20,19 +18,19 @@ struct UserId(u64);
 fn wiki_layers(locker: Locker) -> Result<[LockLayer; 2], BoxError> {
     // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
     let page = PathKey::new("/wiki/{*page}", "page:{page}")?.typed::<String>("page")?;
-    let per_page = LockLayer::new(locker.clone(), page).on_disconnect(OnDisconnect::RunToEnd);
+    let per_page = LockLayer::new(locker.clone(), page);
 
     // Your authentication middleware has inserted the `UserId`.
     let user =
         |head: &Parts| lock_key!("drafts", head.extensions.get::<UserId>().ok_or(KeyError::Missing)?.0);
-    let per_user = LockLayer::new(locker, user).on_disconnect(OnDisconnect::RunToEnd);
+    let per_user = LockLayer::new(locker, user);
     Ok([per_page, per_user])
 }
 
 fn per_customer(locker: Locker) -> Result<LockLayer, BoxError> {
     // One request at a time for each customer, with keys such as `customer:7`. The gateway sets the header, not the client.
     let key = JoinedKey::new(lock_key!("customer")?).and(HeaderKey::new("x-customer")?.typed::<u64>());
-    let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
+    let layer = LockLayer::new(locker, key);
     Ok(layer)
 }
 
@@ -40,7 +38,7 @@ fn per_order_of_a_tenant(locker: Locker) -> Result<LockLayer, BoxError> {
     // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
     let tenant = HeaderKey::new("x-tenant")?.typed::<String>(); // set by the gateway, not by the client
     let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
-    let layer = LockLayer::new(locker, key).on_disconnect(OnDisconnect::RunToEnd);
+    let layer = LockLayer::new(locker, key);
     Ok(layer)
 }
 

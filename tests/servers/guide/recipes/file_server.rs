@@ -13,9 +13,7 @@ use test_support::running::Running;
 use test_support::service::{TestBody, connect};
 use tower::{BoxError, Layer, ServiceExt, service_fn, util::BoxCloneService};
 use tower_redis_lock::telemetry::names::BYPASSED;
-use tower_redis_lock::{
-    FromFn, KeyError, LockLayer, LockedBody, Locker, OnDisconnect, RequestBody, lock_key,
-};
+use tower_redis_lock::{FromFn, KeyError, LockLayer, LockedBody, Locker, RequestBody, lock_key};
 
 use super::{Service, Work, at};
 
@@ -34,7 +32,6 @@ pub(super) fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
     LockLayer::from_body_fn(locker, keys)
         .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
         .methods(WRITES.iter().map(|method| method.parse().unwrap()))
-        .on_disconnect(OnDisconnect::RunToEnd)
 }
 
 type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;

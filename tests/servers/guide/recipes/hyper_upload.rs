@@ -21,7 +21,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tower::{ServiceBuilder, ServiceExt, util::BoxCloneService};
 use tower_http::timeout::{RequestBodyTimeoutLayer, TimeoutBody};
-use tower_redis_lock::{LockLayer, LockedBody, OnDisconnect, PathKey, RequestBody};
+use tower_redis_lock::{LockLayer, LockedBody, PathKey, RequestBody};
 
 use super::file_server::file_locks;
 use super::{End, Work};
@@ -65,7 +65,7 @@ macro_rules! serve {
         let locks = $locks;
         let uploads: Locked = ServiceBuilder::new()
             .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
-            .layer(locks.on_disconnect(OnDisconnect::RunToEnd))
+            .layer(locks)
             .layer(RequestBodyTimeoutLayer::new(Duration::from_secs(10)))
             .map_request(|request: Request<TimeoutBody<RequestBody>>| request.map(RequestBody::new))
             .service_fn(upload)

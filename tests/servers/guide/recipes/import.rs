@@ -7,7 +7,7 @@ use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, OnDisconnect, lock_key};
+use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, lock_key};
 
 use super::{End, FastForward, MINUTE, Server, Work, at};
 
@@ -26,12 +26,10 @@ fn routes(locker: Locker) -> Router {
     let one = LockLayer::from_fn(locker.clone(), async |Path(ids): Path<(u64, u64)>| {
         let (tenant, seat) = ids;
         [lock_key!("seat", tenant, seat), tenant_key(tenant)]
-    })
-    .on_disconnect(OnDisconnect::RunToEnd);
+    });
     let all = LockLayer::from_fn(locker, async |Path(tenant): Path<u64>| {
         tenant_key(tenant).map(|key| key.places())
-    })
-    .on_disconnect(OnDisconnect::RunToEnd);
+    });
     Router::new()
         .route("/{tenant}/seats/{seat}", post(book).route_layer(one))
         .route("/{tenant}/import", post(import).route_layer(all.max_wait(IMPORT_WAIT)))

@@ -11,7 +11,7 @@ use test_support::running::Running;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 use tower_http::timeout::TimeoutLayer;
-use tower_redis_lock::{HeldLock, LockLayer, OnDisconnect, lock_key};
+use tower_redis_lock::{HeldLock, LockLayer, lock_key};
 
 use super::{Service, at};
 
@@ -32,7 +32,7 @@ async fn saved_by(handler: MethodRouter, start: &str, end: &str) -> Option<Bytes
     let locks = LockLayer::new(Service::starting_at(at(0, 0)).instance(), lock_key!("album").unwrap());
     let app = Router::new()
         .route("/", handler)
-        .layer(locks.on_disconnect(OnDisconnect::RunToEnd))
+        .layer(locks)
         .layer(TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, secs(1)));
     let (mut client, server) = tokio::io::duplex(4096);
     let connection = hyper::server::conn::http1::Builder::new()

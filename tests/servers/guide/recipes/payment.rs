@@ -15,16 +15,15 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::service::{self, send};
 use tower::ServiceExt;
-use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, OnLost, RouteKey};
+use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnLost, RouteKey};
 
 use super::semaphore::three_per_tenant;
 use super::{End, FastForward, Server, Service, Work, at};
 
 fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
-    Ok(LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<u64>("id")?)
-        .settings(settings) // the handler continues if its lock is lost
-        .on_disconnect(OnDisconnect::RunToEnd)) // and if its client disconnects
+    let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
+    Ok(LockLayer::new(locker, per_order).settings(settings)) // the handler continues if its lock is lost
 }
 
 async fn charge(_lock: HeldLock, Path(order): Path<u64>) -> Result<(), StatusCode> {
@@ -229,8 +228,7 @@ async fn redis_restart_stops_a_run_to_end_handler_with_500_unless_it_has_notify(
             _ => LockLayer::new(
                 locker.clone(),
                 RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap(),
-            )
-            .on_disconnect(OnDisconnect::RunToEnd),
+            ),
         };
         let shop = shop(post(async || Work::run().await.unwrap()).route_layer(locks)).await;
         let booking = shop.begin(PAY).await;

@@ -5,7 +5,7 @@ use std::num::NonZeroU8;
 use axum::{Router, extract::Path, routing::post};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
-use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnDisconnect, RouteKey};
+use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, RouteKey};
 
 use super::{Server, Work};
 
@@ -13,7 +13,7 @@ const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
 
 pub(super) fn three_per_tenant(locker: Locker) -> Result<LockLayer, ConfigError> {
     let key = RouteKey::new("exports:{tenant}")?.typed::<u64>("tenant")?; // the handler's type
-    Ok(LockLayer::new(locker, key).at_most(THREE).on_disconnect(OnDisconnect::RunToEnd))
+    Ok(LockLayer::new(locker, key).at_most(THREE))
 }
 
 /// A `POST` runs until the test ends, and a `GET` returns immediately.

@@ -11,7 +11,7 @@ use test_support::raw_http::RawRequest;
 use tower::ServiceExt;
 use tower::{ServiceBuilder, limit::GlobalConcurrencyLimitLayer};
 use tower_http::{timeout::TimeoutLayer, trace::TraceLayer};
-use tower_redis_lock::{LockLayer, Locker, MemoryStore, OnDisconnect, RouteKey};
+use tower_redis_lock::{LockLayer, Locker, MemoryStore, RouteKey};
 
 use super::{End, Server, Service, Work, at};
 
@@ -20,7 +20,7 @@ fn protect(routes: Router, locks: LockLayer) -> Router {
         .layer(TraceLayer::new_for_http()) // outermost: runs first
         .layer(TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, Duration::from_secs(30)))
         .layer(from_fn(authenticate))
-        .layer(locks.on_disconnect(OnDisconnect::RunToEnd))
+        .layer(locks)
         .layer(GlobalConcurrencyLimitLayer::new(10));
     routes.route_layer(stack)
 }
@@ -90,7 +90,7 @@ async fn disconnect_lets_running_handlers_finish_in_their_spans_and_cancels_queu
 async fn queued_handlers_start_despite_a_disconnect_if_the_concurrency_limit_is_a_separate_layer() {
     let separate = |routes: Router, locks: LockLayer| {
         let limited = routes.route_layer(GlobalConcurrencyLimitLayer::new(LIMIT));
-        limited.route_layer(locks.on_disconnect(OnDisconnect::RunToEnd))
+        limited.route_layer(locks)
     };
     assert_eq!(handlers_of_40_clients_that_leave(separate).await, 40);
 }
@@ -99,7 +99,7 @@ async fn queued_handlers_start_despite_a_disconnect_if_the_concurrency_limit_is_
 async fn load_shed_answers_429_while_a_disconnected_clients_handler_fills_the_concurrency_limit() {
     let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
     let stack = ServiceBuilder::new()
-        .layer(locks(&locker).on_disconnect(OnDisconnect::RunToEnd))
+        .layer(locks(&locker))
         .layer(HandleErrorLayer::new(async |_| StatusCode::TOO_MANY_REQUESTS))
         .load_shed()
         .layer(GlobalConcurrencyLimitLayer::new(1));

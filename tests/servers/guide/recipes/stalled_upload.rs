@@ -10,7 +10,7 @@ use test_support::running::Running;
 use test_support::service::{self, send};
 use tokio::io::AsyncWriteExt;
 use tower_http::timeout::RequestBodyTimeoutLayer;
-use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, lock_key};
+use tower_redis_lock::{HeldLock, LockLayer, Locker, lock_key};
 
 use super::{Service, at};
 
@@ -25,7 +25,7 @@ fn locker() -> Locker {
 }
 
 fn locks() -> LockLayer {
-    LockLayer::new(locker(), lock_key!("album").unwrap()).on_disconnect(OnDisconnect::RunToEnd)
+    LockLayer::new(locker(), lock_key!("album").unwrap())
 }
 
 /// Sends half of a body and leaves the connection open. Returns the status of a retry after `pause`.

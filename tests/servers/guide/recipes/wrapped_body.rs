@@ -6,8 +6,8 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tonic::service::LayerExt;
 use tower::{ServiceExt, service_fn};
+use tower_redis_lock::RequestBody;
 use tower_redis_lock::{LockLayer, lock_key};
-use tower_redis_lock::{OnDisconnect, RequestBody};
 
 use super::{End, Work};
 
@@ -21,7 +21,7 @@ async fn call_keeps_its_lock_if_cancelled_frees_it_after_a_panic_and_is_stopped_
 
     let locks = tower::ServiceBuilder::new()
         .map_request(|call: http::Request<tonic::body::Body>| call.map(RequestBody::new))
-        .layer(locks.on_disconnect(OnDisconnect::RunToEnd));
+        .layer(locks);
     let accounts = locks.named_layer(accounts); // pass this to `Server::add_service`
 
     let start = || {
