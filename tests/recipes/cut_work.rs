@@ -111,7 +111,7 @@ async fn first(locker: Locker, account: Account) {
         "LockGuards::run: dropped" => {
             drop(locker.acquire_all(&[key, other]).await.unwrap().run(deposit()).await)
         }
-        "leader: aborted" => drop(locker.run_as_leader(&key, move |_| deposit()).await),
+        "leader: aborted" => locker.run_as_leader(&key, move |_| deposit()).await,
         "job: aborted" => {
             let schedule = Schedule::every(secs(3600)).unwrap();
             locker.run_on_schedule_for(&key, schedule, move |_| deposit()).await

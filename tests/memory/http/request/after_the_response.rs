@@ -34,7 +34,10 @@ fn stream(gate: &Gate) -> MethodRouter {
     let gate = gate.clone();
     let step = move |_| {
         let gate = gate.clone();
-        async move { Ok::<_, Infallible>(gate.pass().await).map(|()| "item") }
+        async move {
+            gate.pass().await;
+            Ok::<_, Infallible>("item")
+        }
     };
     any(async move || Body::from_stream(iter(0..3).then(step)))
 }
@@ -112,7 +115,10 @@ async fn step_after_the_last_byte_of_a_response_keeps_the_lock_but_does_not_dela
     let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
     let commit = gate.clone();
     let handler = async move || {
-        let last = once(async move { Ok::<_, Infallible>(commit.pass().await).map(|()| "") });
+        let last = once(async move {
+            commit.pass().await;
+            Ok::<_, Infallible>("")
+        });
         ([("content-length", "4")], Body::from_stream(iter([Ok("done")]).chain(last)))
     };
     let response = call(any(handler).layer(LockLayer::new(locker, key("k"))), Method::POST).await;

@@ -213,7 +213,10 @@ async fn cut_work_keeps_its_key_for_hold_at_least_or_the_ttl_whichever_is_longer
     // The key was last renewed 4 s before the cut.
     for (at_least, busy_for) in [(10, 30), (32, 32), (100, 100)] {
         let ((store, locker), k) = (setup(LockSettings::builder()), key("k"));
-        let work = |held: tower_redis_lock::HeldLock| hang(held.hold_at_least(secs(at_least)));
+        let work = |held: tower_redis_lock::HeldLock| {
+            held.hold_at_least(secs(at_least));
+            hang(())
+        };
         assert!(timeout(secs(4), locker.with_lock_scoped(&k, work)).await.is_err());
         sleep(secs(busy_for - 4) - ms(100)).await;
         assert!(!store.is_free(&k), "{at_least}");
