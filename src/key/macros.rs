@@ -43,8 +43,8 @@ use super::{KeyError, LockKey};
 /// A key of one part must be a literal, because `lock_key!(format!("order:{id}"))` would escape the
 /// colon too. For one computed part, write `LockKey::from_parts([text])`.
 ///
-/// A `serde_json::Value` displays a string with its quotes, and a missing field as `null`. Unless it
-/// is an integer, such a part gives [`KeyError::Application`](crate::KeyError::Application). Convert
+/// A `serde_json::Value` displays a string with its quotes. Unless it is an integer, such a part gives
+/// [`KeyError::Application`](crate::KeyError::Application), or `KeyError::Missing` for `null`. Convert
 /// the value to the type that the route uses:
 ///
 /// ```
@@ -120,6 +120,9 @@ impl LockKey {
         let name = type_name::<T>().trim_end_matches('>');
         let is_json =
             name.ends_with("serde_json::value::Value") || name.ends_with("serde_json::raw::RawValue");
+        if is_json && text == "null" {
+            return Some(String::new()); // a client has left out the field, so the key is missing
+        }
         (!is_json || text.parse::<i128>().is_ok()).then_some(text)
     }
 

@@ -112,7 +112,7 @@ fn json_value_as_a_key_part_is_an_error_unless_it_is_an_integer_and_a_string_kee
         lock_key!("order", id)
     }
     let body = serde_json::json!({ "text": "42", "list": [42], "float": 42.0, "integer": 42 });
-    for field in ["text", "list", "float", "missing"] {
+    for field in ["text", "list", "float"] {
         let value = &body[field];
         let (direct, boxed) = (lock_key!("order", body[field]), lock_key!(Box::new(value.clone()), "order"));
         for result in [direct, lock_key!("order", &value), boxed, generic(value)] {
@@ -120,6 +120,7 @@ fn json_value_as_a_key_part_is_an_error_unless_it_is_an_integer_and_a_string_kee
             assert!(!error.is_fault_of_client() && error.to_string().contains("is a serde_json::Value"));
         }
     }
+    assert_eq!(lock_key!("order", body["missing"]), Err(KeyError::Missing));
     assert_eq!(lock_key!("order", body["integer"]), Ok(key("order:42")));
     assert_eq!(lock_key!("order", String::from("\"42\"")), Ok(key("order:\"42\"")));
     assert_eq!(generic("null"), Ok(key("order:null")));
