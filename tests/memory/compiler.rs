@@ -96,7 +96,8 @@ const MISTAKES: &[Mistake] = &[
             fn serve(_: impl Service<http::Request<hyper::body::Incoming>>) {}
             serve(service);"#],
         message: &[
-            "a LockLayer cannot notice a cut-off upload in a request body of type `Incoming`",
+            "a LockLayer cannot notice a cut-off upload in a request body of type `",
+            "hyper::body::Incoming`",
             "`.map_request(|request: Request<_>| request.map(tower_redis_lock::RequestBody::new))`",
         ],
         right: r#"use {http::Request, tower::{Service, ServiceBuilder}};

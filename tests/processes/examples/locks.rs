@@ -107,6 +107,10 @@ async fn doctor_command_reports_config_problems_and_fails_only_if_locking_cannot
     let redis = RedisServer::start_with(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"]).await;
     let () = redis.command(&["ACL", "SETUSER", "default", "-time"]).await;
     redis.rival_takes("shop:order:1").await;
+    let mut doctor = Process::start(&mut locks(&redis, &["doctor"]), "build it with: cargo build --examples");
+    assert_eq!(doctor.wait_exit(secs(60)).await.code(), Some(1));
+    doctor.stdout.until("cannot work: server: the server evicts keys").await;
+    let () = redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]).await;
     let report = output(&mut locks(&redis, &["doctor"]))
         .await
         .join(" ")
@@ -120,7 +124,7 @@ async fn doctor_command_reports_config_problems_and_fails_only_if_locking_cannot
         "watch works",
         "fencing tokens do not work",
         "limits work",
-        "allkeys-lru ->",
+        "eviction noeviction",
         "locks work",
     ] {
         assert!(report.contains(words), "{words}: {report}");

@@ -13,8 +13,8 @@ use test_support::doubles::{key, prefixed_locker_builder, quick};
 use test_support::service::{TestBody, send};
 use tower::BoxError;
 use tower_redis_lock::{
-    FromFn, HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockKey, LockLayer, Locker, OnDisconnect,
-    Rejection, RouteKey, lock_key,
+    FromFn, HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockKey, LockLayer, Locker, Rejection, RouteKey,
+    lock_key,
 };
 use uuid::Uuid;
 
@@ -104,7 +104,7 @@ async fn check_needs(
 async fn order_id_in_the_path_becomes_a_lock_key_with_the_locker_prefix() -> Result<(), BoxError> {
     let (store, locker) = shop();
     let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
-    let locks = LockLayer::new(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::new(locker, per_order);
     let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
     assert_eq!(
         check_needs("shop:order:42", &store, &app, json("/orders/042/ship", "")).await,
@@ -137,7 +137,7 @@ async fn racing_requests_spend_the_last_credit_once_and_anonymous_ones_get_401()
     let waiting = locker.settings().to_builder().max_wait(Duration::from_secs(1)).build().unwrap();
     let locker = locker.with_settings(waiting);
     let per_user = async |user: User| Keys::new(lock_key!("credits", user.id())).with(user.id());
-    let locks = LockLayer::from_fn(locker, per_user).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::from_fn(locker, per_user);
     let app = Router::new().route("/spend", post(spend).route_layer(locks)).with_state(db);
 
     async fn spend(_lock: HeldLock, db: State<Db>, id: Extension<UserId>) -> Result<(), StatusCode> {
@@ -162,7 +162,7 @@ async fn racing_requests_spend_the_last_credit_once_and_anonymous_ones_get_401()
 async fn key_comes_from_the_json_body_and_malformed_json_gets_the_usual_axum_error() {
     let (store, locker) = shop();
     let per_order = async |_: User, Json(refund): Json<Refund>| lock_key!("order", refund.order);
-    let locks = LockLayer::from_fn(locker, per_order).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::from_fn(locker, per_order);
     let app = Router::new().route("/refunds", post(refund).route_layer(locks));
 
     async fn refund(_lock: HeldLock, Json(refund): Json<Refund>) -> String {
@@ -188,7 +188,7 @@ async fn key_function_locks_the_order_found_in_the_database_or_returns_404() {
         Ok(Keys::new(lock_key!("order", order)))
     }
 
-    let locks = LockLayer::from_fn_with_state(locker, db, order_of).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::from_fn_with_state(locker, db, order_of);
     let app = Router::new().route("/parcels/{id}/ship", post(ship).route_layer(locks));
 
     let request = |parcel| json(&format!("/parcels/{parcel}/ship"), "");
@@ -216,8 +216,7 @@ async fn read_once_note_is_served_to_one_of_three_racing_requests_and_other_note
         let keys = if note.is_read_once { Keys::new(lock_key!("note", id)) } else { Keys::unlocked() };
         Ok(keys.with(NoteId(id)))
     }
-    let locks =
-        LockLayer::from_fn_with_state(locker, db.clone(), note_key).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::from_fn_with_state(locker, db.clone(), note_key);
     let app = Router::new().route("/notes/{name}", get(read_note).route_layer(locks)).with_state(db);
 
     let race = async |id: u64| {
@@ -240,7 +239,7 @@ async fn transfer_locks_both_accounts_and_gets_a_fencing_token_for_each() {
     let both = async |_: User, Json(transfer): Json<Transfer>| {
         [lock_key!("account", transfer.from), lock_key!("account", transfer.to)]
     };
-    let locks = LockLayer::from_fn(locker, both).on_disconnect(OnDisconnect::RunToEnd);
+    let locks = LockLayer::from_fn(locker, both);
     let app = Router::new().route("/transfers", post(transfer).route_layer(locks));
 
     async fn transfer(locks: HeldLocks) -> Result<Json<[u64; 2]>, Rejection> {
@@ -284,9 +283,7 @@ async fn photo_upload_of_5_mib_runs_under_the_lock_of_its_album() {
     let add_photo = async |_lock: HeldLock, photo: bytes::Bytes| photo.len().to_string();
     let per_album = async |user: User, Path(id): Path<u64>| lock_key!(user.tenant, "album", id);
     let locks: LockLayer<FromFn<axum::body::Body>> = LockLayer::from_fn(locker, per_album);
-    let upload = post(add_photo)
-        .route_layer(locks.on_disconnect(OnDisconnect::RunToEnd))
-        .layer(DefaultBodyLimit::max(50 * 1024 * 1024));
+    let upload = post(add_photo).route_layer(locks).layer(DefaultBodyLimit::max(50 * 1024 * 1024));
     let app = Router::new().route("/albums/{id}/photos", upload);
 
     let request = json("/albums/7/photos", &"x".repeat(5 << 20));
