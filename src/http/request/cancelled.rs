@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use super::locks::RequestLocks;
-use crate::lock::{Cause, cut, is_being_cut, is_being_stopped, poll_slot};
+use crate::lock::{Cause, cut, drop_without_cut, is_being_cut, is_being_stopped, poll_slot};
 
 thread_local! {
     /// Whether an inner lock layer has already dealt with the handler being dropped. Outer layers
@@ -54,7 +54,7 @@ impl<F> Drop for Cancellable<'_, F> {
         if self.locks.stopped_by().is_some() || is_being_cut() {
             cut(self.locks.holds(), Cause::Dropped, || drop(handler));
         } else {
-            drop(handler);
+            drop_without_cut(self.locks.holds(), || drop(handler));
         }
         let is_settled = IS_SETTLED.replace(was_settled || self.locks.is_nested);
         // Skip the count if an inner layer has dealt with this handler, or if the cause is a lost

@@ -13,7 +13,7 @@ use tracing::Span;
 
 use super::locks::{RequestLocks, stops_on_loss};
 use crate::http::options::policy::OnDisconnect;
-use crate::lock::{Cause, Cuttable, HeldLock, KeptLock, cut, detach, is_being_cut};
+use crate::lock::{Cause, Cuttable, HeldLock, KeptLock, cut, detach, drop_without_cut, is_being_cut};
 
 /// The inner body of a locked response.
 pub(super) struct Steps<B> {
@@ -37,7 +37,12 @@ struct Pending<B> {
 impl<B> Steps<B> {
     /// Whether the body may write, and is in the middle of a step.
     pub(super) fn is_in_step(&self) -> bool {
-        self.is_waiting && self.pending.is_some()
+        self.is_waiting && self.on_disconnect.is_some()
+    }
+
+    /// Whether a step that waits continues after the drop, with the locks.
+    pub(super) fn outlives_drop(&self) -> bool {
+        self.on_disconnect == Some(OnDisconnect::RunToEnd)
     }
 }
 
@@ -57,7 +62,7 @@ impl<B: Body + Send + 'static> Steps<B> {
         self.is_waiting = false;
         let polled = body.as_mut().poll_frame(cx);
         self.is_waiting = polled.is_pending();
-        if self.is_waiting && self.on_disconnect.is_some() {
+        if self.is_waiting {
             self.pending.get_or_insert_with(|| {
                 let locks = locks.locks.iter().map(KeptLock::held).cloned().collect();
                 Box::new(Pending { locks, span: Span::current(), finish: finish_step })
@@ -76,10 +81,13 @@ impl<B> Drop for Steps<B> {
         let Some(pending) = self.pending.take().filter(|_| self.is_waiting) else { return };
         let (Some(body), Pending { locks, span, finish }) = (self.body.take(), *pending) else { return };
         let holds = locks.iter().map(HeldLock::hold);
-        if is_being_cut() || locks.iter().any(|held| stops_on_loss(held) && held.lost_reason().is_some()) {
+        let is_stopped = |held: &HeldLock| stops_on_loss(held) && held.lost_reason().is_some();
+        if self.is_in_step() && (is_being_cut() || locks.iter().any(is_stopped)) {
             cut(holds, Cause::Dropped, || drop(body));
-        } else if self.on_disconnect == Some(OnDisconnect::RunToEnd) {
+        } else if self.outlives_drop() {
             finish(body, RequestLocks::detached(holds), span);
+        } else {
+            drop_without_cut(holds, || drop(body));
         }
     }
 }

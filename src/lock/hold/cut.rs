@@ -9,13 +9,14 @@
 
 use std::cell::Cell;
 use std::fmt;
-use std::future::Future;
+use std::future::{Future, pending};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use pin_project::{pin_project, pinned_drop};
 use smallvec::SmallVec;
+use tokio::runtime::Handle;
 
 use super::work::for_each_current_lock;
 use super::{Hold, end_after};
@@ -83,6 +84,17 @@ pub(crate) fn cut<'a>(
     }
     let _restore = Restore(CUTTING.replace(Some(cause)));
     drop_work();
+}
+
+/// Calls `drop_work`, which drops work that counts as writing nothing. `holds` are then released, even
+/// if the work was inside `HeldLock::run`.
+#[cold]
+pub(crate) fn drop_without_cut<'a>(holds: impl Iterator<Item = &'a Arc<Hold>>, drop_work: impl FnOnce()) {
+    let unmarked: SmallVec<[_; 1]> = holds.filter(|hold| hold.state.lock().cut_by.is_none()).collect();
+    drop_work();
+    for hold in unmarked {
+        hold.state.lock().cut_by.take_if(|cause| *cause == Cause::Dropped);
+    }
 }
 
 /// Resets [`CUTTING`] even if a destructor of the work panics.
@@ -163,6 +175,20 @@ impl Hold {
         if is_being_cut() && self.state.lock().is_exposed {
             self.mark_if_owner_is_cut();
         }
+    }
+
+    /// Called when a moved handle was the last reference. A runtime that ends drops the handle's task
+    /// wherever it waits. tokio shows that it is ending only by cancelling a new task immediately.
+    pub(super) fn mark_if_runtime_is_ending(&self) -> bool {
+        let Ok(probe) = Handle::try_current().map(|runtime| runtime.spawn(pending::<()>())) else {
+            return false;
+        };
+        let is_ending = probe.is_finished();
+        probe.abort();
+        if is_ending {
+            self.mark_cut(Cause::RuntimeEnded);
+        }
+        is_ending
     }
 
     /// Called for an explicit release of a guard. The application frees the lock even if it has

@@ -111,7 +111,7 @@ async fn step_that_outlasts_a_ttl_after_its_client_left_is_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn step_after_the_last_byte_of_a_response_keeps_the_lock_but_does_not_delay_the_response() {
+async fn long_step_after_the_last_byte_of_a_response_keeps_the_lock_but_not_the_response() {
     let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
     let commit = gate.clone();
     let handler = async move || {
@@ -162,4 +162,39 @@ async fn handler_inside_the_work_of_another_lock_is_cut_with_its_caller() {
     let work = |_| timeout(secs(1), call(route, Method::POST));
     assert!(locker.with_lock(&key("outer"), work).await.unwrap().is_err());
     assert!(store.is_free(&key("outer")) && expires(&locker, &key("inner")).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_step_after_the_last_byte_ends_and_releases_before_the_client_has_that_byte() {
+    for chunks in [1, 2, 3, 40] {
+        let (store, locker) = setup(LockSettings::builder());
+        let handler = async move || {
+            let end = once(sleep(ms(5))).filter_map(async |()| None);
+            let body = Body::from_stream(iter(vec![Ok::<_, Infallible>("x"); chunks]).chain(end));
+            ([("content-length", chunks.to_string())], body)
+        };
+        let mut response = call(any(handler).layer(LockLayer::new(locker, key("k"))), Method::POST).await;
+        let mut bytes = 0;
+        while bytes < chunks {
+            bytes += response.frame().await.unwrap().unwrap().into_data().unwrap().len();
+        }
+        assert!(store.is_free(&key("k")), "{chunks} chunks");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn disconnect_under_stop_or_from_a_get_stream_frees_the_lock_of_work_inside_run() {
+    let waits = async |lock: HeldLock| lock.run(pending::<&'static str>()).await;
+    let handler = any(async move |lock: HeldLock| waits(lock).await.unwrap());
+    let stream = any(async move |lock: HeldLock| Body::from_stream(once(waits(lock))));
+    for (route, method, mode) in [
+        (handler, Method::POST, OnDisconnect::Stop),
+        (stream.clone(), Method::POST, OnDisconnect::Stop),
+        (stream, Method::GET, OnDisconnect::RunToEnd),
+    ] {
+        let (_, locker) = setup(LockSettings::builder());
+        let route = route.layer(LockLayer::new(locker.clone(), key("k")).on_disconnect(mode));
+        drop(timeout(secs(1), call(route, method.clone())).await);
+        assert!(!expires(&locker, &key("k")).await, "{method} {mode:?}");
+    }
 }

@@ -182,3 +182,24 @@ fn runtime_shutdown_does_not_release_the_lock_of_an_unfinished_background_cache_
     );
     assert_eq!(process.exit(), 1);
 }
+
+#[test]
+fn runtime_shutdown_does_not_release_a_lock_whose_handles_were_moved_into_tasks() {
+    for round in 0..20 {
+        let runtime = if round % 2 == 0 { one_thread() } else { Runtime::new().unwrap() };
+        let process = Process::new(runtime, OnLost::Abort, 60);
+        let handler = async move |lock: HeldLock| {
+            for _ in 0..2 {
+                let handle: Box<dyn Send> =
+                    if round % 4 < 2 { Box::new(lock.clone()) } else { Box::new(lock.keep()) };
+                tokio::spawn(async move {
+                    pending::<()>().await;
+                    drop(handle);
+                });
+            }
+        };
+        let app = Router::new().route("/", post(handler)).layer(process.layer("k", OnDisconnect::RunToEnd));
+        process.runtime.block_on(send(app));
+        assert_eq!(process.exit(), 1, "round {round}");
+    }
+}
