@@ -56,9 +56,6 @@ impl<K: Clone> LockLayer<K> {
 
     /// What happens to a running handler when its client disconnects. Default
     /// [`OnDisconnect::RunToEnd`]. Choose [`OnDisconnect::Stop`] only if the handler writes nothing.
-    ///
-    /// If this option is not set, the layer logs a warning (once per lock name) when it cancels a
-    /// handler. `GET` and `HEAD` requests do not trigger the warning.
     #[must_use]
     pub fn on_disconnect(self, policy: OnDisconnect) -> Self {
         self.change(|layer_state| layer_state.on_disconnect = policy)

@@ -86,8 +86,14 @@ impl Locker {
         let report =
             if has_ended { ShutdownReport { unfinished: 0, stopped: 0 } } else { self.stop_work().await };
         log::write(move || match report {
+            ShutdownReport { unfinished: 0, stopped: 0 } => {
+                tracing::info!(stopped = 0, "locker drained: no locks are held any more")
+            }
             ShutdownReport { unfinished: 0, stopped } => {
-                tracing::info!(stopped, "locker drained: no locks are held any more")
+                tracing::info!(
+                    stopped,
+                    "locker drained: the locks of stopped work can stay until they expire"
+                )
             }
             ShutdownReport { unfinished, stopped } => {
                 tracing::warn!(
@@ -189,7 +195,8 @@ pub struct ShutdownReport {
 
 impl ShutdownReport {
     /// How many locks are still held or not confirmed as released. If the process ends, they expire
-    /// after their TTL, unless their guards are dropped first. See [`Locker::drain`].
+    /// after their TTL, unless their guards are dropped first. See [`Locker::drain`]. Locks of work
+    /// that the drain has stopped count in [`stopped`](Self::stopped) instead.
     ///
     /// The count can also include handlers that keep running after their client disconnected
     /// ([`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)). Such a handler is counted if it
