@@ -31,13 +31,17 @@ pub(crate) async fn run_jobs(
             (lockers[number % lockers.len()].clone(), running.clone(), turns.clone());
         Running::start(async move {
             sleep(work * number as u32 / clients as u32).await;
-            let turn = async |_| {
-                running.fetch_add(1, SeqCst);
-                turns.fetch_add(1, SeqCst);
-                sleep(work).await;
-                running.fetch_sub(1, SeqCst);
+            let turn = |_| {
+                let (running, turns) = (running.clone(), turns.clone());
+                async move {
+                    running.fetch_add(1, SeqCst);
+                    turns.fetch_add(1, SeqCst);
+                    sleep(work).await;
+                    running.fetch_sub(1, SeqCst);
+                }
             };
-            while locker.with_lock_scoped(&limited(places), turn).await.is_ok() {}
+            // A scoped turn would be cut with its client, and would block its place in the next round.
+            while locker.with_lock(&limited(places), turn).await.is_ok() {}
         })
     };
     let clients: Vec<_> = (0..clients).map(client).collect();

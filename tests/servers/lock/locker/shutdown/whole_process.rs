@@ -168,7 +168,8 @@ async fn process_with_a_stream_a_leader_and_a_job_ends_within_25_s_and_leaves_no
         redis.until_key(key).await;
     }
     instance.terminate().await;
-    assert_eq!(redis.keys("p:*").await, []);
+    let keys: Vec<_> = redis.keys("p:*").await.into_iter().map(|(key, _)| key).collect();
+    assert_eq!(keys, ["p:job:::bills:done"], "only the mark of the job's success, which is no lock");
 }
 
 #[tokio::test]
