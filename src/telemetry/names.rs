@@ -88,9 +88,9 @@ catalogue! {
     HANDLERS_ABORTED = "tower_lock_handlers_aborted_total", Counter(lock),
         "Handlers stopped because their lock was lost.";
     HANDLERS_CANCELLED = "tower_lock_handlers_cancelled_total", Counter(lock),
-        "Handlers that a client disconnect or an outer timeout cancelled while they held a lock.";
+        "Handlers with OnDisconnect::Stop that a client disconnect or an outer timeout cancelled while they held a lock.";
     HANDLERS_DETACHED = "tower_lock_handlers_detached_total", Counter(lock, outcome: DetachedOutcome),
-        "Handlers that kept running after their client disconnected (RunToEnd), counted when they end. Outcomes include \"rejected\" (4xx response), \"failed\" (5xx response or error), \"stopped\" (lock lost) and \"abandoned\" (runtime shut down first).";
+        "Handlers that kept running after their client disconnected, counted when they end. Outcomes include \"rejected\" (4xx response), \"failed\" (5xx response or error), \"stopped\" (lock lost) and \"abandoned\" (runtime shut down first).";
     RELEASES = "tower_lock_releases_total", Counter(lock, outcome: ReleaseOutcome),
         "Lock releases by outcome, counted once per lock. outcome=\"skipped\" means the lock was already lost or left to expire.";
     CLEANUPS = "tower_lock_cleanups_total", Counter(lock, outcome: CleanupOutcome),
