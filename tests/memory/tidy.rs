@@ -31,6 +31,7 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &["JoinSet", ".spawn("],
         &[
             "lock/background/",
+            "lock/hold/cut.rs",
             "lock/hold/to_end.rs",
             "http/body/discard.rs",
             "http/body/read_ahead.rs",
