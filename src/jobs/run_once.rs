@@ -17,10 +17,10 @@ use crate::store::Holder;
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// A waiting call polls the key, because a watch reports only that a key is free, and a success
-/// leaves it taken. The first pause suits short work. The later ones are as long as those of a
-/// standby leader with a watch.
+/// leaves it taken. The first pause suits short work. The later ones are a little longer than
+/// the second of a standby leader with a watch, so that a waiting call costs Redis less.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE: Duration = Duration::from_millis(1100);
 
 impl Locker {
     /// Makes sure that `work` is done once, although every instance calls this method. For a periodic

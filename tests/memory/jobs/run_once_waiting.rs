@@ -119,8 +119,7 @@ async fn waiting_call_sends_no_more_commands_than_a_standby_leader() {
             store.commands()
         };
         let (waiting, standby) = (commands(false).await, commands(true).await);
-        // The pauses of a standby are random, so its count varies by a few percent.
-        assert!(waiting <= standby + standby / 10, "{waiting} and {standby}");
+        assert!(waiting <= standby, "{waiting} and {standby}");
     }
 }
 
