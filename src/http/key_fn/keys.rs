@@ -45,10 +45,48 @@ pub trait IntoKeys {
 /// gets 500.
 #[derive(Debug)]
 #[must_use]
-pub struct Keys {
+pub struct Keys(Content);
+
+/// The first two variants are all that an extractor's closure may return. They keep `Keys` as cheap as
+/// an `Option<LockKey>`, whereas checking and dropping a `List` adds up to 10 ns.
+#[derive(Debug)]
+enum Content {
+    One(LockKey),
+    Unlocked,
+    List(List),
+}
+
+#[derive(Debug)]
+struct List {
     keys: Result<SmallVec<[LockKey; 1]>, Refusal>,
     may_be_empty: bool,
     values: Extensions,
+}
+
+impl List {
+    fn of(keys: Result<SmallVec<[LockKey; 1]>, Refusal>) -> Self {
+        Self { keys, may_be_empty: false, values: Extensions::new() }
+    }
+
+    fn into_keys(self) -> Keys {
+        Keys(Content::List(self))
+    }
+
+    /// Returns the only key, or `None` if the request needs no lock.
+    fn into_only_key(self) -> Result<Option<LockKey>, KeyError> {
+        match self.keys {
+            Ok(mut keys) if keys.len() <= 1 && self.values.is_empty() => match keys.pop() {
+                None if !self.may_be_empty => Err(KeyError::Missing),
+                key => Ok(key),
+            },
+            Err(Refusal::Layer(Rejection::NoKey(error))) => Err(error),
+            _ => Err(KeyError::Application(
+                "a closure in LockLayer::new can return only one key, Keys::unlocked() or a KeyError: for \
+                 several keys, Keys::with or another error, use LockLayer::from_fn or from_body_fn"
+                    .into(),
+            )),
+        }
+    }
 }
 
 /// The deduplicated keys of a request.
@@ -106,7 +144,7 @@ impl Keys {
     /// `dashboards/RUNBOOK.md` shows how to prevent that.
     #[inline]
     pub fn unlocked() -> Self {
-        Self { may_be_empty: true, ..Self::of(Ok(SmallVec::new())) }
+        Self(Content::Unlocked)
     }
 
     /// Passes `value`, such as the authenticated user's ID, to the handler through the request
@@ -115,14 +153,24 @@ impl Keys {
     /// The key function runs before the lock is acquired, so data that it reads may be stale when
     /// the handler starts. Pass only identifiers, and load protected data, such as a balance, in
     /// the handler.
-    pub fn with<T: Clone + Send + Sync + 'static>(mut self, value: T) -> Self {
-        self.values.insert(value);
-        self
+    pub fn with<T: Clone + Send + Sync + 'static>(self, value: T) -> Self {
+        let mut list = self.into_list();
+        list.values.insert(value);
+        list.into_keys()
+    }
+
+    #[cold]
+    fn refused(refusal: Refusal) -> Self {
+        List::of(Err(refusal)).into_keys()
     }
 
     #[inline]
-    fn of(keys: Result<SmallVec<[LockKey; 1]>, Refusal>) -> Self {
-        Self { keys, may_be_empty: false, values: Extensions::new() }
+    fn into_list(self) -> List {
+        match self.0 {
+            Content::One(key) => List::of(Ok([key].into())),
+            Content::Unlocked => List { may_be_empty: true, ..List::of(Ok(SmallVec::new())) },
+            Content::List(list) => list,
+        }
     }
 
     /// Moves the values added by [`with`](Self::with) into the request extensions, deduplicates the
@@ -132,10 +180,11 @@ impl Keys {
         request: &mut Extensions,
         max_keys: usize,
     ) -> Result<Option<DistinctKeys>, Refusal> {
-        let given = self.keys?;
-        request.extend(self.values);
+        let list = self.into_list();
+        let given = list.keys?;
+        request.extend(list.values);
         if given.is_empty() {
-            return if self.may_be_empty { Ok(None) } else { Err(KeyError::Missing.into()) };
+            return if list.may_be_empty { Ok(None) } else { Err(KeyError::Missing.into()) };
         }
         let (mut keys, mut order) = (SmallVec::new(), Vec::with_capacity(given.len()));
         let mut indices = HashMap::new();
@@ -158,18 +207,26 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
         let (mut keys, mut may_be_empty, mut values) = (SmallVec::new(), false, Extensions::new());
         let mut items = items.into_iter().map(T::into_keys);
         while let Some(item) = items.next() {
-            let Ok(more) = item.keys else { return item };
+            let earlier = keys.len();
+            match item.0 {
+                Content::One(key) => keys.push(key),
+                Content::Unlocked => may_be_empty = true,
+                Content::List(List { keys: Err(refusal), .. }) => return Self::refused(refusal),
+                Content::List(List { keys: Ok(more), may_be_empty: is_optional, values: more_values }) => {
+                    keys.extend(more);
+                    may_be_empty |= is_optional;
+                    values.extend(more_values);
+                }
+            }
             // Building a long key is slow, because it is hashed. Once a long key appears, count the
             // remaining items too, so that an oversized list is rejected before they are built.
-            let expected = if more.iter().any(LockKey::is_shortened) { items.size_hint().0 } else { 0 };
-            keys.extend(more);
+            let is_long = keys.iter().skip(earlier).any(LockKey::is_shortened);
+            let expected = if is_long { items.size_hint().0 } else { 0 };
             if keys.len().saturating_add(expected) > MAX_LISTED {
-                return Self::of(Err(Rejection::TooManyKeys.into()));
+                return Self::refused(Rejection::TooManyKeys.into());
             }
-            may_be_empty |= item.may_be_empty;
-            values.extend(item.values);
         }
-        Self { keys: Ok(keys), may_be_empty, values }
+        List { keys: Ok(keys), may_be_empty, values }.into_keys()
     }
 }
 
@@ -177,17 +234,10 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
 impl IntoExtracted for Keys {
     #[inline]
     fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
-        match self.keys {
-            Ok(mut keys) if keys.len() <= 1 && self.values.is_empty() => match keys.pop() {
-                None if !self.may_be_empty => Err(KeyError::Missing),
-                key => Ok(key),
-            },
-            Err(Refusal::Layer(Rejection::NoKey(error))) => Err(error),
-            _ => Err(KeyError::Application(
-                "a closure in LockLayer::new can return only one key, Keys::unlocked() or a KeyError: for \
-                 several keys, Keys::with or another error, use LockLayer::from_fn or from_body_fn"
-                    .into(),
-            )),
+        match self.0 {
+            Content::One(key) => Ok(Some(key)),
+            Content::Unlocked => Ok(None),
+            Content::List(list) => list.into_only_key(),
         }
     }
 }
@@ -201,13 +251,13 @@ impl IntoKeys for Keys {
 impl IntoKeys for LockKey {
     #[inline]
     fn into_keys(self) -> Keys {
-        Keys::of(Ok([self].into()))
+        Keys(Content::One(self))
     }
 }
 
 impl<T: IntoKeys, E: IntoErrorResponse> IntoKeys for Result<T, E> {
     fn into_keys(self) -> Keys {
-        self.map_or_else(|error| Keys::of(Err(error.into_refusal())), T::into_keys)
+        self.map_or_else(|error| Keys::refused(error.into_refusal()), T::into_keys)
     }
 }
 
