@@ -3,6 +3,7 @@
 
 mod header;
 mod joined;
+pub(super) mod partly_typed;
 mod path;
 #[cfg(feature = "axum")]
 mod route;
@@ -91,6 +92,10 @@ where
 {
     fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
         self(head).into_extracted()
+    }
+
+    fn check(&self) -> Result<(), ConfigError> {
+        partly_typed::check()
     }
 }
 

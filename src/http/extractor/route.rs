@@ -51,8 +51,10 @@ use crate::store::ConfigError;
 /// | `/orders/x` | `order:x` | 400 |
 /// | `/orders/%ff` | 400: not UTF-8 | 400 |
 ///
-/// If the application treats `ABC` and `abc` as the same order, use a type whose `Display`
-/// normalizes the case.
+/// **The key is the parsed value's text,** from `Display`, so choose a type with one text for each
+/// value. Equal values of `DateTime<FixedOffset>` or of a decimal, such as `1.5` and `1.50`, can print
+/// differently, and then get two locks. Use `DateTime<Utc>`, or a type of your own whose `Display`
+/// normalizes the value. The same applies if the application treats `ABC` and `abc` as one order.
 ///
 /// # Where to put the layer
 ///
@@ -76,9 +78,9 @@ impl RouteKey {
         KeyTemplate::new(template).map(Self).map(Untyped)
     }
 
-    /// Normalizes the parameter by parsing it as a `T`, so that `42` and `042`, for example,
-    /// produce the same key. If parsing fails, the client gets 400. Use the same type as the
-    /// handler. If any parameter lacks its type, [`LockLayer::new`](crate::LockLayer::new) panics.
+    /// Parses the parameter as a `T`, and writes [that value's text](Self#one-resource-one-key) into
+    /// the key. If parsing fails, the client gets 400. Use the same type as the handler. If any
+    /// parameter lacks its type, [`LockLayer::new`](crate::LockLayer::new) panics.
     ///
     /// # Errors
     ///

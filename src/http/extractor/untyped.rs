@@ -27,7 +27,7 @@ pub trait HasType {}
 pub(super) enum ValueType {
     /// Unchanged. Parsing a `String` would only copy the value twice.
     Text,
-    /// Parsed and formatted, so that all its spellings give the same text. The function returns
+    /// Parsed and formatted, so that `042` becomes `42`. The function returns
     /// `None` if the value cannot be parsed.
     Parsed(fn(&str) -> Option<String>),
 }

@@ -1,5 +1,6 @@
 //! Likely mistakes of an application, and the log line or error that names the cause.
 
+use std::future::ready;
 use std::num::NonZeroU8;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -82,6 +83,33 @@ async fn layer_whose_template_has_a_parameter_without_a_type_panics_when_it_is_b
         .typed::<String>(\"tenant\")? for text";
     assert_eq!(path.key("/acme/42"), Err(KeyError::Application(expected.into())));
     assert_eq!([panic_of(route), panic_of(path), panic_of(joined)], [expected; 3]);
+}
+
+#[tokio::test]
+async fn layer_whose_function_uses_a_path_key_with_a_parameter_without_a_type_panics_when_it_is_built() {
+    let partly = || PathKey::new("/{shop}/{id}", "{shop}:{id}").unwrap().typed::<u64>("id").unwrap();
+    let layers: [fn(Locker, PathKey); 4] = [
+        |locker, path| drop(LockLayer::new(locker, move |head: &Parts| path.key(head.uri.path()))),
+        |locker, path| {
+            let joined = JoinedKey::new(key("k")).and(move |head: &Parts| path.key(head.uri.path()));
+            drop(LockLayer::new(locker, joined));
+        },
+        |locker, path| drop(LockLayer::from_fn(locker, move |head: Parts| ready(path.key(head.uri.path())))),
+        |locker, path| {
+            drop(LockLayer::from_body_fn(locker, move |head: Parts, _| ready(path.key(head.uri.path()))));
+        },
+    ];
+    let locker = || locker(ScriptedStore::new(), quick());
+    for build in layers {
+        let path = partly().or_route("/v2/{shop}/{id}").unwrap();
+        let panic = catch_unwind(AssertUnwindSafe(|| build(locker(), path))).unwrap_err();
+        let message = panic.downcast::<String>().unwrap();
+        assert!(message.contains(r#"add .typed::<u64>("shop")?"#), "{message}");
+        build(locker(), partly().typed::<String>("shop").unwrap());
+    }
+    // A layer that can check its own key does not depend on other keys.
+    let base = partly();
+    drop(LockLayer::new(locker(), base.clone().typed::<String>("shop").unwrap()));
 }
 
 #[test]
