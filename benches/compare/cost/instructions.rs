@@ -3,7 +3,7 @@
 //! Callgrind counts in all threads of the server. Each figure is the mean of 2,000 requests on one
 //! connection, after a warmup. On an idle machine, the figures vary by a few percent between runs.
 
-use super::service::{BACKGROUND, RUN_TO_END, WITHOUT_DELAY};
+use super::service::{BACKGROUND, WITHOUT_DELAY};
 use crate::contenders::peers::{Ours, Peer};
 use crate::harness::load;
 use crate::harness::processes::Child;
@@ -44,7 +44,7 @@ pub(crate) async fn measure(server: &Server, report: &mut Report) {
         let bodies: &[usize] = if scheme == "redis" { &[0, 1000] } else { &[0] };
         for &body in bodies {
             let (url, mut reference) = (format!("{scheme}://127.0.0.1:{port}/"), None);
-            for lock in [WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND] {
+            for lock in [WITHOUT_DELAY, Ours::NAME, BACKGROUND] {
                 let counts = count(&url, lock, body).await;
                 let mut row = vec![kind.to_owned(), body.to_string(), lock.to_owned()];
                 for (each, theirs) in counts.into_iter().zip(*reference.get_or_insert(counts)) {

@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
 use tower_redis_lock::telemetry::prometheus::{metrics_exporter_prometheus::PrometheusBuilder, *};
-use tower_redis_lock::{LockLayer, Locker, OnDisconnect, RedisStore, ReleaseMode, RouteKey};
+use tower_redis_lock::{LockLayer, Locker, RedisStore, ReleaseMode, RouteKey};
 
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
 use crate::harness::load::Load;
@@ -27,7 +27,6 @@ use crate::servers::server::{Server, own_cpu};
 
 const NO_LOCK: &str = "none";
 pub(crate) const WITHOUT_DELAY: &str = "hand-written, TCP_NODELAY";
-pub(crate) const RUN_TO_END: &str = "ours, RunToEnd";
 pub(crate) const BACKGROUND: &str = "ours, Background";
 /// With `TCP_NODELAY`, as the lock that it is compared with.
 const POOL: &str = "ours, from a pool";
@@ -108,7 +107,6 @@ pub(crate) async fn serve(url: &str, variant: &str) {
                 RouteKey::new("order:{id}").expect("valid").typed::<String>("id").expect("valid"),
             );
             app.route_layer(match variant {
-                RUN_TO_END => locks.on_disconnect(OnDisconnect::RunToEnd),
                 BACKGROUND => locks.release(ReleaseMode::Background),
                 _ => locks,
             })
@@ -153,8 +151,8 @@ impl Service {
 pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
     for (kind, scheme, port) in server.kinds() {
         let is_plain = scheme == "redis";
-        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, RUN_TO_END, BACKGROUND, POOL, Rslock::NAME]
-            [..if is_plain { 7 } else { 5 }];
+        let locks = &[NO_LOCK, WITHOUT_DELAY, Ours::NAME, BACKGROUND, POOL, Rslock::NAME]
+            [..if is_plain { 6 } else { 4 }];
         let loads = &LOADS[..if is_plain { 5 } else { 4 }];
         compare(
             &format!("service {kind}"),
