@@ -6,7 +6,7 @@ use tower_redis_lock::RedisStore;
 use crate::TIMEOUT;
 use crate::output::outln;
 
-/// Prints the diagnosis and ends the process, with 1 if locks cannot work.
+/// Prints the diagnosis and ends the process, with 1 if locks cannot work or allow two holders.
 pub(crate) async fn doctor(store: &RedisStore, prefix: &str) -> ! {
     let diagnosis = store.diagnose(prefix).await;
     outln!("{diagnosis}");

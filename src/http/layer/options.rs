@@ -64,8 +64,7 @@ impl<K: Clone> LockLayer<K> {
     /// Makes the lock a semaphore: up to `limit` requests with the same key run concurrently across
     /// all instances, as with [`LockKey::at_most`](crate::LockKey::at_most). Additional requests
     /// wait up to `max_wait` and then get 429. Each request holds its place until its response
-    /// body ends. With [`OnDisconnect::RunToEnd`], a handler whose client has left keeps its place
-    /// until it returns.
+    /// body ends. By default, a handler whose client has left keeps its place until it returns.
     ///
     /// Code that locks the same key without `at_most` does not get exclusive access: it takes just
     /// one of the places. To exclude all other holders, follow the
