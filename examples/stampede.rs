@@ -25,7 +25,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::task::JoinSet;
 use tower::ServiceExt;
 use tower_redis_lock::telemetry::names::STORE_OPERATION_DURATION;
-use tower_redis_lock::{LockLayer, Locker, MemoryStore, RedisStore, RouteKey};
+use tower_redis_lock::{LockLayer, LockSettings, Locker, MemoryStore, RedisStore, RouteKey};
 
 const CLIENTS: usize = 300;
 const REQUESTS_PER_CLIENT: usize = 10;
@@ -79,8 +79,8 @@ fn instance(shop: &Arc<Shop>, store: &MemoryStore, options: &Options) -> Result<
             None => Locker::new(store.clone(), "stampede:")?,
         };
         // The burst of requests can keep a small machine too busy to read Redis's replies in time.
-        let locker = locker
-            .with_settings(locker.settings().to_builder().command_timeout(Duration::from_secs(5)).build()?);
+        let locker =
+            locker.with_settings(LockSettings::builder().command_timeout(Duration::from_secs(5)).build()?);
         let locks = LockLayer::new(locker, RouteKey::new("order:{id}")?.typed::<usize>("id")?);
         ship = ship.route_layer(locks);
     }

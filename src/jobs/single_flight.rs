@@ -34,14 +34,14 @@ impl Locker {
     /// use std::sync::OnceLock;
     /// use std::time::Duration;
     /// use tower::BoxError;
-    /// use tower_redis_lock::{ConfigError, Locker, lock_key};
+    /// use tower_redis_lock::{ConfigError, LockSettings, Locker, lock_key};
     ///
     /// const SLOWEST_FILL: Duration = Duration::from_secs(10);
     ///
     /// // Call this once, at startup, and pass the result to `prices`.
     /// fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
     ///     let max_wait = locker.settings().ttl() + 2 * SLOWEST_FILL; // outlasts a crash of the holder
-    ///     let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+    ///     let settings = LockSettings::builder().max_wait(max_wait).build()?;
     ///     Ok(locker.with_name("prices").with_settings(settings))
     /// }
     ///
@@ -122,14 +122,14 @@ impl Locker {
     /// use std::sync::{Arc, OnceLock};
     /// use std::time::Duration;
     /// use tower::BoxError;
-    /// use tower_redis_lock::{ConfigError, Locker, lock_key};
+    /// use tower_redis_lock::{ConfigError, LockSettings, Locker, lock_key};
     ///
     /// const FILL_LIMIT: Duration = Duration::from_secs(10);
     ///
     /// // Call this once, at startup, and pass the result to `prices`.
     /// fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
     ///     let max_wait = locker.settings().ttl() + 2 * FILL_LIMIT; // outlasts a crash of the holder
-    ///     let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+    ///     let settings = LockSettings::builder().max_wait(max_wait).build()?;
     ///     Ok(locker.with_name("prices").with_settings(settings))
     /// }
     ///
@@ -157,11 +157,11 @@ impl Locker {
     /// ```
     /// use std::time::Duration;
     ///
-    /// use tower_redis_lock::{ConfigError, Locker, OnLost};
+    /// use tower_redis_lock::{ConfigError, LockSettings, Locker, OnLost};
     ///
     /// fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
     ///     let max_wait = locker.settings().ttl() + 2 * fill_limit;
-    ///     let settings = locker.settings().to_builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
+    ///     let settings = LockSettings::builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
     ///     Ok(locker.with_name("token").with_settings(settings))
     /// }
     /// ```

@@ -71,7 +71,7 @@ impl LockKey {
     /// use std::{num::NonZeroU8, time::Duration};
     ///
     /// use axum::{BoxError, Router, extract::Path, routing::post};
-    /// use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, lock_key};
+    /// use tower_redis_lock::{KeyError, LockKey, LockLayer, LockSettings, Locker, lock_key};
     ///
     /// /// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
     /// const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
@@ -98,7 +98,7 @@ impl LockKey {
     /// }
     ///
     /// async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
-    ///     let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
+    ///     let settings = LockSettings::builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
     ///     let places = tenant_key(tenant)?.places();
     ///     let locks = locker.with_settings(settings).acquire_all(&places).await?;
     ///     locks.run(import()).await?; // stops if a place is lost

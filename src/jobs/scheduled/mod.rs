@@ -238,7 +238,7 @@ impl Locker {
     /// use std::collections::{HashMap, hash_map::Entry};
     /// use std::time::{Duration, SystemTime};
     /// use tokio::task::JoinHandle;
-    /// use tower_redis_lock::{Locker, Schedule, lock_key};
+    /// use tower_redis_lock::{LockSettings, Locker, Schedule, lock_key};
     ///
     /// type Error = Box<dyn std::error::Error + Send + Sync>;
     /// type Jobs = HashMap<u64, (Plan, JoinHandle<()>)>;
@@ -267,7 +267,7 @@ impl Locker {
     ///         job.abort(); // removed or changed
     ///     }
     ///     // By default, ten reports that hang would stop all others for a day.
-    ///     let settings = reports.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
+    ///     let settings = LockSettings::builder().max_hold(Duration::from_secs(120)).build()?;
     ///     let reports = reports.with_settings(settings);
     ///     let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
     ///     for (id, plan) in tenants {

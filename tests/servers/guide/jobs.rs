@@ -8,13 +8,13 @@ use test_support::eventually::secs;
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
-use tower_redis_lock::{ConfigError, HeldLock, Locker, OnLost, lock_key};
+use tower_redis_lock::{ConfigError, HeldLock, LockSettings, Locker, OnLost, lock_key};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
     let max_wait = locker.settings().ttl() + 2 * fill_limit;
-    let settings = locker.settings().to_builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
+    let settings = LockSettings::builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
     Ok(locker.with_name("token").with_settings(settings))
 }
 

@@ -23,7 +23,7 @@ const FILL_LIMIT: Duration = Duration::from_secs(10);
 // Call this once, at startup.
 async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error> {
     let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
-    let settings = locker.settings().to_builder().ttl(ttl).max_wait(ttl + 2 * FILL_LIMIT).build()?;
+    let settings = LockSettings::builder().ttl(ttl).max_wait(ttl + 2 * FILL_LIMIT).build()?;
     let client = Client::open(url)?;
     let manager = client.get_connection_manager_with_config(one_retry()).await?;
     let manager = Arc::new(Mutex::new((manager, Instant::now())));

@@ -7,7 +7,7 @@ use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tower_redis_lock::{KeyError, LockKey, LockLayer, Locker, LostReason, lock_key};
+use tower_redis_lock::{KeyError, LockKey, LockLayer, LockSettings, Locker, LostReason, lock_key};
 
 use super::{End, FastForward, MINUTE, Server, Work, at};
 
@@ -36,7 +36,7 @@ fn routes(locker: Locker) -> Router {
 }
 
 async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
-    let settings = locker.settings().to_builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
+    let settings = LockSettings::builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
     let places = tenant_key(tenant)?.places();
     let locks = locker.with_settings(settings).acquire_all(&places).await?;
     locks.run(import()).await?; // stops if a place is lost

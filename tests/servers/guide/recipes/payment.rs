@@ -15,13 +15,13 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use test_support::service::{self, send};
 use tower::ServiceExt;
-use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, OnLost, RouteKey};
+use tower_redis_lock::{ConfigError, HeldLock, LockLayer, LockSettings, Locker, OnLost, RouteKey};
 
 use super::semaphore::three_per_tenant;
 use super::{End, FastForward, Server, Service, Work, at};
 
 fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
-    let settings = locker.settings().to_builder().on_lost(OnLost::Notify).build()?;
+    let settings = LockSettings::builder().on_lost(OnLost::Notify).build()?;
     let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
     Ok(LockLayer::new(locker, per_order).settings(settings)) // the handler continues if its lock is lost
 }
@@ -202,7 +202,7 @@ async fn redis_restart_stops_a_payment_inside_a_semaphore_unless_that_layer_has_
     for (on_lost, status) in [(OnLost::Abort, 500), (OnLost::Notify, 200)] {
         let mut redis = RedisServer::start().await;
         let locker = tolerant_locker(&redis.url(), "shop:");
-        let settings = locker.settings().to_builder().on_lost(on_lost).build().unwrap();
+        let settings = LockSettings::builder().on_lost(on_lost).build().unwrap();
         let per_tenant = three_per_tenant(locker.clone()).unwrap().settings(settings);
         let route = post(async || Work::run().await.unwrap()).route_layer(payments(locker.clone()).unwrap());
         let shop = Server::start(Router::new().route("/{tenant}/{id}", route.route_layer(per_tenant))).await;

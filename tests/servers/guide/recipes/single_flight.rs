@@ -10,7 +10,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::sleep;
 use tower::BoxError;
-use tower_redis_lock::{ConfigError, Locker, lock_key};
+use tower_redis_lock::{ConfigError, LockSettings, Locker, lock_key};
 
 use super::{End, Work, other_process};
 use crate::guide::jobs::for_token;
@@ -20,7 +20,7 @@ const SLOWEST_FILL: Duration = Duration::from_secs(10);
 // Call this once, at startup, and pass the result to `prices`.
 fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
     let max_wait = locker.settings().ttl() + 2 * SLOWEST_FILL; // outlasts a crash of the holder
-    let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+    let settings = LockSettings::builder().max_wait(max_wait).build()?;
     Ok(locker.with_name("prices").with_settings(settings))
 }
 
@@ -42,7 +42,7 @@ mod to_end {
     // Call this once, at startup, and pass the result to `prices`.
     pub(super) fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
         let max_wait = locker.settings().ttl() + 2 * FILL_LIMIT; // outlasts a crash of the holder
-        let settings = locker.settings().to_builder().max_wait(max_wait).build()?;
+        let settings = LockSettings::builder().max_wait(max_wait).build()?;
         Ok(locker.with_name("prices").with_settings(settings))
     }
 

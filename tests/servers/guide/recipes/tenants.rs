@@ -10,7 +10,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::running::Running;
 use tokio::task::JoinHandle;
 use tower_redis_lock::telemetry::names::JOB_DEADLINE;
-use tower_redis_lock::{Locker, Schedule, lock_key};
+use tower_redis_lock::{LockSettings, Locker, Schedule, lock_key};
 
 use super::{End, MINUTE, Service, Work, at};
 
@@ -41,7 +41,7 @@ async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<
         job.abort(); // removed or changed
     }
     // By default, ten reports that hang would stop all others for a day.
-    let settings = reports.settings().to_builder().max_hold(Duration::from_secs(120)).build()?;
+    let settings = LockSettings::builder().max_hold(Duration::from_secs(120)).build()?;
     let reports = reports.with_settings(settings);
     let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
     for (id, plan) in tenants {
