@@ -107,6 +107,7 @@ class Service:
         url = f"redis://127.0.0.1:{redis_port or self.redis_port}"
         command = [self.path, "--listen", f"127.0.0.1:{port or self.ports[index]}", "--redis-url", url,
                    "--instance", label or f"{self.name}-{index + 1}", *self.options, *options]
+        environment.setdefault("LOCK_ON_DISCONNECT", "stop")  # so that clients that give up fill *Handlers cancelled*
         return start(self.folder, f"{self.name}-{label or index + 1}", command,
                      **({"RUST_LOG": "info", "NO_COLOR": "1", "TOKIO_WORKER_THREADS": "2"} | environment))
 

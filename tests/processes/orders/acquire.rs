@@ -186,7 +186,7 @@ async fn waiters_retry_their_acquire_commands_at_different_times() {
 #[tokio::test]
 async fn all_connected_waiters_are_served() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("20s").start().await;
+    let orders = Orders::on(&redis).max_wait("20s").stop_on_disconnect().start().await;
     let holder = RawRequest::send(orders.addr, "POST", &ship_path("42", 60_000)).await;
     redis.until_handler_runs("42").await;
     let connected: Vec<_> = (0..15).map(|_| orders.start_to_ship("42", 20)).collect();
@@ -281,7 +281,7 @@ async fn request_gets_503_and_leaves_no_key_if_the_replies_to_its_acquire_are_lo
 async fn client_that_disconnects_during_the_first_command_leaves_no_key() {
     let redis = RedisServer::start().await;
     let proxy = Proxy::to(redis.addr()).await;
-    let orders = Orders::at(&proxy.url()).start().await;
+    let orders = Orders::at(&proxy.url()).stop_on_disconnect().start().await;
     proxy.delay_commands(ms(150));
     proxy.delay_replies(ms(150));
     for (number, stay) in [0, 50, 100, 160, 220, 290, 310, 400].into_iter().enumerate() {

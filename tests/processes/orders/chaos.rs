@@ -95,7 +95,7 @@ impl Instance {
 }
 
 async fn serve(url: &str) -> RunningOrders {
-    Orders::trusting(url).ttl("600ms").max_wait("1s").start().await
+    Orders::trusting(url).ttl("600ms").max_wait("1s").stop_on_disconnect().start().await
 }
 
 /// Clients that send requests and reset their connections soon after.

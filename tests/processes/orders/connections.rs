@@ -62,7 +62,7 @@ async fn late_replies_are_not_mistaken_for_those_of_other_requests() {
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn thousand_disconnected_clients_leave_no_connections_to_redis() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("60s").start().await;
+    let orders = Orders::on(&redis).max_wait("60s").stop_on_disconnect().start().await;
     for round in 0..10 {
         let mut requests = Vec::new();
         for n in 0..100 {

@@ -15,10 +15,10 @@ use test_support::running::{Load, Running, ends};
 use test_support::settled::{check_no_orphans, check_orphans_expire, check_settled};
 
 /// Asserts that the lock is released when `disconnect` ends a request of a minute, with a TTL of 30
-/// s.
+/// s and `--on-disconnect stop`.
 async fn check_disconnect_releases(disconnect: impl AsyncFnOnce(&RunningOrders, &RedisServer)) {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).start().await;
+    let orders = Orders::on(&redis).stop_on_disconnect().start().await;
     disconnect(&orders, &redis).await;
     redis.until_no_key(&key_of("42"), secs(15)).await;
     orders.ship("42", 0).await.shipped();
@@ -26,6 +26,16 @@ async fn check_disconnect_releases(disconnect: impl AsyncFnOnce(&RunningOrders, 
     assert_eq!(orders.log().at_least(Level::Warn), [""; 0], "a disconnect is not a warning");
     check_settled(&orders, Some(2)).await;
     check_no_orphans(&redis, secs(30)).await;
+}
+
+#[tokio::test]
+async fn by_default_the_handler_keeps_its_lock_after_a_disconnect() {
+    let redis = RedisServer::start().await;
+    let orders = Orders::on(&redis).start().await;
+    let request = RawRequest::send(orders.addr, "POST", &ship_path("42", 60_000)).await;
+    redis.until_handler_runs("42").await;
+    request.hang_up();
+    assert_eq!(orders.ship("42", 0).await.status, StatusCode::CONFLICT);
 }
 
 #[tokio::test]
@@ -217,7 +227,7 @@ async fn paused_redis_delays_the_response_by_at_most_command_timeout() {
 #[tokio::test]
 async fn gauges_are_zero_after_many_clients_disconnected() {
     let redis = RedisServer::start().await;
-    let orders = Orders::on(&redis).max_wait("60s").start().await;
+    let orders = Orders::on(&redis).max_wait("60s").stop_on_disconnect().start().await;
     let mut requests = Vec::new();
     for n in 0..90 {
         // Ten handlers run and the others wait for them. A third of all clients disconnect while they receive a body.

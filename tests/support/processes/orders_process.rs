@@ -105,6 +105,11 @@ impl Orders {
         self.option("--on-lost", "notify")
     }
 
+    /// `--on-disconnect stop`: a disconnect ends the handler, and frees its lock.
+    pub fn stop_on_disconnect(self) -> Self {
+        self.option("--on-disconnect", "stop")
+    }
+
     /// `--instance`
     pub fn instance(self, name: &str) -> Self {
         self.option("--instance", name)
@@ -120,9 +125,17 @@ impl Orders {
         for name in ["REDIS_URL", "REDIS_CA", "REDIS_CERT", "REDIS_KEY", "REDIS_SERVER_NAME"] {
             command.env_remove(name);
         }
-        for name in
-            ["TTL", "MAX_WAIT", "RELEASE", "ON_LOST", "ON_STORE_ERROR", "MAX_HOLD", "PREFIX", "INSPECT"]
-        {
+        for name in [
+            "TTL",
+            "MAX_WAIT",
+            "RELEASE",
+            "ON_LOST",
+            "ON_DISCONNECT",
+            "ON_STORE_ERROR",
+            "MAX_HOLD",
+            "PREFIX",
+            "INSPECT",
+        ] {
             command.env_remove(format!("LOCK_{name}"));
         }
         // As a variable, so that the test's own option or variable takes precedence.
