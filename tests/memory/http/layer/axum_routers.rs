@@ -11,6 +11,7 @@ use axum::http::{Method, Request, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use chrono::{DateTime, FixedOffset, Utc};
 use http_body_util::BodyExt;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
@@ -19,7 +20,9 @@ use test_support::doubles::{key, locker, quick};
 use tower::{Layer, ServiceBuilder, ServiceExt};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::BYPASSED;
-use tower_redis_lock::{HeldLock, Keys, LockKey, LockLayer, Locker, OnStoreError, Rejection, RouteKey};
+use tower_redis_lock::{
+    HeldLock, Keys, LockKey, LockLayer, Locker, OnStoreError, PathKey, Rejection, RouteKey,
+};
 
 /// Locks the parameter `id`.
 fn layer(store: &ScriptedStore) -> LockLayer {
@@ -297,4 +300,40 @@ async fn handler_that_returns_a_lock_error_answers_409_if_held_and_400_for_an_in
     assert_eq!(response.status(), StatusCode::CONFLICT);
     assert_eq!(response.headers()["content-type"], "application/problem+json");
     assert!(matches!(response.extensions().get(), Some(Rejection::Contended { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_time_with_two_offsets_gets_two_keys_as_fixed_offset_and_one_as_utc() {
+    let times = ["2027-01-05T12:00:00Z", "2027-01-05T13:00:00.000+01:00"];
+    let [first, second] = times.map(|time| time.parse::<DateTime<FixedOffset>>().unwrap());
+    assert_eq!(first, second);
+
+    let slot = || RouteKey::new("slot:{at}").unwrap();
+    let cases =
+        [(slot().typed::<DateTime<FixedOffset>>("at"), false), (slot().typed::<DateTime<Utc>>("at"), true)];
+    for (per_slot, is_one_key) in cases {
+        let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), per_slot.unwrap());
+        let show_key = async |held: HeldLock| held.key().to_string();
+        let app = Router::new().route("/{at}", post(show_key).route_layer(locks));
+        let first = send(&app, Method::POST, &format!("/{}", times[0])).await;
+        let second = send(&app, Method::POST, &format!("/{}", times[1])).await;
+        assert_eq!([first.0, second.0], [StatusCode::OK; 2]);
+        assert_eq!(first.1 == second.1, is_one_key, "{first:?}, {second:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn path_key_inside_nest_gets_500_with_a_log_line_that_names_route_key() {
+    let (store, logged) = (ScriptedStore::new(), Logged::start());
+    let nested = |locks: LockLayer| {
+        Router::new().nest("/api", Router::new().route("/orders/{id}", post(ship).route_layer(locks)))
+    };
+    let app = nested(layer(&store));
+    assert_eq!(send(&app, Method::POST, "/api/orders/42").await.1, "42 under order:42");
+
+    let path = PathKey::new("/api/orders/{id}", "order:{id}").unwrap().typed::<u64>("id").unwrap();
+    let app = nested(LockLayer::new(locker(store, quick()), path));
+    assert_eq!(send(&app, Method::POST, "/api/orders/42").await.0, StatusCode::INTERNAL_SERVER_ERROR);
+    let lines = logged.lines_with("lock key cannot be derived");
+    assert!(matches!(&lines[..], [line] if line.contains("RouteKey")), "{}", logged.text());
 }
