@@ -22,6 +22,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Parser;
 use tokio::time::sleep;
 use tower::BoxError;
+use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule};
 
 /// How long a run may continue after SIGTERM. Kubernetes kills the process after 30 s.
@@ -108,8 +109,11 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let settings = LockSettings::builder().max_hold(max_hold).build()?;
     let locker = locker.owner(instance).settings(settings).build()?;
     let terminated = signals::termination()?;
-    // The job is tried again in each period, so a failed check does not end the worker.
+    // The job is tried again in each period, so an outage does not end the worker.
     if let Err(error) = locker.check().await {
+        if error.kind() == StoreErrorKind::Server {
+            return Err(error.into()); // such as a server that allows two holders
+        }
         eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }
 

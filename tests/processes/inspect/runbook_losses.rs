@@ -83,9 +83,10 @@ impl Output {
 }
 
 async fn start() -> (RedisServer, RunningOrders) {
-    let redis =
-        RedisServer::start_with(&["--maxmemory", "10mb", "--maxmemory-policy", "allkeys-random"]).await;
+    let redis = RedisServer::start_with(&["--maxmemory", "10mb"]).await;
     let orders = Orders::on(&redis).start().await;
+    // Only now, because the service refuses to start on a server that evicts keys.
+    redis.config_set("maxmemory-policy", "allkeys-random").await;
     (redis, orders)
 }
 

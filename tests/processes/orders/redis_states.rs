@@ -118,6 +118,14 @@ async fn redis_out_of_memory_refuses_new_locks_and_keeps_held_ones() {
 }
 
 #[tokio::test]
+async fn service_does_not_start_on_a_server_that_allows_two_holders() {
+    let redis = RedisServer::start_with(&["--maxmemory", "1gb", "--maxmemory-policy", "allkeys-lru"]).await;
+    let (status, stderr) = Orders::on(&redis).try_start().await.expect_err("the server evicts keys");
+    assert!(!status.success(), "{status}");
+    assert!(stderr.join("\n").contains("set maxmemory-policy to noeviction"), "{stderr:?}");
+}
+
+#[tokio::test]
 async fn evicted_lock_is_reported_lost() {
     for policy in ["volatile-ttl", "allkeys-lru"] {
         let redis = RedisServer::start_with(&["--maxmemory-policy", policy]).await;
