@@ -44,7 +44,7 @@ pub(super) struct Frames<B> {
 
 impl<B> Frames<B>
 where
-    B: Body<Data = Bytes> + Send + 'static,
+    B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,
 {
     pub(super) fn new(inner: Steps<B>, size: SizeHint, unread: Option<u64>, version: Version) -> Self {

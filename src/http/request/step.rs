@@ -23,15 +23,15 @@ pub(super) struct Steps<B> {
     /// `None` if the method is safe, so that the stream can be dropped at any time.
     on_disconnect: Option<OnDisconnect>,
     /// What the drop needs. Set when the body first waits, which most bodies never do.
-    pending: Option<Box<Pending<B>>>,
+    pending: Option<Box<Pending>>,
+    /// [`finish_step`]. Neither `Drop` nor the public `Body` implementation has its bounds.
+    finish: fn(Pin<Box<B>>, RequestLocks, Span),
     is_waiting: bool,
 }
 
-struct Pending<B> {
+struct Pending {
     locks: Vec<HeldLock>,
     span: Span,
-    /// [`finish_step`], whose bounds a `Drop` implementation cannot have.
-    finish: fn(Pin<Box<B>>, RequestLocks, Span),
 }
 
 impl<B> Steps<B> {
@@ -46,9 +46,13 @@ impl<B> Steps<B> {
     }
 }
 
-impl<B: Body + Send + 'static> Steps<B> {
-    pub(super) fn new(body: B, on_disconnect: Option<OnDisconnect>) -> Self {
-        Self { body: Some(Box::pin(body)), on_disconnect, pending: None, is_waiting: false }
+impl<B: Body> Steps<B> {
+    pub(super) fn new(body: B, on_disconnect: Option<OnDisconnect>) -> Self
+    where
+        B: Send + 'static,
+    {
+        let body = Some(Box::pin(body));
+        Self { body, on_disconnect, pending: None, finish: finish_step, is_waiting: false }
     }
 
     #[expect(clippy::type_complexity, reason = "the result of `Body::poll_frame`")]
@@ -65,7 +69,7 @@ impl<B: Body + Send + 'static> Steps<B> {
         if self.is_waiting {
             self.pending.get_or_insert_with(|| {
                 let locks = locks.locks.iter().map(KeptLock::held).cloned().collect();
-                Box::new(Pending { locks, span: Span::current(), finish: finish_step })
+                Box::new(Pending { locks, span: Span::current() })
             });
         }
         polled
@@ -79,13 +83,13 @@ impl<B: Body + Send + 'static> Steps<B> {
 impl<B> Drop for Steps<B> {
     fn drop(&mut self) {
         let Some(pending) = self.pending.take().filter(|_| self.is_waiting) else { return };
-        let (Some(body), Pending { locks, span, finish }) = (self.body.take(), *pending) else { return };
+        let (Some(body), Pending { locks, span }) = (self.body.take(), *pending) else { return };
         let holds = locks.iter().map(HeldLock::hold);
         let is_stopped = |held: &HeldLock| stops_on_loss(held) && held.lost_reason().is_some();
         if self.is_in_step() && (is_being_cut() || locks.iter().any(is_stopped)) {
             cut(holds, Cause::Dropped, || drop(body));
         } else if self.outlives_drop() {
-            finish(body, RequestLocks::detached(holds), span);
+            (self.finish)(body, RequestLocks::detached(holds), span);
         } else {
             drop_without_cut(holds, || drop(body));
         }

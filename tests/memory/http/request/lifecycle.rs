@@ -205,8 +205,11 @@ fn layer_keeps_the_error_type_of_the_inner_service() {
     fn check<S, B, E>(_: &S)
     where
         S: Service<Request<TestBody>, Response = Response<LockedBody<B>>, Error = E>,
-        B: http_body::Body<Data = Bytes>,
+        B: http_body::Body<Data = Bytes, Error: Into<tower::BoxError>>,
     {
+        // Generic code needs neither `Send` nor `'static` to read the response.
+        fn is_body<B: http_body::Body>() {}
+        is_body::<LockedBody<B>>();
     }
     let layer = LockLayer::new(locker(ScriptedStore::new(), quick()), by_path);
     check::<_, TestBody, Infallible>(&layer.layer(service_fn(|_: Request<TestBody>| async { done() })));
