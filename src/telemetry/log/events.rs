@@ -100,9 +100,7 @@ events! {
          after the fork";
     DetachedFailed: WARN, FiveIn10s, "handler failed after its client had disconnected, so no client saw the error";
     NoKey: INFO, Unlimited,
-        "request runs without a lock, because the key extractor returned Keys::unlocked. To refuse such \
-         requests, return KeyError::Missing instead. If the key comes from an authentication layer, put \
-         that layer outside the lock. Each layer logs this once";
+        "request runs without a lock, because its key is Keys::unlocked. Each layer logs this once";
     KeyNotDerived: ERROR, FiveIn10s,
         "lock key cannot be derived, so the request was rejected: check how the lock is set up for this \
          route";

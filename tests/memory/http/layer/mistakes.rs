@@ -62,9 +62,7 @@ async fn closure_that_returns_unlocked_runs_unlocked_and_each_layer_logs_that_on
     let lines = traced.all("runs without a lock");
     assert_eq!(lines.len(), 2);
     assert!(
-        lines
-            .iter()
-            .all(|line| line.level == tracing::Level::INFO && line.name.contains("KeyError::Missing"))
+        lines.iter().all(|line| line.level == tracing::Level::INFO && line.name.contains("Keys::unlocked"))
     );
 }
 
@@ -107,9 +105,13 @@ async fn layer_whose_function_uses_a_path_key_with_a_parameter_without_a_type_pa
         assert!(message.contains(r#"add .typed::<u64>("shop")?"#), "{message}");
         build(locker(), partly().typed::<String>("shop").unwrap());
     }
-    // A layer that can check its own key does not depend on other keys.
+    fn is_unwind_safe(_: impl std::panic::UnwindSafe) {}
+    is_unwind_safe(partly());
+    // A key that serves as a base for complete ones is no mistake.
     let base = partly();
-    drop(LockLayer::new(locker(), base.clone().typed::<String>("shop").unwrap()));
+    for build in layers {
+        build(locker(), base.clone().typed::<String>("shop").unwrap());
+    }
 }
 
 #[test]
