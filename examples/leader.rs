@@ -16,7 +16,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
-use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{
     Leadership, LockError, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key,
 };
@@ -128,8 +127,8 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let locker = locker.name("relay").owner(options.instance).settings(settings).build()?;
     // The instance stands by until Redis is back, so an outage does not end it.
     if let Err(error) = locker.check().await {
-        if error.kind() == StoreErrorKind::Server {
-            return Err(error.into()); // such as a server that allows two holders
+        if error.allows_two_holders() {
+            return Err(error.into());
         }
         eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }

@@ -22,7 +22,6 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Parser;
 use tokio::time::sleep;
 use tower::BoxError;
-use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, Run, Schedule};
 
 /// How long a run may continue after SIGTERM. Kubernetes kills the process after 30 s.
@@ -111,8 +110,8 @@ async fn run() -> Result<(), Box<dyn Error>> {
     let terminated = signals::termination()?;
     // The job is tried again in each period, so an outage does not end the worker.
     if let Err(error) = locker.check().await {
-        if error.kind() == StoreErrorKind::Server {
-            return Err(error.into()); // such as a server that allows two holders
+        if error.allows_two_holders() {
+            return Err(error.into());
         }
         eprintln!("starting anyway, although the lock store cannot be used yet: {error}");
     }

@@ -61,6 +61,14 @@ async fn locking_succeeds_behind_twemproxy() {
 }
 
 #[tokio::test]
+async fn outage_behind_twemproxy_does_not_count_as_a_server_with_two_holders() {
+    let mut proxy = Twemproxy::start(true).await;
+    proxy.shards.iter_mut().for_each(RedisServer::kill);
+    let error = waiting_locker(&proxy.url, ms(0)).check().await.unwrap_err();
+    assert!(!error.allows_two_holders(), "{error}");
+}
+
+#[tokio::test]
 async fn startup_check_warns_once_if_twemproxy_ignores_hash_tags() {
     let (proxy, logged) = (Twemproxy::start(false).await, Logged::start());
     let locker = waiting_locker(&proxy.url, ms(0));

@@ -70,7 +70,9 @@ async fn startup_check_fails_if_one_address_balances_across_two_masters() {
     }
     for url in [format!("redis://{address}"), format!("redis://locks:pw@{address}")] {
         let logged = Logged::start();
-        let error = waiting_locker(&url, ms(0)).check().await.unwrap_err().to_string();
+        let error = waiting_locker(&url, ms(0)).check().await.unwrap_err();
+        assert!(error.allows_two_holders(), "{error}");
+        let error = error.to_string();
         assert!(error.contains("several servers") && error.contains("one master only"), "{error}");
         assert_eq!(logged.lines_with("CLIENT TRACKING"), [""; 0]);
     }

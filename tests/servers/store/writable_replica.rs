@@ -67,7 +67,9 @@ async fn direct_url_of_a_writable_replica_is_refused_unless_the_risk_is_accepted
 
     demote(&server).await;
     for store in &stores {
-        let error = store.clone().allow_eviction().probe("p:").await.unwrap_err().to_string();
+        let error = store.clone().allow_eviction().probe("p:").await.unwrap_err();
+        assert!(error.allows_two_holders(), "{error}");
+        let error = error.to_string();
         assert!(
             error.contains("replica-read-only yes") && error.contains("allow_writable_replica"),
             "{error}"

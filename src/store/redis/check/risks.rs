@@ -7,11 +7,11 @@ use futures_util::future::join_all;
 use redis::from_redis_value;
 
 use crate::key::LockKey;
+use crate::store::StoreError;
 use crate::store::redis::connection::open::connector::{Connector, ON_REPLICA};
 use crate::store::redis::diagnosis::{Finding, ROLE, TWO_HOLDERS};
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::routing::router::Router;
-use crate::store::{StoreError, StoreErrorKind};
 
 const EVICTION: &str = "eviction";
 const NO_EVICTION: &str = "locks need noeviction, on a server of their own if other data needs eviction";
@@ -87,7 +87,7 @@ pub(super) fn judge(
     let policy = eviction.advice().map(|_| eviction.state().to_owned());
     findings.push(eviction);
 
-    let refusal = |message| Err(StoreError::new(StoreErrorKind::Server, message));
+    let refusal = |message| Err(StoreError::two_holders(message));
     match policy {
         _ if is_replica && !accepted.writable_replica => refusal(format!(
             "the server is a replica that accepts writes, so {TWO_HOLDERS}: use the master's address, and \
