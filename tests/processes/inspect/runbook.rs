@@ -35,7 +35,7 @@ async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     let user = user.replace("PASSWORD", "secret").replace("shop:prod:", "orders:");
     let () = redis.command(&user.split_whitespace().collect::<Vec<_>>()).await;
     let as_service = redis.url().replace("redis://", "redis://locks:secret@");
-    let orders = Orders::at(&as_service).instance("orders-1").start().await;
+    let orders = Orders::at(&as_service).instance("orders-1").stop_on_disconnect().start().await;
 
     let runbook = blocks(include_str!("../../../dashboards/RUNBOOK.md"), "sh");
     assert!(runbook.len() > 10, "{runbook:?}");
