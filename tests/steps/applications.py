@@ -37,8 +37,8 @@ def main(folder: str) -> None:
         ("install locker record-in-a-task", everything),
         ("locker install record-in-a-task", everything),
         ("locker own-recorder install record", apart),
-        ("install own-recorder locker record", apart),
-        ("install own-recorder record locker", apart),
+        ("own-recorder install locker record", apart),
+        ("own-recorder install record locker", apart),
     ]:
         check_metrics([f"{folder}/own_counters", *steps.split()], expected)
 
