@@ -241,7 +241,10 @@ class RetriedJob(SingleJob):
 
     def restart_on_crash(self, *options: str, pause: float, seconds: float) -> None:
         """Replaces the instance, and starts it again after each crash, as Kubernetes does."""
-        self.replace_instance(0, *options)
+        # Not `replace_instance`: an instance that takes over a run can crash before its port opens.
+        self.instances[0].terminate()
+        self.instances[0].wait()
+        self.instances[0] = self.start_instance(0, *options)
         end = time.time() + seconds
         while time.time() < end and not _over.wait(0.1):
             if self.instances[0].poll() is not None and not _over.wait(pause):
