@@ -17,8 +17,8 @@ use crate::store::Holder;
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// A waiting call polls the key, because a watch reports only that a key is free, and a success
-/// leaves it taken. The first pause suits short work. The later ones are a little longer than
-/// the second of a standby leader with a watch, so that a waiting call costs Redis less.
+/// leaves it taken. The first pause suits short work. A standby leader with a watch polls once a
+/// second, and the later pauses are a little longer, so that a waiting call costs Redis less.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(1100);
 

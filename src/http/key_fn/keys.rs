@@ -47,7 +47,7 @@ pub trait IntoKeys {
 #[must_use]
 pub struct Keys(Content);
 
-/// The first two variants are all that an extractor's closure may return. They keep `Keys` as cheap as
+/// An extractor's closure usually returns one of the first two variants. They keep `Keys` as cheap as
 /// an `Option<LockKey>`, whereas checking and dropping a `List` adds up to 10 ns.
 #[derive(Debug)]
 enum Content {
