@@ -1,5 +1,5 @@
 //! The queue is suspended while waiters for many keys get slow replies, and only then. A proxy that
-//! delays replies imitates the overload, so that no test depends on the speed of the machine.
+//! delays replies imitates the overload, so that it occurs on a fast machine too.
 
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use test_support::proxy::Proxy;
 use test_support::redis_monitor::{Command, Monitor};
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
+use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::sleep;
 use tower_redis_lock::{AcquireError, Locker};
 
@@ -21,6 +22,10 @@ const SLOW: Duration = ms(200);
 const BETWEEN_ARRIVALS: Duration = ms(2);
 const LOG_LINE: &str = "lock queue suspended";
 
+/// In a debug build, 100 waiters need half a core. Together, these tests would cause a real overload
+/// on a busy machine, and it would suspend the queue where they expect it to be used.
+static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+
 /// One process, whose requests wait for keys that another program holds.
 struct Waiting {
     redis: RedisServer,
@@ -28,10 +33,12 @@ struct Waiting {
     locker: Locker,
     logged: Logged,
     requests: Vec<Running<()>>,
+    _turn: MutexGuard<'static, ()>,
 }
 
 impl Waiting {
     async fn for_keys(keys: usize, requests: usize, network: Duration) -> Self {
+        let _turn = ONE_AT_A_TIME.lock().await;
         let (redis, logged) = (RedisServer::start().await, Logged::start());
         let proxy = Proxy::on_another_thread_to(redis.addr()).await;
         proxy.delay_replies(network);
@@ -56,7 +63,7 @@ impl Waiting {
             sleep(BETWEEN_ARRIVALS).await;
             started.push(start(number));
         }
-        Self { redis, proxy, locker, logged, requests: started }
+        Self { redis, proxy, locker, logged, requests: started, _turn }
     }
 
     /// Returns when every waiter has left its queue.
