@@ -38,7 +38,7 @@ async fn check_second_outage(first: FirstOutage) {
     endpoint.switch(old.addr(), NEVER);
     let long = orders.start_to_ship("long", 60_000);
     old.until_key(&key_of("long")).await;
-    orders.until_handlers_have_their_tokens(2).await;
+    orders.until_handler_has_its_token().await;
     old.pause().await;
     let proceeds = async || orders.ship("in-outage", 0).await.status.is_success();
     eventually("a request to run without its lock", secs(7), proceeds).await;

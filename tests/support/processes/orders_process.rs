@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use tower_redis_lock::telemetry::names::STORE_OPERATION_DURATION;
 
 use super::examples::example;
 use super::log_lines::LogLines;
@@ -286,11 +285,13 @@ impl RunningOrders {
         self.until_handlers_have_their_tokens(1).await;
     }
 
-    /// Waits until the process has received `count` fencing tokens since its start.
+    /// Waits until `count` running handlers have received their fencing tokens.
     pub async fn until_handlers_have_their_tokens(&self, count: usize) {
-        let name = format!("{STORE_OPERATION_DURATION}_count");
+        // Not from the histogram of store operations: the exporter can lose a sample during a scrape.
         eventually("the answer to a request for a fencing token", secs(20), async || {
-            self.metrics().await.sum(&name, &[("operation", "fence"), ("outcome", "ok")]) >= count as f64
+            let inspection = self.inspection().await;
+            let held = inspection["held"].as_array().expect("a list of held locks");
+            held.iter().filter(|lock| lock["fencing_token"].is_u64()).count() >= count
         })
         .await;
     }
