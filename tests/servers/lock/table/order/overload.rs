@@ -67,10 +67,10 @@ impl Waiting {
     }
 
     /// Returns when every waiter has left its queue.
-    async fn overloaded() -> Self {
-        let waiting = Self::for_keys(KEYS, KEYS, Duration::ZERO).await;
+    async fn overloaded(network: Duration) -> Self {
+        let waiting = Self::for_keys(KEYS, KEYS, network).await;
         waiting.until_queues(KEYS).await;
-        waiting.proxy.delay_replies(SLOW);
+        waiting.proxy.delay_replies(network + SLOW);
         waiting.until_queues(0).await;
         waiting
     }
@@ -99,15 +99,17 @@ fn scripts(monitor: &Monitor) -> Vec<Command> {
 
 #[tokio::test]
 async fn slow_replies_to_waiters_for_100_keys_suspend_the_queue_until_replies_are_fast() {
-    let waiting = Waiting::overloaded().await;
+    // A reply counts as fast up to 1.5 times the network's latency, which leaves room for a busy machine.
+    let network = ms(200);
+    let waiting = Waiting::overloaded(network).await;
     let monitor = waiting.redis.monitor().await;
     eventually("more attempts", secs(30), async || scripts(&monitor).len() >= KEYS).await;
     assert_eq!(scripts(&monitor).into_iter().find(uses_queue), None);
 
-    waiting.proxy.delay_replies(Duration::ZERO);
+    waiting.proxy.delay_replies(network);
     waiting.until_queues(KEYS).await;
     // Another overload within a minute is not logged.
-    waiting.proxy.delay_replies(SLOW);
+    waiting.proxy.delay_replies(network + SLOW);
     waiting.until_queues(0).await;
     assert_eq!(waiting.logged.lines_with(LOG_LINE).len(), 1, "{}", waiting.logged.text());
 
@@ -129,7 +131,7 @@ async fn waiter_removes_its_entry_when_the_queue_is_suspended() {
 
 #[tokio::test]
 async fn instances_with_and_without_the_queue_exclude_each_other() {
-    let waiting = Waiting::overloaded().await;
+    let waiting = Waiting::overloaded(Duration::ZERO).await;
     let (ordered, shared) = (instance(&waiting.redis.url()), key("shared"));
     let guard = ordered.acquire(&shared).await.unwrap();
     let refused = waiting.locker.acquire_within(&shared, ms(1)).await.unwrap_err();
@@ -147,7 +149,7 @@ async fn instances_with_and_without_the_queue_exclude_each_other() {
 
 #[tokio::test]
 async fn waiters_for_100_keys_keep_the_queue_of_a_distant_redis() {
-    Waiting::for_keys(KEYS, KEYS, SLOW).await.check_queue_is_used(8).await;
+    Waiting::for_keys(KEYS, KEYS, ms(400)).await.check_queue_is_used(8).await;
 }
 
 #[tokio::test]
