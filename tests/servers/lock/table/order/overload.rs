@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tower_redis_lock::{AcquireError, Locker};
 
 const KEYS: usize = 100;
-/// Far above any reply time that a busy machine causes in the fastest of several commands.
+/// What an overload adds to a reply. A busy machine adds far less to the fastest of several replies.
 const SLOW: Duration = ms(200);
 /// A timer adds up to 1 ms, so the waiters spread over most of the 330 ms between two polls.
 const BETWEEN_ARRIVALS: Duration = ms(2);
@@ -100,7 +100,16 @@ fn scripts(monitor: &Monitor) -> Vec<Command> {
 #[tokio::test]
 async fn slow_replies_to_waiters_for_100_keys_suspend_the_queue_until_replies_are_fast() {
     // A reply counts as fast up to 1.5 times the network's latency, which leaves room for a busy machine.
-    let network = ms(200);
+    check_queue_is_suspended_and_returns(ms(200)).await;
+}
+
+#[tokio::test]
+#[ignore = "needs an idle machine: ./tests/run.sh timing"]
+async fn slow_replies_of_a_near_redis_suspend_the_queue_until_replies_are_fast() {
+    check_queue_is_suspended_and_returns(Duration::ZERO).await;
+}
+
+async fn check_queue_is_suspended_and_returns(network: Duration) {
     let waiting = Waiting::overloaded(network).await;
     let monitor = waiting.redis.monitor().await;
     eventually("more attempts", secs(30), async || scripts(&monitor).len() >= KEYS).await;
@@ -149,6 +158,7 @@ async fn instances_with_and_without_the_queue_exclude_each_other() {
 
 #[tokio::test]
 async fn waiters_for_100_keys_keep_the_queue_of_a_distant_redis() {
+    // At this latency, a busy machine can add 200 ms to a reply before it counts as slow.
     Waiting::for_keys(KEYS, KEYS, ms(400)).await.check_queue_is_used(8).await;
 }
 
