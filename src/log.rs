@@ -4,6 +4,7 @@
 //! blocked. Its log lines are instead queued for a separate writer thread, which exists only while
 //! there are lines to write.
 
+use std::any::Any;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -62,4 +63,9 @@ fn write_all() {
         waiting.into_iter().for_each(write);
         std::thread::sleep(WRITER_IDLE_TIMEOUT);
     }
+}
+
+/// The message of a caught panic, if it has one.
+pub(crate) fn text_of_panic(panic: &(dyn Any + Send)) -> Option<&str> {
+    panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref().map(String::as_str))
 }

@@ -20,14 +20,12 @@ use crate::options::Options;
 const LONGEST_FILL: Duration = Duration::from_secs(300);
 
 pub(crate) fn router(locker: &Locker, options: &Options) -> Result<Router, ConfigError> {
-    // If the filling process is killed, one request takes over when its lock has expired. The other
-    // requests survive that only if two fills fit into the configured `max_wait`, which is added to
-    // the TTL here. With slower fills, they can get 409.
+    // If the filling process is killed, one request takes over when its lock has expired.
     let settings = locker.settings();
     let ttl = settings.ttl().min((6 * settings.command_timeout()).max(Duration::from_secs(3)));
-    let max_wait = (ttl + settings.max_wait()).min(Duration::from_secs(3600));
-    let locker =
-        locker.with_name("catalog").with_settings(settings.to_builder().ttl(ttl).max_wait(max_wait).build()?);
+    let max_wait = ttl + 2 * LONGEST_FILL; // replaces the short wait that the options choose for orders
+    let settings = settings.to_builder().ttl(ttl).max_wait(max_wait).max_hold(LONGEST_FILL).build()?;
+    let locker = locker.with_name("catalog").with_settings(settings);
     Ok(Router::new().route("/catalog/{id}", get(entry)).with_state((locker, Arc::new(Cache::new(options)))))
 }
 
@@ -45,7 +43,7 @@ async fn entry(
     let key = lock_key!("catalog", id)?;
     // The fill continues if this client gives up, so it owns what it uses.
     let fill = |_held| compute(Arc::clone(&cache), key.clone(), Duration::from_millis(work.work_ms));
-    Ok(match locker.single_flight_to_end(&key, LONGEST_FILL, || cache.get(key.as_bytes()), fill).await? {
+    Ok(match locker.single_flight(&key, || cache.get(key.as_bytes()), fill).await? {
         Ok(filled_at_us) => Json(json!({ "filled_at_us": filled_at_us })).into_response(),
         Err(error) => {
             tracing::error!(error = error.to_string(), "cache failed");

@@ -5,6 +5,8 @@ use std::iter::successors;
 
 use tower::BoxError;
 
+use crate::log::text_of_panic;
+
 /// Formats an error, followed by its chain of causes.
 pub(super) fn describe(error: &BoxError) -> String {
     let mut text = error.to_string();
@@ -18,7 +20,5 @@ pub(super) fn describe(error: &BoxError) -> String {
 }
 
 pub(super) fn describe_panic(panic: &(dyn Any + Send)) -> String {
-    let text =
-        panic.downcast_ref::<String>().map(String::as_str).or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("panic: {}", text.unwrap_or("without a message"))
+    format!("panic: {}", text_of_panic(panic).unwrap_or("without a message"))
 }

@@ -78,11 +78,13 @@ impl Locker {
     /// | `work` has not returned when `drain` times out | `work` is dropped; the future ends |
     /// | a standby is drained or shut down, or its [`serve_until`](Self::serve_until) receives the shutdown signal | the future ends |
     ///
-    /// **The lock is not released while a thread or task still [keeps](HeldLock::keep) it,** so no
-    /// instance can lead, and no alert fires. Give a thread `leader.held().clone()` instead, and let
+    /// **A leader's handle does not keep the lock.** Give a thread `leader.held().clone()`, and let
     /// it check [`is_held`](HeldLock::is_held) between short steps. The thread's current step can
     /// then overlap with the next leader. If the thread runs for long, give it a clone of the whole
     /// [`Leadership`], and also check `is_shutting_down`, or a shutdown takes its whole timeout.
+    ///
+    /// An inner [`with_lock`](Self::with_lock) that `work` has left running keeps the leader's lock. After
+    /// the term, it gets one TTL to finish, or during a drain the rest of that drain.
     ///
     /// `work` is started again even after it returned `Ok`. For work that must be done only once, use
     /// [`run_once`](Self::run_once).
@@ -95,7 +97,7 @@ impl Locker {
     ///
     /// Can be dropped at any time: `work` is dropped, and the lock is left to expire. Tasks spawned by
     /// `work` keep running, as they also do when the lock is lost. To stop them together with `work`,
-    /// spawn them in a `JoinSet`.
+    /// spawn them in a `JoinSet`, and let them use the `_scoped` calls, which an abort stops.
     #[must_use = "the instance is in the election only while this future is polled: pass it to `tokio::spawn`"]
     #[doc(alias = "leader election")]
     pub fn run_as_leader<W, F, E>(
@@ -125,6 +127,10 @@ impl Locker {
                 }
                 let Ok(result) = candidate.lead(guard.held(), &mut work).await else { continue };
                 candidate.log_end(guard.held().key(), result);
+                // Detached work keeps the lock. It may hang, and a leader has no `max_hold` to end it.
+                if !candidate.context.engine.shutdown.begun.is_cancelled() {
+                    guard.held().hold().limit_to(candidate.settings().ttl());
+                }
                 // The result is ignored: if the store does not answer, the background task retries
                 // the release.
                 let _ = guard.release().await;

@@ -22,7 +22,6 @@ mod leader;
 mod single_flight;
 mod failure;
 mod fill;
-mod hold_limit;
 mod schedule;
 mod standby;
 

@@ -3,24 +3,32 @@
 mod success;
 
 use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::hold_limit::limit_by_default;
+use self::success::Success;
 use super::standby::Standby;
-use crate::error::AcquireError;
+use crate::error::{AcquireError, LostReason};
 use crate::key::LockKey;
-use crate::lock::{AcquireOptions, HeldLock, IfDown, IfHeld, LockGuard, Locker, boxed_work};
-use crate::store::Holder;
-use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
+use crate::lock::{
+    AcquireOptions, Caller, Effect, HeldLock, IfDown, IfHeld, LockGuard, Locker, Work, WorkKind, boxed_work,
+};
+use crate::store::{Holder, StoreError};
+use crate::telemetry::{CountedRun, Event, RunOutcome};
 
 /// A waiting call polls the key, because a watch reports only that a key is free, and a success
 /// leaves it taken. The first pause suits short work. A standby leader with a watch polls once a
 /// second, and the later pauses are a little longer, so that a waiting call costs Redis less.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(1100);
+/// A task can keep the lock of a successful run for longer than the second key, which shows that
+/// success, stays in the store. A waiting call therefore reads that key at every so many polls.
+const READ_SUCCESS_EVERY: u32 = 16;
 
 impl Locker {
     /// Makes sure that `work` is done once, although every instance calls this method. For a periodic
@@ -48,18 +56,22 @@ impl Locker {
     ///
     /// async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     ///     let key = lock_key!("nightly", "invoices", day)?;
-    ///     locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await??;
+    ///     locker.run_once(&key, AT_LEAST, |_held| send_invoices(day.to_owned())).await??;
     ///     Ok(())
     /// }
     ///
     /// // Your code:
-    /// async fn send_invoices(_day: &str) -> std::io::Result<()> { Ok(()) }
+    /// async fn send_invoices(_day: String) -> std::io::Result<()> { Ok(()) }
     /// ```
     ///
     /// All instances must pass the same text for a day, such as `2026-12-31`, so use one format and
     /// one time zone. **A rerun passes the day that failed, not today's.** Take the day from the
     /// run's scheduled time: by the clock, a retry after midnight would use up the next day's key.
     /// Runs for different days can overlap, so `send_invoices` must send only the invoices of its day.
+    ///
+    /// Once it has begun, `work` runs to its end and stores its success, even if this call is dropped. Call
+    /// [`run_once_scoped`](Self::run_once_scoped) for work that borrows, is not `Send`, or must end with
+    /// its caller.
     ///
     /// A job that keeps failing runs once on each instance, so **make the work safe to repeat.**
     ///
@@ -99,45 +111,52 @@ impl Locker {
     /// between the end of the work and the lock's expiry. If duplicate runs are costly, record each
     /// completed run in your database, and check for that record before doing the work.
     ///
-    /// # Replacing a loop with a schedule
-    ///
-    /// [`run_on_schedule`](Self::run_on_schedule) uses its own keys, so it cannot tell which runs a
-    /// loop around this method has completed. While migrating, let the scheduled job also acquire the
-    /// loop's keys. For an hourly loop with the keys `bills:running` and `bills:<hour>`:
-    ///
-    /// ```
-    /// use std::time::{Duration, UNIX_EPOCH};
-    /// use tower_redis_lock::{Locker, Run, lock_key};
-    ///
-    /// const HOUR: Duration = Duration::from_secs(3600);
-    ///
-    /// async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    ///     let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
-    ///     let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
-    ///     let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    ///     locker.with_lock_scoped(&running, once).await???;
-    ///     Ok(())
-    /// }
-    ///
-    /// // Your code:
-    /// async fn send_bills() -> std::io::Result<()> { Ok(()) }
-    /// ```
-    ///
-    /// If an old instance is running the job, `bill_as_before` fails, and the scheduler retries it.
-    /// Once no instance runs the loop, call `send_bills` directly.
-    ///
     /// # Errors
     ///
     /// - [`AcquireError::Store`] if the store cannot be used for `max_wait`. A call that waits for
     ///   another holder retries for at least a TTL. That holder may still succeed.
     /// - [`AcquireError::ShuttingDown`] after [`drain`](Self::drain), even for a waiting call.
     /// - [`AcquireError::Lost`] if `work` was stopped, because the lock was lost or reached `max_hold`.
+    /// - [`AcquireError::Overloaded`] as for [`with_lock`](Self::with_lock).
     /// - [`AcquireError::Contended`] if the call runs under a lock on `key`, and would wait for itself.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time. If `work` has begun, it is dropped, and the lock is left to expire.
+    /// Same as [`with_lock`](Self::with_lock).
     pub async fn run_once<F, E>(
+        &self,
+        key: &LockKey,
+        at_least: Duration,
+        work: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Result<bool, E>, AcquireError>
+    where
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: 'static,
+    {
+        self.admit().await?;
+        let caller = Caller::current();
+        let Some(guard) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
+        let run = self.once(&guard, key, at_least, caller, work).or_finish(|mut run| {
+            Box::pin(async move {
+                if let Some(success) = (&mut run).map(|ended| ended.ok()?.ok()).await {
+                    success.announce().await;
+                }
+            })
+        });
+        end_run(run.await, guard).await
+    }
+
+    /// Like [`run_once`](Self::run_once), for work that borrows, is not `Send`, or must end with its
+    /// caller.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`run_once`](Self::run_once).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`with_lock_scoped`](Self::with_lock_scoped).
+    pub async fn run_once_scoped<F, E>(
         &self,
         key: &LockKey,
         at_least: Duration,
@@ -146,36 +165,35 @@ impl Locker {
     where
         F: Future<Output = Result<(), E>>,
     {
-        self.context.engine.names.runs_jobs(self.metrics().name());
-        let Some(guard) = self.acquire_unless_done(key).await? else {
-            return Ok(Ok(false));
-        };
-        let held = guard.held();
-        limit_by_default(held, at_least);
-        let mut counted = CountedRun::new(self.metrics());
-        let result = held.run_as_set(boxed_work(|| work(held.clone()))).await.map_err(AcquireError::Lost)?;
-        counted.ended(if result.is_ok() { RunOutcome::Succeeded } else { RunOutcome::Failed });
-        if let Err(error) = result {
-            self.metrics().log().of_key(Event::JobFailed, held.key());
-            // The result is ignored: if the store does not answer, the background task retries the
-            // release.
-            let _ = guard.release().await;
-            // Yield, so that a caller retrying in a loop does not block its thread.
-            yield_now().await;
-            return Ok(Err(error));
-        }
-        held.hold_at_least(at_least);
-        if !held.hold().is_kept() {
-            let details = Details { at_least: Some(at_least), ..Details::of(held.key()) };
-            self.metrics().log().write(Event::JobCanRepeat, details);
-        }
-        success::announce(held, key, at_least).await;
-        success::release(guard).await;
-        Ok(Ok(true))
+        let caller = Caller::current();
+        let Some(guard) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
+        let run = self.once(&guard, key, at_least, caller, work);
+        end_run(run.await, guard).await
+    }
+
+    /// Begins a run, which counts and logs its own result, because its caller may leave.
+    fn once<W, F, E>(
+        &self,
+        guard: &LockGuard,
+        key: &LockKey,
+        at_least: Duration,
+        caller: Caller,
+        work: W,
+    ) -> Work<Run<F>>
+    where
+        W: FnOnce(HeldLock) -> F,
+        F: Future<Output = Result<(), E>>,
+    {
+        let (held, key) = (guard.held().watch(), key.clone());
+        let scope = self.begin_work([held.hold()].into_iter(), WorkKind::Job(at_least), caller);
+        let counted = CountedRun::new(self.metrics());
+        let work = boxed_work(|| work(HeldLock::keeping(held.hold())));
+        Work::new(scope, Effect::MayWrite, Run { work, counted, held, key, at_least })
     }
 
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
     async fn acquire_unless_done(&self, key: &LockKey) -> Result<Option<LockGuard>, AcquireError> {
+        self.context.engine.names.runs_jobs(self.metrics().name());
         let options = self.context.options(self.settings().max_wait());
         let options = AcquireOptions { if_held: IfHeld::Skip, if_down: IfDown::Ask, ..options };
         // The metrics count and time only this first acquisition. A wait of hours is no slow call.
@@ -191,9 +209,9 @@ impl Locker {
         if awaited.is_some_and(|token| self.context.engine.is_held_by_caller(token)) {
             return Err(refusal);
         }
-        let Some(guard) = Box::pin(self.take_over(key)).await? else { return Ok(None) };
-        let is_done = Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
-        if !is_done.await.map_err(AcquireError::Store)? {
+        let is_done = || Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
+        let Some(guard) = Box::pin(self.take_over(key, &is_done)).await? else { return Ok(None) };
+        if !is_done().await.map_err(AcquireError::Store)? {
             return Ok(Some(guard));
         }
         let _ = guard.release().await;
@@ -201,14 +219,18 @@ impl Locker {
     }
 
     /// Waits until the holder of `key` has ended, and acquires the key unless it is kept as finished.
-    async fn take_over(&self, key: &LockKey) -> Result<Option<LockGuard>, AcquireError> {
+    async fn take_over<F: Future<Output = Result<bool, StoreError>>>(
+        &self,
+        key: &LockKey,
+        is_done: &impl Fn() -> F,
+    ) -> Result<Option<LockGuard>, AcquireError> {
         let (standby, settings) = (Standby::new(self, key), self.settings());
         standby.found_held();
         loop {
             let is_finished = tokio::select! {
                 biased;
                 () = self.context.engine.caller_refused() => return Err(AcquireError::ShuttingDown),
-                is_finished = self.until_free_or_finished(key) => is_finished,
+                is_finished = self.until_free_or_finished(key, is_done) => is_finished,
             };
             if is_finished {
                 return Ok(None);
@@ -226,12 +248,19 @@ impl Locker {
 
     /// Polls `key`. Returns `true` if its holder has finished, and `false` if the key is free or the
     /// store fails.
-    async fn until_free_or_finished(&self, key: &LockKey) -> bool {
+    async fn until_free_or_finished<F: Future<Output = Result<bool, StoreError>>>(
+        &self,
+        key: &LockKey,
+        is_done: &impl Fn() -> F,
+    ) -> bool {
         let (places, timeout) = (self.context.prefixed(key).places(), self.settings().command_timeout());
-        let mut pause = FIRST_PAUSE;
+        let mut polls = 0;
         loop {
-            sleep(pause).await;
-            pause = PAUSE;
+            sleep(if polls == 0 { FIRST_PAUSE } else { PAUSE }).await;
+            polls += 1;
+            if polls % READ_SUCCESS_EVERY == 0 && is_done().await.unwrap_or(false) {
+                return true;
+            }
             for place in &places {
                 match self.context.engine.store.holder(place, timeout).await {
                     Ok(Some(holder)) if success::is_shown_by(&self.context, &holder) => return true,
@@ -242,6 +271,52 @@ impl Locker {
                     Ok(None) | Err(_) => return false,
                 }
             }
+        }
+    }
+}
+
+/// The application's work, which returns a [`Success`] instead of `()`.
+struct Run<F> {
+    work: Pin<Box<F>>,
+    counted: CountedRun,
+    held: HeldLock,
+    key: LockKey,
+    at_least: Duration,
+}
+
+impl<F: Future<Output = Result<(), E>>, E> Future for Run<F> {
+    type Output = Result<Success, E>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let Self { work, counted, held, key, at_least } = &mut *self;
+        if let Err(error) = ready!(work.poll_unpin(cx)) {
+            counted.ended(RunOutcome::Failed);
+            held.hold().context().metrics.log().of_key(Event::JobFailed, held.key());
+            return Poll::Ready(Err(error));
+        }
+        counted.ended(RunOutcome::Succeeded);
+        Poll::Ready(Ok(Success::new(held.watch(), key.clone(), *at_least)))
+    }
+}
+
+/// Stores the result of a run whose caller is still there.
+async fn end_run<E>(
+    ended: Result<Result<Success, E>, LostReason>,
+    guard: LockGuard,
+) -> Result<Result<bool, E>, AcquireError> {
+    match ended.map_err(AcquireError::Lost)? {
+        Ok(success) => {
+            success.announce().await;
+            success::release(guard).await;
+            Ok(Ok(true))
+        }
+        Err(error) => {
+            // The result is ignored: if the store does not answer, the background task retries the
+            // release.
+            let _ = guard.release().await;
+            // Yield, so that a caller retrying in a loop does not block its thread.
+            yield_now().await;
+            Ok(Err(error))
         }
     }
 }

@@ -4,17 +4,20 @@
 //! No values are passed between callers, so values need not be `Clone`.
 
 use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::fill::{reported, to_end};
-use super::hold_limit::limit_by_default;
+use super::fill::reported;
 use crate::clock::Moment;
-use crate::error::{AcquireError, LockError, LostReason};
+use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
-use crate::lock::{Filled, HeldLock, Locker, Woken, boxed_work, until_vacant};
+use crate::lock::{
+    AcquireOptions, Caller, Effect, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind,
+    boxed_work, until_vacant,
+};
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
 /// How often a caller waiting for a cache fill polls the lock if the store does not send change
@@ -31,94 +34,6 @@ impl Locker {
     /// - `fill` computes the value, **stores it where `look_up` finds it**, and returns it.
     ///
     /// ```
-    /// use std::sync::OnceLock;
-    /// use std::time::Duration;
-    /// use tower::BoxError;
-    /// use tower_redis_lock::{ConfigError, LockSettings, Locker, lock_key};
-    ///
-    /// const SLOWEST_FILL: Duration = Duration::from_secs(10);
-    ///
-    /// // Call this once, at startup, and pass the result to `prices`.
-    /// fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
-    ///     let max_wait = locker.settings().ttl() + 2 * SLOWEST_FILL; // outlasts a crash of the holder
-    ///     let settings = LockSettings::builder().max_wait(max_wait).build()?;
-    ///     Ok(locker.with_name("prices").with_settings(settings))
-    /// }
-    ///
-    /// // In production, use a cache that all instances share.
-    /// async fn prices(locker: &Locker, cache: &OnceLock<String>) -> Result<String, BoxError> {
-    ///     let look_up = || async { Ok(cache.get().cloned()) };
-    ///     let fill = |_held| async {
-    ///         let prices = compute_prices().await?;
-    ///         Ok(cache.get_or_init(|| prices).clone())
-    ///     };
-    ///     locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
-    /// }
-    ///
-    /// // Your code:
-    /// async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
-    /// ```
-    ///
-    /// **Cancelling the caller also cancels `fill`,** for example when a client disconnects. This
-    /// is fine if `fill` is quick and safe to repeat, and it lets `fill` borrow data. To keep
-    /// `fill` running instead, use [`single_flight_to_end`](Self::single_flight_to_end).
-    ///
-    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) is stopped after 1 hour, or at the
-    /// [`max_hold`](crate::LockSettingsBuilder::max_hold) that you set. `look_up` also runs once under
-    /// the lock, so give your cache client a timeout.
-    ///
-    /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
-    ///
-    /// If `fill` fails, panics or is dropped, a warning is logged, and a waiting caller takes over
-    /// immediately. If the process running `fill` is killed, the takeover happens when the lock
-    /// expires. Callers wait for up to `max_wait`, 1 s by default. **To survive one crash, choose a
-    /// `max_wait` of two fills plus the TTL:** a caller waits for the interrupted fill, for the lock
-    /// to expire, and for another fill. A shorter TTL shortens that wait.
-    ///
-    /// Code that deletes or changes the cached value should take the same lock. Otherwise a `fill`
-    /// that has already read the old data can store it afterwards.
-    ///
-    /// # Errors
-    ///
-    /// The inner error comes from this caller's own `look_up` or `fill`. The outer one is:
-    ///
-    /// - [`AcquireError::Contended`] if there is no value after `max_wait`,
-    /// - [`AcquireError::QueueFull`] if 10,000 callers in this process are already waiting for the
-    ///   key, or 50,000 are waiting across all keys; `max_waiters` does not apply,
-    /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
-    ///
-    /// A caller that had to wait checks the cache one last time before returning one of these
-    /// errors.
-    ///
-    /// # Cancel safety
-    ///
-    /// Can be dropped at any time: `fill` is dropped and the lock is released.
-    #[doc(alias = "singleflight")]
-    pub async fn single_flight<T, E, L, F>(
-        &self,
-        key: &LockKey,
-        look_up: impl FnMut() -> L,
-        fill: impl FnOnce(HeldLock) -> F,
-    ) -> Result<Result<T, E>, LockError>
-    where
-        L: Future<Output = Result<Option<T>, E>>,
-        F: Future<Output = Result<T, E>>,
-    {
-        let fill =
-            |held: HeldLock| async move { Ok(reported(&held, boxed_work(|| fill(held.clone()))).await) };
-        self.fly(key, look_up, fill).await
-    }
-
-    /// Like [`single_flight`](Self::single_flight), but `fill` keeps running even if the caller is
-    /// cancelled. `limit` is the timeout for `fill`, and does not cover `look_up`.
-    ///
-    /// Use this in handlers, where one client's disconnect would otherwise cancel the fill for all
-    /// waiting callers. The fill runs as a task, so it must own its data. [`drain`](Self::drain)
-    /// waits for it. If the runtime ends before the fill does, the lock stays until it expires.
-    ///
-    /// Losing the lock still cancels the fill, unless you follow the recipe for tokens below.
-    ///
-    /// ```
     /// use std::sync::{Arc, OnceLock};
     /// use std::time::Duration;
     /// use tower::BoxError;
@@ -128,8 +43,7 @@ impl Locker {
     ///
     /// // Call this once, at startup, and pass the result to `prices`.
     /// fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
-    ///     let max_wait = locker.settings().ttl() + 2 * FILL_LIMIT; // outlasts a crash of the holder
-    ///     let settings = LockSettings::builder().max_wait(max_wait).build()?;
+    ///     let settings = LockSettings::builder().max_hold(FILL_LIMIT).build()?;
     ///     Ok(locker.with_name("prices").with_settings(settings))
     /// }
     ///
@@ -141,12 +55,31 @@ impl Locker {
     ///         let prices = compute_prices().await?;
     ///         Ok(cache.get_or_init(|| prices).clone())
     ///     };
-    ///     locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
+    ///     locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
     /// }
     ///
     /// // Your code:
     /// async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
     /// ```
+    ///
+    /// Once it has begun, `fill` runs to its end even if its caller leaves, so it must own its data. Call
+    /// [`single_flight_scoped`](Self::single_flight_scoped) for a fill that borrows, is not `Send`, or must
+    /// end with its caller.
+    ///
+    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) is stopped after 1 hour, or at the
+    /// [`max_hold`](crate::LockSettingsBuilder::max_hold) that you set. `look_up` also runs once under
+    /// the lock, so give your cache client a timeout.
+    ///
+    /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
+    ///
+    /// The other callers wait while a fill runs. If `fill` fails, panics or is stopped, a warning is
+    /// logged, and one of them takes over immediately. If the process running `fill` is killed, the
+    /// takeover happens when the lock expires. The wait ends after twice the fill's limit plus the TTL,
+    /// which outlasts one crash. For a quicker error, choose a
+    /// [`max_wait`](crate::LockSettingsBuilder::max_wait).
+    ///
+    /// Code that deletes or changes the cached value should take the same lock. Otherwise a `fill`
+    /// that has already read the old data can store it afterwards.
     ///
     /// # A token that can be refreshed only once
     ///
@@ -160,52 +93,91 @@ impl Locker {
     /// use tower_redis_lock::{ConfigError, LockSettings, Locker, OnLost};
     ///
     /// fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
-    ///     let max_wait = locker.settings().ttl() + 2 * fill_limit;
-    ///     let settings = LockSettings::builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
+    ///     let settings = LockSettings::builder().on_lost(OnLost::Notify).max_hold(fill_limit).build()?;
     ///     Ok(locker.with_name("token").with_settings(settings))
     /// }
     /// ```
     ///
     /// If the lock is lost, a second caller can still submit the used refresh token, which the OAuth
-    /// provider rejects. The new token is also lost if the process is killed, or `limit` ends, before
-    /// `fill` has stored it.
+    /// provider rejects. The new token is also lost if the process is killed before `fill` has stored it,
+    /// or if `max_hold` ends, which stops a fill even with `Notify`.
     ///
     /// # Errors
     ///
-    /// Same as [`single_flight`](Self::single_flight). After `limit`, the fill is dropped, and its
-    /// caller gets [`LostReason::MaxHold`]. A shorter `max_hold`, 1 hour by default, has the same
-    /// effect, except with [`OnLost::Notify`](crate::OnLost::Notify). A panic in the fill propagates to its caller.
+    /// The inner error comes from this caller's own `look_up` or `fill`. The outer one is:
+    ///
+    /// - [`AcquireError::Contended`] if there is no value when the wait ends, or immediately if the
+    ///   caller itself holds `key`. A guard that `main` holds is not recognized,
+    /// - [`AcquireError::QueueFull`] if 10,000 callers in this process are already waiting for the
+    ///   key, or 50,000 are waiting across all keys; `max_waiters` does not apply,
+    /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
+    ///
+    /// A caller that had to wait checks the cache one last time before returning one of these
+    /// errors.
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time. A fill that has started continues, and keeps the lock.
+    /// Can be dropped at any time. A fill that has begun continues as the work of
+    /// [`with_lock`](Self::with_lock) does. If the runtime ends first, its lock stays until it expires.
     #[doc(alias = "singleflight")]
-    pub async fn single_flight_to_end<T, E, L, F>(
+    pub async fn single_flight<T, E, L, F>(
         &self,
         key: &LockKey,
-        limit: Duration,
         look_up: impl FnMut() -> L,
         fill: impl FnOnce(HeldLock) -> F,
     ) -> Result<Result<T, E>, LockError>
     where
         L: Future<Output = Result<Option<T>, E>>,
         F: Future<Output = Result<T, E>> + Send + 'static,
-        T: Send + 'static,
-        E: Send + 'static,
+        T: 'static,
+        E: 'static,
     {
-        self.fly(key, look_up, |held| to_end(held, limit, fill)).await
+        self.fly(key, look_up, |held, scope| async move {
+            self.admit().await?;
+            let fill = Box::pin(reported(held.watch(), boxed_work(|| fill(held))));
+            Ok(Work::new(scope, Effect::Harmless, fill).run_to_end().await??)
+        })
+        .await
+    }
+
+    /// Like [`single_flight`](Self::single_flight), for a `fill` that borrows, is not `Send`, or must end
+    /// with its caller. If clients give up sooner than a fill takes, no fill ever completes.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`single_flight`](Self::single_flight).
+    ///
+    /// # Cancel safety
+    ///
+    /// Can be dropped at any time: `fill` is dropped, and the lock is released for the next caller.
+    pub async fn single_flight_scoped<T, E, L, F>(
+        &self,
+        key: &LockKey,
+        look_up: impl FnMut() -> L,
+        fill: impl FnOnce(HeldLock) -> F,
+    ) -> Result<Result<T, E>, LockError>
+    where
+        L: Future<Output = Result<Option<T>, E>>,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.fly(key, look_up, |held, scope| async move {
+            let fill = Box::pin(reported(held.watch(), boxed_work(|| fill(held))));
+            Ok(Work::new(scope, Effect::Harmless, fill).await??)
+        })
+        .await
     }
 
     async fn fly<T, E, L, F>(
         &self,
         key: &LockKey,
         mut look_up: impl FnMut() -> L,
-        fill: impl FnOnce(HeldLock) -> F,
+        fill: impl FnOnce(HeldLock, Arc<Scope>) -> F,
     ) -> Result<Result<T, E>, LockError>
     where
         L: Future<Output = Result<Option<T>, E>>,
-        F: Future<Output = Result<Result<T, E>, LostReason>>,
+        F: Future<Output = Result<Result<T, E>, LockError>>,
     {
+        let caller = Caller::current();
         let mut look_up = move || boxed_work(&mut look_up);
         let result = match look_up().await.transpose() {
             Some(found) => Ok(found),
@@ -213,7 +185,8 @@ impl Locker {
             // call. Most calls find the value in the cache.
             None => {
                 let mut call = CallMetrics::new(self.metrics(), self.context.engine.clock.now());
-                let result = match Box::pin(self.after_miss(key, &mut call, &mut look_up, fill)).await {
+                let result = match Box::pin(self.after_miss(key, caller, &mut call, &mut look_up, fill)).await
+                {
                     // Another caller may have cached the value even though locking failed, so check
                     // the cache once more. If the error only says that the lock is busy, skip the
                     // check: the cache was read just before that error.
@@ -237,17 +210,19 @@ impl Locker {
     async fn after_miss<T, E, L, F>(
         &self,
         key: &LockKey,
+        called_by: Caller,
         call: &mut CallMetrics<'_>,
         mut look_up: impl FnMut() -> L,
-        fill: impl FnOnce(HeldLock) -> F,
+        fill: impl FnOnce(HeldLock, Arc<Scope>) -> F,
     ) -> Result<Result<T, E>, LockError>
     where
-        L: Future<Output = Result<Option<T>, E>>,
-        F: Future<Output = Result<Result<T, E>, LostReason>>,
+        L: Future<Output = Result<Option<T>, E>> + Unpin,
+        F: Future<Output = Result<Result<T, E>, LockError>>,
     {
         let engine = &self.context.engine;
         let key = &self.context.prefixed(key);
-        let give_up = engine.clock.now() + self.settings().max_wait();
+        let (began, max_wait) = (engine.clock.now(), self.settings().max_wait());
+        let longest_wait = if called_by.holds(key) { Duration::ZERO } else { self.longest_wait_for_fill() };
         let Some(caller) = engine.jobs.flights.join(key.clone()) else {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull);
             return Err(AcquireError::QueueFull.into());
@@ -258,14 +233,24 @@ impl Locker {
         let mut is_counted = false;
         let mut has_waited = false;
         let (guard, _permit) = loop {
+            // Only a fill that is known to run extends the wait, so a store that fails ends it as usual.
+            let (end, known_until) = (began + longest_wait, caller.next_look().unwrap_or(began).max(began));
+            let give_up = end.min(known_until + max_wait);
             if engine.clock.now() >= give_up {
-                // `max_wait` has elapsed. Make one last attempt, which either acquires the lock or
-                // returns an error that identifies the holder.
-                match self.run_acquisition(key, self.context.options(Duration::ZERO)).await {
-                    Err(error) if error.is_busy() => {
-                        let max_wait = Some(self.settings().max_wait());
-                        self.metrics().log().write(Event::NoFill, Details { max_wait, ..Details::of(key) });
+                // One more attempt either acquires the lock or returns an error that identifies the holder.
+                let is_last = engine.clock.now() >= end;
+                let options = self.context.options(Duration::ZERO);
+                let if_held = if is_last { IfHeld::Wait } else { IfHeld::Skip };
+                match self.run_acquisition(key, AcquireOptions { if_held, ..options }).await {
+                    Err(error) if error.is_busy() && is_last => {
+                        let details = Details { max_wait: Some(longest_wait), ..Details::of(key) };
+                        self.metrics().log().write(Event::NoFill, details);
                         return Err(error.into());
+                    }
+                    Err(error) if error.is_busy() => {
+                        caller.saw_fill(engine.clock.now());
+                        is_counted = true;
+                        continue;
                     }
                     guard => break (guard?, None),
                 }
@@ -283,16 +268,18 @@ impl Locker {
                         Err(error) if error.is_busy() => is_counted = true,
                         guard => break (guard?, permit),
                     }
+                    caller.saw_fill(engine.clock.now());
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
                     match self.wait_until(until, until_vacant(&self.context, key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
                         // Callers in this process take turns waiting for the lock's release, and
-                        // this caller's turn ran out before `max_wait` did. The lock is still held,
+                        // this caller's turn ran out before its wait did. The lock is still held,
                         // so skip the cache lookup and keep waiting.
-                        None if until < give_up => continue,
+                        None if until < end => continue,
                         None => {}
                     }
                 }
+                None if give_up < end => continue,
                 None => {}
             }
             match look_up().await {
@@ -310,22 +297,32 @@ impl Locker {
             has_waited = true;
         };
         call.end(AcquisitionOutcome::Acquired);
+        caller.saw_fill(engine.clock.now());
         let held = guard.held();
-        limit_by_default(held, Duration::ZERO);
-        let work = async {
-            // Another caller may have filled the cache since the last miss.
-            if let Some(found) = look_up().await.transpose() {
-                return Ok(found.inspect(|_| caller.announce(Filled::Found)));
+        let scope = self.begin_work([held.hold()].into_iter(), WorkKind::Call, called_by);
+        // Another caller may have filled the cache since the last miss. The lookup and the fill count as
+        // harmless, so that stopping them frees the lock for the many callers that wait.
+        let found = Work::new(Arc::clone(&scope), Effect::Harmless, look_up()).await?;
+        let result = match found.transpose() {
+            Some(found) => found.inspect(|_| caller.announce(Filled::Found)),
+            None => {
+                held.lost_reason().map_or(Ok(()), Err)?;
+                fill(held.watch(), scope).await?.inspect(|_| caller.announce(Filled::Here))
             }
-            held.lost_reason().map_or(Ok(()), Err)?;
-            Ok::<_, LostReason>(fill(held.clone()).await?.inspect(|_| caller.announce(Filled::Here)))
         };
-        // A dropped fill releases its lock, because many callers wait for the next fill.
-        let result = held.guarded(work).await??;
         // A failed release does not fail the call. If the store does not answer, the release is
         // retried in the background.
         let _ = guard.release().await;
         Ok(result)
+    }
+
+    /// The chosen `max_wait`, or else the time for a fill that crashes, its lock's expiry, and another fill.
+    fn longest_wait_for_fill(&self) -> Duration {
+        let settings = self.settings();
+        if settings.is_max_wait_chosen() {
+            return settings.max_wait();
+        }
+        WorkKind::Call.limit(settings).saturating_mul(2).saturating_add(settings.ttl())
     }
 
     /// Awaits `event`. Returns `None` if the `give_up` deadline passes first, or an error if the

@@ -58,7 +58,7 @@ impl LockKey {
     /// that you built: a [held key](crate::HeldLock::key) names only one place.
     ///
     /// A job can get exclusive access by passing all these keys to
-    /// [`Locker::acquire_all`](crate::Locker::acquire_all). The job's `at_most` limit must be at
+    /// [`Locker::with_locks`](crate::Locker::with_locks). The job's `at_most` limit must be at
     /// least as high as every other caller's: a job that locks 3 places does not stop a caller
     /// from taking a 4th. Deploy a higher limit to the job first, and a lower limit to the job
     /// last.
@@ -100,9 +100,7 @@ impl LockKey {
     /// async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
     ///     let settings = LockSettings::builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
     ///     let places = tenant_key(tenant)?.places();
-    ///     let locks = locker.with_settings(settings).acquire_all(&places).await?;
-    ///     locks.run(import()).await?; // stops if a place is lost
-    ///     let _ = locks.release().await; // the import is done, even if this fails
+    ///     locker.with_settings(settings).with_locks(&places, |_held| import()).await?;
     ///     Ok(())
     /// }
     ///

@@ -147,7 +147,7 @@ async fn task_with_a_kept_lock_overlaps_with_the_next_holder_only_if_it_outlasts
         let (store, running) = (store(), Arc::new(AtomicU32::new(0)));
         let [first, second] = [(); 2].map(|()| locker(store.clone(), settings.clone()));
         let start_import = |held: HeldLock| {
-            let (kept, running) = (held.keep().unwrap(), Arc::clone(&running));
+            let (kept, running) = (held, Arc::clone(&running));
             running.fetch_add(1, SeqCst);
             std::future::ready(Running::start(async move {
                 sleep(secs(minutes * 60)).await;

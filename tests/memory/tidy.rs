@@ -32,10 +32,10 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &[
             "lock/background/",
             "lock/hold/cut.rs",
-            "lock/hold/to_end.rs",
+            "lock/hold/idle_runtime.rs",
+            "lock/hold/work.rs",
             "http/body/discard.rs",
             "http/body/read_ahead.rs",
-            "jobs/fill.rs",
             "log.rs",
             "store/redis/connection/transport/task.rs",
             "telemetry/prometheus.rs",

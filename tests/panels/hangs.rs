@@ -20,7 +20,6 @@ enum Kind {
     RunOnce,
     Schedule,
     SingleFlight,
-    SingleFlightToEnd,
     Leader,
 }
 
@@ -66,9 +65,6 @@ impl Work {
                 locker.run_on_schedule("work", schedule, move |_| self.clone().hang()).await;
             }
             Kind::SingleFlight => locker.single_flight(&key, miss, |_| self.hang()).map(drop).await,
-            Kind::SingleFlightToEnd => {
-                locker.single_flight_to_end(&key, LIMIT, miss, |_| self.hang()).map(drop).await;
-            }
             Kind::Leader => locker.run_as_leader(&key, |_| self.clone().hang()).map(drop).await,
         }
     }
@@ -123,10 +119,8 @@ fn max_hold_stops_a_call_or_a_scheduled_run_that_hangs_and_raises_held_leak() {
 }
 
 #[test]
-fn limit_of_single_flight_to_end_stops_a_fill_that_hangs_even_with_notify_and_raises_held_leak() {
-    for settings in [UNLIMITED, (None, OnLost::Notify)] {
-        check(Kind::SingleFlightToEnd, settings, 6, State::Stopped, &["HeldLeak"]);
-    }
+fn max_hold_stops_a_fill_that_hangs_even_with_notify_and_raises_held_leak() {
+    check(Kind::SingleFlight, (Some(LIMIT), OnLost::Notify), 6, State::Stopped, &["HeldLeak"]);
 }
 
 #[test]

@@ -37,7 +37,7 @@ impl Cache {
         };
         let settings = turn.locker.settings().to_builder().max_wait(max_wait).build().unwrap();
         let locker = turn.locker.with_settings(settings);
-        match locker.single_flight(&key(&format!("entry:{entry}")), look_up, fill).await {
+        match locker.single_flight_scoped(&key(&format!("entry:{entry}")), look_up, fill).await {
             Ok(Ok(seen)) => seen,
             Err(error) => Seen::refused(error.is_busy()),
         }

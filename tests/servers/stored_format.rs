@@ -105,7 +105,7 @@ async fn finished_job_is_stored_as_a_uuid_v8_token_until_its_minimum_interval_en
     let redis = RedisServer::start().await;
     let mut token = String::new();
     let job = async |_| redis.get("shop:order:42").await.map(|stored| token = stored).ok_or(());
-    let run = tolerant_locker(&redis.url(), "shop:").run_once(&order(), secs(600), job).await;
+    let run = tolerant_locker(&redis.url(), "shop:").run_once_scoped(&order(), secs(600), job).await;
     assert_eq!(run.unwrap(), Ok(true));
     token.replace_range(12..13, "8");
     assert_eq!(redis.get("shop:order:42").await, Some(token));

@@ -19,7 +19,7 @@ use tower::Layer;
 #[cfg(feature = "axum")]
 pub use self::from_fn::KeyFn;
 use crate::http::extractor::partly_typed;
-use crate::http::options::{LayerState, Setup};
+use crate::http::options::{LayerState, Setup, for_one_layer};
 use crate::http::request::acquire::FromHead;
 use crate::http::service::LockService;
 use crate::lock::Locker;
@@ -138,7 +138,9 @@ impl<K: Clone> LockLayer<K> {
     }
 
     fn change(mut self, change: impl FnOnce(&mut LayerState)) -> Self {
-        change(&mut Arc::make_mut(&mut self.setup).layer_state);
+        let layer_state = &mut Arc::make_mut(&mut self.setup).layer_state;
+        change(layer_state);
+        layer_state.locker = for_one_layer(&layer_state.locker);
         self
     }
 }

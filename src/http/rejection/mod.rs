@@ -72,7 +72,7 @@ pub enum Rejection {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,
     },
-    /// The layer is overloaded: 503. Either too many handlers are still running after a disconnect
+    /// The layer is overloaded: 503. Either too much work is still running after its callers left
     /// (see [`OnDisconnect::RunToEnd`](crate::OnDisconnect::RunToEnd)), or buffered request bodies
     /// have reached [`max_buffered`](crate::LockLayer::max_buffered).
     Overloaded,
@@ -155,6 +155,7 @@ impl Rejection {
             AcquireError::QueueFull => Self::QueueFull { retry_after: retry_after(None) },
             AcquireError::Store(error) => Self::StoreUnavailable { kind: error.kind() },
             AcquireError::ShuttingDown => Self::ShuttingDown,
+            AcquireError::Overloaded => Self::Overloaded,
             AcquireError::Lost(reason) => Self::LockLost(*reason),
         }
     }

@@ -1,13 +1,15 @@
-//! Runs a handler with `OnDisconnect::Stop`, and counts it if a disconnect or an outer timeout cancels
-//! it.
+//! Counts a handler that is dropped with its request, as by a disconnect or an outer timeout.
 
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use futures_util::FutureExt;
+
 use super::locks::RequestLocks;
-use crate::lock::{Cause, cut, drop_without_cut, is_being_cut, is_being_stopped, poll_slot};
+use crate::error::LostReason;
+use crate::lock::Work;
 
 thread_local! {
     /// Whether an inner lock layer has already dealt with the handler being dropped. Outer layers
@@ -18,52 +20,45 @@ thread_local! {
     static IS_SETTLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Prevents outer layers from counting the handler as cancelled. An inner `RunToEnd` layer calls
-/// this when dropped, because it either keeps the handler running or counts the cancellation
-/// itself.
-pub(super) fn settle_for_outer_layers() {
-    IS_SETTLED.set(true);
-}
-
-/// Runs a handler, and reports a cancellation if the handler is dropped before it completes.
+/// Runs a handler, and reports if the request is dropped before the handler has ended.
 pub(super) struct Cancellable<'a, F> {
-    handler: Option<Pin<Box<F>>>,
+    /// `None` only during the drop.
+    handler: Option<Work<F>>,
     locks: &'a RequestLocks,
 }
 
 impl<'a, F> Cancellable<'a, F> {
-    /// Boxes the handler, so that a large handler does not enlarge the request's future.
-    pub(super) fn new(handler: F, locks: &'a RequestLocks) -> Self {
-        Self { handler: Some(Box::pin(handler)), locks }
+    pub(super) fn new(handler: Work<F>, locks: &'a RequestLocks) -> Self {
+        Self { handler: Some(handler), locks }
     }
 }
 
-impl<F: Future> Future for Cancellable<'_, F> {
-    type Output = F::Output;
+impl<F: Future + Unpin> Future for Cancellable<'_, F> {
+    type Output = Result<F::Output, LostReason>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        poll_slot(&mut self.handler, cx)
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        self.handler.as_mut().map_or(Poll::Pending, |handler| handler.poll_unpin(cx))
     }
 }
 
 impl<F> Drop for Cancellable<'_, F> {
     fn drop(&mut self) {
-        let Some(handler) = self.handler.take() else { return };
-        let was_settled = IS_SETTLED.replace(false);
-        // The application has chosen that a disconnect frees the locks. Any other stop cuts the handler.
-        if self.locks.stopped_by().is_some() || is_being_cut() {
-            cut(self.locks.holds(), Cause::Dropped, || drop(handler));
-        } else {
-            drop_without_cut(self.locks.holds(), || drop(handler));
+        let Some(handler) = self.handler.take_if(|handler| handler.get().is_some()) else { return };
+        let RequestLocks { locks, scope, is_own, is_nested, .. } = self.locks;
+        // A lock that this layer only shares belongs to an outer handler, whose client may still wait.
+        if let Some(lock) = locks.first().filter(|_| *is_own) {
+            lock.hold().client_left();
         }
-        let is_settled = IS_SETTLED.replace(was_settled || self.locks.is_nested);
-        // Skip the count if an inner layer has dealt with this handler, or if the cause is a lost
-        // lock. A separate metric counts handlers stopped by a lost lock.
-        if is_settled || is_being_stopped() {
+        let was_settled = IS_SETTLED.replace(false);
+        drop(handler);
+        let is_settled = IS_SETTLED.replace(was_settled || *is_nested);
+        if scope.is_detached() {
             return;
         }
-        if let Some(lock) = self.locks.locks.first() {
-            lock.hold().context().metrics.handler_cancelled();
+        match scope.lost_lock() {
+            Some(lost) => lost.handler_aborted(),
+            None if is_settled => {}
+            None => scope.context().metrics.handler_cancelled(),
         }
     }
 }

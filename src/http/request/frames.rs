@@ -11,21 +11,19 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tower::BoxError;
 
-use super::locks::RequestLocks;
-use super::step::Steps;
 use crate::http::{NextFrame, data_length};
-use crate::lock::StreamState;
+use crate::lock::Work;
 
-/// How long the last frame of an HTTP/1 response waits for a step that follows it, such as the read
-/// that finds the end of a file. That step keeps the locks, so the client's next request would find
-/// them busy. There is a limit, because a stream can also stay open after its last byte.
-const LAST_STEP_TIME: Duration = Duration::from_millis(100);
+/// How long the last frame of an HTTP/1 response waits for the end of a body that may write, such as
+/// the read that finds the end of a file. A stream can also stay open after its last byte, so the body
+/// then counts as ended.
+const TIME_TO_END: Duration = Duration::from_millis(100);
 
 /// Reads the inner body and detects when the response is complete.
 pub(super) struct Frames<B> {
     /// The inner body, or `None` once the response is complete. The body may use the locked
     /// resource, so it is dropped before the lock is released.
-    pub(super) inner: Option<Steps<B>>,
+    pub(super) inner: Option<Work<Pin<Box<B>>>>,
     /// The inner body's original size hint, minus the bytes already passed to the server.
     ///
     /// Do not make the hint exact, even if reading ahead reveals the length. The server would use
@@ -36,8 +34,8 @@ pub(super) struct Frames<B> {
     /// Whether the server stops polling a body of known length after its last byte. HTTP/1 servers
     /// do, whereas HTTP/2 servers poll until the stream ends.
     ends_with_last_byte: bool,
-    /// Ends [`LAST_STEP_TIME`]. Set once the last frame has had to wait.
-    last_step: Option<Pin<Box<Sleep>>>,
+    /// Ends [`TIME_TO_END`]. Set once the last frame has had to wait.
+    time_to_end: Option<Pin<Box<Sleep>>>,
     /// Frames that were read and not returned yet.
     pub(super) ahead: [Option<Result<Frame<Bytes>, BoxError>>; 2],
 }
@@ -47,9 +45,14 @@ where
     B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,
 {
-    pub(super) fn new(inner: Steps<B>, size: SizeHint, unread: Option<u64>, version: Version) -> Self {
+    pub(super) fn new(
+        inner: Work<Pin<Box<B>>>,
+        size: SizeHint,
+        unread: Option<u64>,
+        version: Version,
+    ) -> Self {
         let ends_with_last_byte = version < Version::HTTP_2;
-        Self { inner: Some(inner), size, unread, ends_with_last_byte, last_step: None, ahead: [None, None] }
+        Self { inner: Some(inner), size, unread, ends_with_last_byte, time_to_end: None, ahead: [None, None] }
     }
 
     /// Buffers up to `frames` frames in `ahead`, and returns whether the response is complete.
@@ -57,7 +60,7 @@ where
     /// After the last byte of a body of known length, this method polls once more, for trailers or
     /// the end of the stream. That poll cannot be left for later: an HTTP/1 server stops polling
     /// once it has the last byte, so the locks must be released before that byte is returned.
-    pub(super) fn read_ahead(&mut self, frames: usize, locks: &RequestLocks, cx: &mut Context<'_>) -> bool {
+    pub(super) fn read_ahead(&mut self, frames: usize, cx: &mut Context<'_>) -> bool {
         for (index, slot) in self.ahead.iter_mut().enumerate() {
             let Some(inner) = &mut self.inner else { return true };
             let all_bytes_read = self.unread == Some(0);
@@ -66,20 +69,20 @@ where
                 continue;
             }
             let mut is_last = all_bytes_read && self.ends_with_last_byte;
-            match inner.poll_frame(locks, cx) {
+            match inner.enter(|body| body.as_mut().poll_frame(cx)).unwrap_or(Poll::Ready(None)) {
                 Poll::Ready(Some(Ok(frame))) => {
                     let length = data_length(&frame);
                     self.unread = self.unread.map(|unread| unread.saturating_sub(length));
                     // Nothing follows trailers, so servers end the response with them.
-                    is_last |= frame.is_trailers() || inner.is_end_stream();
+                    is_last |= frame.is_trailers() || inner.get().is_none_or(Body::is_end_stream);
                     *slot = Some(Ok(frame));
                 }
                 Poll::Ready(end) => {
                     is_last = true;
                     *slot = end.map(|frame| frame.map_err(Into::into));
                 }
-                Poll::Pending if is_last && inner.outlives_drop() => {
-                    let limit = self.last_step.get_or_insert_with(|| Box::pin(sleep(LAST_STEP_TIME)));
+                Poll::Pending if is_last && inner.may_write() => {
+                    let limit = self.time_to_end.get_or_insert_with(|| Box::pin(sleep(TIME_TO_END)));
                     if limit.as_mut().poll(cx).is_pending() {
                         return false;
                     }
@@ -88,22 +91,15 @@ where
                 Poll::Pending => return false,
             }
             if is_last {
+                inner.end();
                 self.inner = None;
             }
         }
         self.inner.is_none()
     }
 
-    pub(super) fn state(&self) -> StreamState {
-        if self.inner.as_ref().is_some_and(Steps::is_in_step) {
-            StreamState::InStep
-        } else {
-            StreamState::Idle
-        }
-    }
-
     pub(super) fn pop(&mut self) -> NextFrame {
-        if self.last_step.is_some() && self.inner.is_some() {
+        if self.time_to_end.is_some() && self.inner.is_some() {
             return None;
         }
         let [first, second] = &mut self.ahead;

@@ -1,6 +1,7 @@
 //! Calls the inner service, with or without locks.
 
 use std::future::{Future, poll_fn};
+use std::sync::Arc;
 use std::task::Poll;
 
 use futures_util::FutureExt;
@@ -12,7 +13,7 @@ use super::acquire::Unguarded;
 use super::cancelled::Cancellable;
 use super::disconnect::while_connected;
 use super::locks::RequestLocks;
-use super::run_to_end::RunToEnd;
+use super::running::Running;
 use crate::http::body::open_body::{BodyAccess, DiscardWhen, OpenBody};
 use crate::http::options::LayerState;
 use crate::http::options::handler_time::HandlerTimer;
@@ -52,7 +53,7 @@ pub(super) async fn until_ready<S: Service<Request<B>>, B>(
     });
     // Stop on a disconnect only if this layer acquired a lock itself. A layer that only reuses
     // outer locks is part of the outer handler's work, which `RunToEnd` must let finish.
-    let client = locks.is_own.then_some(&head.extensions);
+    let client = (locks.is_own && locks.is_nested).then_some(&head.extensions);
     while_connected(client, ready).await?
 }
 
@@ -73,15 +74,8 @@ where
     }
     let clock = &layer_state.locker.context.engine.clock;
     let timer = locks.has_timeout.then(|| HandlerTimer::start(&layer_state.handler_time, clock));
-    let running = match layer_state.on_disconnect {
-        OnDisconnect::Stop => {
-            let handler = inner.call(Request::from_parts(head, body));
-            locks.run(Cancellable::new(handler, locks)).left_future()
-        }
-        OnDisconnect::RunToEnd => {
-            Box::pin(locks.run(RunToEnd::call(inner, head, body, Some(locks), layer_state))).right_future()
-        }
-    };
+    let handler = Running::call(inner, head, body, Arc::clone(&locks.scope), layer_state.on_disconnect);
+    let running = Cancellable::new(handler, locks);
     running.map(move |ended| {
         drop(timer);
         match ended {
@@ -113,7 +107,12 @@ where
     let client = is_unguarded.then_some(&head.extensions);
     while_connected(client, poll_fn(|cx| inner.poll_ready(cx))).await?.map_err(Failure::Service)?;
     let result = match layer_state.on_disconnect {
-        OnDisconnect::RunToEnd if is_unguarded => RunToEnd::call(inner, head, body, None, layer_state).await,
+        OnDisconnect::RunToEnd if is_unguarded => {
+            let scope = layer_state.scope_of(&[], Some(&head.extensions));
+            Running::call(inner, head, body, scope, OnDisconnect::RunToEnd)
+                .await
+                .map_err(Rejection::LockLost)?
+        }
         _ => inner.call(Request::from_parts(head, body)).await,
     };
     result.map_err(Failure::Service)

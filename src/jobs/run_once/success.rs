@@ -3,16 +3,17 @@
 //! Normally the job's key does that, because it stays as a finished token for `at_least`. If little
 //! or nothing is left of that period, a waiting call would find the key free, and repeat the work.
 //! Keeping the key for longer would also turn away later calls, which may run. The holder therefore
-//! stores its finished token under a second key, which only calls that waited read.
+//! stores its finished token under a second key, which only calls that waited read. So does a holder
+//! whose release has to wait for a task.
 
 use std::time::Duration;
 
 use crate::clock::Moment;
 use crate::error::LockError;
-use crate::jobs::hold_limit::held_for;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, LockContext, LockGuard, Observer};
 use crate::store::{Acquire, Attempt, Holder, Owned, OwnerToken, Release, StoreError, Unanswered};
+use crate::telemetry::{Details, Event};
 
 /// The TTL of the second key. Subtracting the remaining TTL gives the age of the success by the
 /// store's clock, so all versions must agree on this value.
@@ -23,18 +24,38 @@ const SHORTEST_NOTICE: Duration = Duration::from_secs(3);
 /// one poll, because the key also turns away later calls.
 const FALLBACK_NOTICE: Duration = Duration::from_secs(2);
 
-/// Makes sure that waiting calls see the success of the work under `held`. Call this before the
-/// release, with the period that was passed to `hold_at_least`.
-pub(super) async fn announce(held: &HeldLock, key: &LockKey, at_least: Duration) {
-    let context = held.hold().context();
-    // Like a holder, a waiting call may be paused or cut off from the store for up to a TTL.
-    let notice = context.settings.ttl().clamp(SHORTEST_NOTICE, TTL);
-    if at_least >= held_for(held) + notice {
-        return;
+/// A run that has succeeded.
+pub(super) struct Success {
+    held: HeldLock,
+    key: LockKey,
+    at_least: Duration,
+}
+
+impl Success {
+    /// Keeps the lock of `held` as finished for `at_least`, however the call ends from now on.
+    pub(super) fn new(held: HeldLock, key: LockKey, at_least: Duration) -> Self {
+        held.hold_at_least(at_least);
+        if !held.hold().is_kept() {
+            let details = Details { at_least: Some(at_least), ..Details::of(held.key()) };
+            held.hold().context().metrics.log().write(Event::JobCanRepeat, details);
+        }
+        Self { held, key, at_least }
     }
-    let mut fallback = KeepKey(Some(held));
-    if let Ok(true) = write(context, &key_of(context, key), &held.hold().owned().token.finished()).await {
-        fallback.0 = None;
+
+    /// Makes sure that waiting calls see the success. Call this before the release.
+    pub(super) async fn announce(&self) {
+        let Self { held, key, at_least } = self;
+        let context = held.hold().context();
+        // Like a holder, a waiting call may be paused or cut off from the store for up to a TTL.
+        let notice = context.settings.ttl().clamp(SHORTEST_NOTICE, TTL);
+        // Only the release flags the job's key, and a task that has a handle delays the release.
+        if *at_least >= held.hold().age() + notice && !held.hold().is_shared() {
+            return;
+        }
+        let mut fallback = KeepKey(Some(held));
+        if let Ok(true) = write(context, &key_of(context, key), &held.hold().owned().token.finished()).await {
+            fallback.0 = None;
+        }
     }
 }
 
@@ -45,7 +66,7 @@ struct KeepKey<'a>(Option<&'a HeldLock>);
 impl Drop for KeepKey<'_> {
     fn drop(&mut self) {
         if let Some(held) = self.0 {
-            held.hold_at_least(held_for(held) + FALLBACK_NOTICE);
+            held.hold_at_least(held.hold().age() + FALLBACK_NOTICE);
         }
     }
 }

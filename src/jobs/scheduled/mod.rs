@@ -333,10 +333,19 @@ impl Locker {
 
 /// The argument that [`Locker::run_on_schedule`] passes to its `work` closure. Gives access to the
 /// run's due time, its lock and the shutdown state.
-#[derive(Clone, Debug)]
+///
+/// A `Run` does not keep the lock, but a clone of [`held`](Self::held) does.
+#[derive(Debug)]
 pub struct Run {
     due: WallTime,
     held: HeldLock,
+}
+
+// A task that awaits `shutting_down` would block all retries if its `Run` kept the lock.
+impl Clone for Run {
+    fn clone(&self) -> Self {
+        Self { due: self.due, held: HeldLock::lending(self.held.hold()) }
+    }
 }
 
 impl Run {
@@ -346,7 +355,8 @@ impl Run {
         self.due
     }
 
-    /// The job's lock. Its [fencing token](HeldLock::fencing_token) grows from run to run.
+    /// The job's lock. Its [fencing token](HeldLock::fencing_token) grows from run to run. A clone
+    /// keeps the lock, so no later run or retry starts while a task or thread has one.
     pub fn held(&self) -> &HeldLock {
         &self.held
     }

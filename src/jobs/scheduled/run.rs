@@ -23,9 +23,8 @@ use super::{CLOCK_DIFFERENCE, Run};
 use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
-use crate::jobs::hold_limit::{held_for, limit_by_default};
 use crate::jobs::schedule::Tick;
-use crate::lock::{HeldLock, KeptLock, Permit, Priority, ProvisionalLocks};
+use crate::lock::{Caller, Effect, HeldLock, Permit, Priority, ProvisionalLocks, Reference, Work, WorkKind};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -71,7 +70,7 @@ impl Job {
     ) -> Status {
         let began = self.locker.context.engine.clock.now();
         let (held, locks) = (key.held().clone(), followed.provisional());
-        locks.put(KEY, key.into_kept());
+        locks.put(KEY, key.into_reference());
         let begin = async {
             // A job that queued for its key has no permit yet. Many such jobs can get their keys
             // together, and would overload the store.
@@ -91,7 +90,7 @@ impl Job {
             Err(_) => return followed.later(),
         };
         let locks = locks.into_locks().await.unwrap_or_default();
-        let Ok([key, mark]) = <[KeptLock; 2]>::try_from(locks) else {
+        let Ok([key, mark]) = <[Reference; 2]>::try_from(locks) else {
             return followed.later();
         };
         // Check the deadline and both locks again, because the store may have been slow or the
@@ -162,7 +161,7 @@ impl Job {
             if !locks.has(MARK) {
                 match followed.locker.run_acquisition(&self.key.job_mark(tick), followed.standing_by()).await
                 {
-                    Ok(mark) => locks.put(MARK, mark.into_kept()),
+                    Ok(mark) => locks.put(MARK, mark.into_reference()),
                     Err(AcquireError::Contended(holder)) if holder.is_finished() => {
                         self.record.succeeded(due);
                         return Break(Status::Succeeded);
@@ -203,9 +202,9 @@ impl Job {
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let until_next = tick.period.unwrap_or_default().saturating_sub(tick.age(self.ticker.now()));
-        limit_by_default(key, until_next);
-        limit_by_default(mark, until_next);
-        let run = Run { due: tick.due, held: key.clone() };
+        let holds = [key.hold(), mark.hold()].into_iter();
+        let scope = self.locker.begin_work(holds, WorkKind::Job(until_next), Caller::current());
+        let run = Run { due: tick.due, held: HeldLock::lending(key.hold()) };
         // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
         let work = async move {
@@ -215,7 +214,7 @@ impl Job {
                 .unwrap_or_else(|panic| WorkEnd::Panic(describe_panic(&*panic)))
         };
         let mut counted = self.metrics.run_started();
-        let result = key.run_as_set(mark.run_as_set(work)).await.and_then(|result| result);
+        let result = Work::new(scope, Effect::MayWrite, Box::pin(work)).await;
         let (outcome, reason) = match result {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
             // Returning an error is how a job stops early during a shutdown. If that counted as a
@@ -309,7 +308,7 @@ impl Job {
 /// This takes effect even if the job is then dropped or the store does not reply, because the
 /// background task takes over setting the TTL.
 fn keep_mark(mark: &HeldLock, time_left: Duration) {
-    mark.hold_at_least(held_for(mark) + time_left + CLOCK_DIFFERENCE);
+    mark.hold_at_least(mark.hold().age() + time_left + CLOCK_DIFFERENCE);
 }
 
 /// Keeps the mark of a success until no retry can start, unless the record has that success. A record

@@ -34,7 +34,7 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::engine::{Engine, LockContext};
-use crate::lock::hold::{KeptLock, LockGuard};
+use crate::lock::hold::{LockGuard, Reference};
 use crate::lock::outage::MeteredStore;
 use crate::lock::table::{AcquireOptions, Interruption, POLL_GRACE, STEP_EVERY};
 use crate::telemetry::LockMetrics;
@@ -110,7 +110,7 @@ struct Shared {
 }
 
 struct State {
-    locks: Vec<Option<KeptLock>>,
+    locks: Vec<Option<Reference>>,
     polled_at: Moment,
     /// The background task has an entry for these locks in its timer queue.
     is_scheduled: bool,
@@ -143,11 +143,11 @@ impl ProvisionalLocks {
         delay: Duration,
     ) -> Result<LockGuard, Interruption> {
         let provisional = Self::new(context, 1, options);
-        provisional.put(0, guard.into_kept());
-        Ok(LockGuard::from_kept(provisional.into_locks_after(delay).await?.remove(0)))
+        provisional.put(0, guard.into_reference());
+        Ok(LockGuard::of(provisional.into_locks_after(delay).await?.remove(0)))
     }
 
-    pub(crate) fn put(&self, index: usize, lock: KeptLock) {
+    pub(crate) fn put(&self, index: usize, lock: Reference) {
         lock.hold().count_max_hold_from(Moment::NEVER);
         self.put_after_work(index, lock);
     }
@@ -155,7 +155,7 @@ impl ProvisionalLocks {
     /// Like `put`, but leaves the lock's `max_hold` timer running. Use this for a lock that must
     /// stay held after its work has finished. `max_hold` still applies, because a task spawned by
     /// the work may still be using the lock.
-    pub(crate) fn put_after_work(&self, index: usize, lock: KeptLock) {
+    pub(crate) fn put_after_work(&self, index: usize, lock: Reference) {
         let mut state = self.0.state.lock();
         debug_assert!(state.locks[index].is_none(), "a call acquires each key once");
         state.locks[index] = Some(lock);
@@ -178,7 +178,7 @@ impl ProvisionalLocks {
 
     /// Removes and returns the locks at the given indexes, skipping any that have not been
     /// acquired.
-    pub(crate) fn take(&self, indexes: impl IntoIterator<Item = usize>) -> Vec<KeptLock> {
+    pub(crate) fn take(&self, indexes: impl IntoIterator<Item = usize>) -> Vec<Reference> {
         let mut state = self.0.state.lock();
         indexes.into_iter().filter_map(|index| state.locks[index].take()).collect()
     }
@@ -216,13 +216,13 @@ impl ProvisionalLocks {
     /// Returns the locks once it is safe to start the work. If Redis may have just restarted or
     /// failed over, first waits for previous holders to notice that they lost their locks. The new
     /// locks are renewed during the wait.
-    pub(crate) async fn into_locks(self) -> Result<Vec<KeptLock>, Interruption> {
+    pub(crate) async fn into_locks(self) -> Result<Vec<Reference>, Interruption> {
         let starts_at = self.0.state.lock().locks.iter().flatten().map(|lock| lock.hold().starts_at()).max();
         let delay = starts_at.map_or(Duration::ZERO, |at| at.since(self.0.engine.clock.now()));
         self.into_locks_after(delay).await
     }
 
-    async fn into_locks_after(self, delay: Duration) -> Result<Vec<KeptLock>, Interruption> {
+    async fn into_locks_after(self, delay: Duration) -> Result<Vec<Reference>, Interruption> {
         if !delay.is_zero() {
             self.while_polled(sleep(delay)).await?;
         }

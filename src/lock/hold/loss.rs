@@ -1,18 +1,13 @@
-//! Stops work when one of its locks is lost.
+//! Wakes work when one of its locks is lost.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::future::BoxFuture;
-use pin_project::pin_project;
 use smallvec::SmallVec;
-use tokio::task::futures::TaskLocalFuture;
 
 use super::Hold;
 use super::lease::LeaseState;
-use super::work::{WorkOf, run_work_of};
 use crate::error::LostReason;
 
 /// Signals when any lock in a set is lost. Each poll checks the locks' deadlines directly instead
@@ -26,22 +21,18 @@ struct Observed {
 }
 
 impl Observed {
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LostReason> {
-        if let Some(reason) = self.hold.lease.lost_reason() {
-            return Poll::Ready(reason);
-        }
-        // Allocate the notification future lazily, because most work completes on its first poll
-        // and never needs one.
-        let announced = self.announced.get_or_insert_with(|| {
+    fn register(&mut self, cx: &mut Context<'_>) {
+        // A release or a cut completes the future too, so a new one has to wait for the loss.
+        while self.announced.as_mut().is_none_or(|announced| announced.as_mut().poll(cx).is_ready()) {
             let hold = Arc::clone(&self.hold);
-            Box::pin(async move { hold.loss.notified().await })
-        });
-        // Register the waker before the lease is checked again. In the other order, a loss between
-        // the two steps would not wake this task. A release can complete the future too, and it
-        // must not be polled again.
-        if announced.as_mut().poll(cx).is_ready() {
-            self.announced = None;
+            self.announced = Some(Box::pin(async move { hold.loss.notified().await }));
         }
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LostReason> {
+        // Register the waker before the lease is checked. In the other order, a loss between the two
+        // steps would not wake this task.
+        self.register(cx);
         match self.hold.check_state() {
             LeaseState::Lost(reason) => Poll::Ready(reason),
             _ => Poll::Pending,
@@ -63,36 +54,8 @@ impl LossSignal {
         self.0.iter_mut().map(|observed| observed.poll(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
     }
 
-    /// Runs `work` under the locks in `holds`, stopping early if this signal reports a lost lock.
-    pub(crate) fn run<'a, F: Future>(
-        self,
-        holds: impl IntoIterator<Item = &'a Arc<Hold>>,
-        work: F,
-    ) -> Guarded<F> {
-        Guarded { work: run_work_of(holds, work), loss: self }
-    }
-}
-
-#[pin_project]
-pub(crate) struct Guarded<F> {
-    #[pin]
-    work: TaskLocalFuture<WorkOf, F>,
-    loss: LossSignal,
-}
-
-impl<F: Future> Future for Guarded<F> {
-    type Output = Result<F::Output, LostReason>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.project();
-        for hold in this.loss.holds() {
-            if let LeaseState::Lost(reason) = hold.check_state() {
-                return Poll::Ready(Err(reason));
-            }
-        }
-        match this.work.poll(cx) {
-            Poll::Ready(output) => Poll::Ready(Ok(output)),
-            Poll::Pending => this.loss.poll(cx).map(Err),
-        }
+    /// Wakes the task at the next loss or cut, without checking for an earlier one.
+    pub(super) fn register(&mut self, cx: &mut Context<'_>) {
+        self.0.iter_mut().for_each(|observed| observed.register(cx));
     }
 }

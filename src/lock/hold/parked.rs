@@ -28,10 +28,10 @@ impl Hold {
         // stream checks for a loss before doing any more work.
         let state = self.state.lock();
         let is_parked = state.reference_count > 0 && state.reference_count == state.parked;
-        let is_in_step = state.parked_in_step > 0;
+        let may_write = state.writers > 0;
         drop(state);
         let Some(reason) = self.lease.lost_reason().filter(|_| is_parked) else { return };
-        if is_in_step {
+        if may_write {
             self.mark_cut(Cause::Lost(reason));
         }
         if !self.leave_to_expire(self.now()) {
@@ -40,33 +40,23 @@ impl Hold {
     }
 }
 
-/// What a response stream is doing.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StreamState {
-    Running,
-    /// The stream is between two frames, or writes nothing.
-    Idle,
-    /// The stream is not being polled, but a write that it has sent may be in flight.
-    InStep,
-}
-
 /// Lets a graceful shutdown release the locks of a stalled response stream.
 ///
 /// If a client stops reading, the server stops polling the stream, so the stream cannot release its
 /// own locks. This type marks the stream as idle (*parked*) between polls, and a shutdown may
 /// release an idle stream's locks. That is safe because each poll first checks for a lost lock. If
-/// the stream is in the middle of a step, its locks are left to expire instead.
+/// the stream or a call inside it may write, its locks are left to expire instead.
 ///
 /// Drop this value before the stream's locks. Otherwise the count of parked references would
 /// briefly be too high, and a shutdown could release a lock that other work is still using.
 pub(crate) struct Parked {
     loss: LossSignal,
-    state: StreamState,
+    is_parked: bool,
 }
 
 impl Parked {
     pub(crate) fn new(loss: LossSignal) -> Self {
-        Self { loss, state: StreamState::Running }
+        Self { loss, is_parked: false }
     }
 
     /// Calls `work`, or returns the loss reason if one of the stream's locks has been lost. The
@@ -79,27 +69,28 @@ impl Parked {
         // Mark the stream as running before checking for a loss, because a shutdown can call
         // `Hold::stop` concurrently. This order guarantees that either the stream sees the loss and
         // does no work, or `Hold::stop` sees a running stream and leaves the token in place.
-        self.set(StreamState::Running);
+        self.set(false);
         if let Poll::Ready(reason) = self.loss.poll(cx) {
             return Err(reason);
         }
         Ok(work(cx))
     }
 
-    pub(crate) fn set(&mut self, new: StreamState) {
-        let old = std::mem::replace(&mut self.state, new);
-        let is_parked = |state| u32::from(state != StreamState::Running);
-        let is_in_step = |state| u32::from(state == StreamState::InStep);
+    pub(crate) fn park(&mut self) {
+        self.set(true);
+    }
+
+    fn set(&mut self, is_parked: bool) {
+        let was_parked = std::mem::replace(&mut self.is_parked, is_parked);
         for hold in self.loss.holds() {
             let mut state = hold.state.lock();
-            state.parked = state.parked + is_parked(new) - is_parked(old);
-            state.parked_in_step = state.parked_in_step + is_in_step(new) - is_in_step(old);
+            state.parked = state.parked + u32::from(is_parked) - u32::from(was_parked);
         }
     }
 }
 
 impl Drop for Parked {
     fn drop(&mut self) {
-        self.set(StreamState::Running);
+        self.set(false);
     }
 }

@@ -1,23 +1,27 @@
-//! Runs work under one lock: [`HeldLock::run`], and its variants for the crate's own callers.
+//! Runs work under a lock that the caller already has: [`HeldLock::run`].
 
 use std::future::{Future, poll_fn};
-use std::pin::pin;
 use std::sync::Arc;
 
-use super::held_lock::{HeldLock, KeptLock};
-use super::loss::{Guarded, LossSignal};
-use super::work::{boxed_work, is_of_current_work};
-use super::{Cuttable, Hold};
+use futures_util::FutureExt;
+
+use super::held_lock::HeldLock;
+use super::reference::Reference;
+use super::scope::{Scope, is_of_current_work};
+use super::work::{Effect, Work, boxed_work};
+use super::{Caller, Hold};
 use crate::error::LostReason;
-use crate::lock::settings::OnLost;
 
 impl HeldLock {
     /// Runs `work` until it completes, or the lock is lost or released. In the last two cases, `work`
     /// does not start, or is dropped at its current `.await`.
     ///
-    /// This call does not keep the lock. If `work` may outlive the lock's guard or job, call
-    /// [`keep`](Self::keep) first. If `work` itself drops or releases the guard, the release follows
-    /// when `work` has ended.
+    /// **For work that only waits, such as a heartbeat, await [`lost`](Self::lost) instead.** If this
+    /// call is still running when the lock's owner ends, the key stays busy for a TTL, even after a
+    /// success.
+    ///
+    /// This call does not keep the lock. If `work` itself drops or releases the lock's guard, the release
+    /// follows when `work` has ended.
     ///
     /// # Errors
     ///
@@ -25,8 +29,8 @@ impl HeldLock {
     ///
     /// # Cancel safety
     ///
-    /// Dropping the future [cuts](crate::guide::guarantees#how-work-ends) `work`. The lock is then
-    /// left to expire, unless you call [`LockGuard::release`](crate::LockGuard::release).
+    /// Dropping the future [cuts](crate::guide::guarantees#how-work-ends) `work`. Every lock that it
+    /// ran under is then left to expire, unless you call [`LockGuard::release`](crate::LockGuard::release).
     pub fn run<F: Future>(&self, work: F) -> impl Future<Output = Result<F::Output, LostReason>> {
         let work = boxed_work(|| work);
         async move {
@@ -40,12 +44,12 @@ impl HeldLock {
         }
     }
 
-    async fn run_until_released<F: Future>(&self, work: F) -> Result<F::Output, LostReason> {
-        let mut work = pin!(self.run_until_lost(work));
+    async fn run_until_released<F: Future + Unpin>(&self, work: F) -> Result<F::Output, LostReason> {
+        let mut work = self.run_until_lost(work);
         let check = || if self.hold().is_released() { Err(LostReason::Released) } else { Ok(()) };
         poll_fn(|cx| {
             check()?;
-            let polled = work.as_mut().poll(cx);
+            let polled = work.poll_unpin(cx);
             // A release during this poll may have come before the waker was registered.
             if polled.is_pending() {
                 check()?;
@@ -56,20 +60,13 @@ impl HeldLock {
     }
 
     /// Runs `work` until the lock is lost, whatever `on_lost` says. If `work` is dropped, it is cut.
-    pub(crate) fn run_until_lost<F: Future>(&self, work: F) -> Guarded<Cuttable<F>> {
-        LossSignal::of([self.hold()]).run([self.hold()], Cuttable::new([self.hold()], work))
-    }
-
-    /// Runs `work`. If the lock is lost, the setting `on_lost` decides whether `work` is dropped or
-    /// continues. If `work` is dropped, it is cut.
-    pub(crate) fn run_as_set<F: Future>(&self, work: F) -> Guarded<Cuttable<F>> {
-        self.guarded(Cuttable::new([self.hold()], work))
-    }
-
-    /// Like [`run_as_set`](Self::run_as_set), but `work` itself decides what its drop means.
-    pub(crate) fn guarded<F: Future>(&self, work: F) -> Guarded<F> {
-        let stops_on_loss = self.settings().on_lost() == OnLost::Abort;
-        LossSignal::of(stops_on_loss.then_some(self.hold())).run([self.hold()], work)
+    pub(crate) fn run_until_lost<F>(&self, work: F) -> Work<F> {
+        let hold = self.hold();
+        let scope = Scope::new(&hold.claim.context, [hold], Caller::current()).always_stopping();
+        // Inside the lock's own work, this call is as harmless as that work.
+        let has_lock = |outer: &&Scope| outer.holds.iter().any(|known| Arc::ptr_eq(known, hold));
+        let is_harmless = scope.outer.as_deref().filter(has_lock).is_some_and(Scope::is_harmless);
+        Work::new(Arc::new(scope), if is_harmless { Effect::Harmless } else { Effect::MayWrite }, work)
     }
 }
 
@@ -77,8 +74,6 @@ impl HeldLock {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Runs {
     pub(super) count: u32,
-    /// Set by an explicit release, which frees the lock even if that stops these calls.
-    pub(super) are_waived: bool,
     /// Whether the work has given the lock's last reference to its call.
     own_reference: bool,
 }
@@ -103,16 +98,16 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the reference that the work has given up, if any.
-    fn end(mut self) -> Option<KeptLock> {
+    fn end(mut self) -> Option<Reference> {
         self.uncount()
     }
 
-    fn uncount(&mut self) -> Option<KeptLock> {
+    fn uncount(&mut self) -> Option<Reference> {
         let hold = self.0.take()?;
         let runs = &mut hold.state.lock().runs;
         runs.count -= 1;
         let has_reference = runs.count == 0 && std::mem::take(&mut runs.own_reference);
-        has_reference.then(|| KeptLock::new(Arc::clone(hold)))
+        has_reference.then(|| Reference::new(Arc::clone(hold)))
     }
 }
 

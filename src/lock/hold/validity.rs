@@ -6,6 +6,7 @@ use crate::clock::Moment;
 use crate::error::LostReason;
 use crate::lock::claim::End;
 use crate::lock::engine::LockContext;
+use crate::lock::settings::OnLost;
 use crate::telemetry::{LogLine, ReleaseOutcome};
 
 impl Hold {
@@ -54,6 +55,11 @@ impl Hold {
             matches!(self.lease.lost_reason(), None | Some(LostReason::Drained | LostReason::MaxHold));
         let is_token_gone = self.state.lock().is_token_gone;
         is_lost_by_choice && !is_token_gone && self.now() < self.deadline()
+    }
+
+    /// Whether a loss of this lock stops its work, see [`OnLost`].
+    pub(crate) fn stops_on_loss(&self) -> bool {
+        self.context().settings.on_lost() == OnLost::Abort
     }
 
     pub(super) fn is_released(&self) -> bool {

@@ -57,8 +57,8 @@ impl Locker {
     /// prevent that, call `std::process::exit` if locks are unfinished.
     ///
     /// `drain` does not track child tasks started with `spawn` or `spawn_blocking`,
-    /// even those that feed a stream. To make the drain wait for such a task, move a handler's
-    /// [`HeldLock`](crate::HeldLock) into the task, or a job's [`keep`](crate::HeldLock::keep).
+    /// even those that feed a stream. To make the drain wait for such a task, move the work's
+    /// [`HeldLock`](crate::HeldLock) into the task.
     ///
     /// Draining affects all clones of this locker, including those with other settings or names. Do
     /// not call `drain` while holding a lock, or it will wait for its own caller.

@@ -47,7 +47,8 @@ impl LockSettingsBuilder {
     }
 
     /// How long to wait for a held lock: up to 7 days. Zero means a single attempt. Default 1 s.
-    /// The wait and the handler together should stay below the client's timeout.
+    /// The wait and the handler together should stay below the client's timeout. Unless you set this,
+    /// [`single_flight`](crate::Locker::single_flight) waits for as long as a fill runs.
     ///
     /// When this time is over and no holder is known, the caller sends one last attempt. That
     /// attempt takes up to one `command_timeout`, and may overtake earlier waiters. Three more
@@ -63,7 +64,8 @@ impl LockSettingsBuilder {
     /// the acquiring call returns. Once it has elapsed, renewal stops and the lock is reported as
     /// lost with [`LostReason::MaxHold`](crate::LostReason::MaxHold). The default
     /// [depends on the work](crate::guide::jobs#work-that-hangs): 5 minutes for a request, and at least
-    /// 1 hour for a job. A [leader](crate::Locker::run_as_leader) ignores this setting.
+    /// 1 hour for a job. A value that you choose for an inner call extends the defaults around that call. A
+    /// [leader](crate::Locker::run_as_leader) ignores this setting.
     pub fn max_hold(mut self, hold: impl Into<Option<Duration>>) -> Self {
         self.settings.max_hold = hold.into();
         self.settings.chosen.max_hold = true;

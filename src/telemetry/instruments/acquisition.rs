@@ -162,7 +162,7 @@ impl AcquisitionOutcome {
         match error {
             AcquireError::Contended(_) | AcquireError::LimitReached(_) => Self::Contended,
             AcquireError::QueueFull => Self::QueueFull,
-            AcquireError::Store(_) => Self::Error,
+            AcquireError::Store(_) | AcquireError::Overloaded => Self::Error,
             AcquireError::ShuttingDown | AcquireError::Lost(_) => Self::Cancelled,
         }
     }

@@ -70,6 +70,9 @@ events! {
     LeftToExpire: WARN, FiveIn10s,
         "lock left to expire: its work was stopped while it waited, and a write that it sent may still take \
          effect. The key stays busy for up to one TTL";
+    RuntimeIsIdle: WARN, FiveIn10s,
+        "lock not renewed: its caller has left, and the current_thread runtime of its work does not run. In a \
+         blocking client, limit the work with max_hold instead of a timeout, or use a _scoped call";
     ForcedRelease: WARN, Unlimited, "lock released by force";
 
     // A lock could not be acquired.
@@ -89,9 +92,8 @@ events! {
 
     // Mistakes in the application.
     ReleasedDuringWork: ERROR, FiveIn10s,
-        "lock released before its work has ended: the work is now unprotected. To hold the lock of a job or \
-         a guard in a task, move the result of HeldLock::keep there, but never in a leader: stop its task \
-         instead";
+        "lock released before its work has ended: the work is now unprotected. The handle of a guard, a \
+         leader or a fill, and one from HeldLock::watch, does not keep its lock in a task or thread";
     AcquiredTwice: ERROR, FiveIn10s,
         "lock requested by the work that already holds it: the second acquisition failed. Acquire the key \
          only once, and use a single Locker";
@@ -112,6 +114,9 @@ events! {
     ShuttingDown: INFO, OneInAMinute, "request refused: locker is shutting down";
     TooManyHandlers: WARN, OneInAMinute,
         "request refused: too many handlers are still running after their clients disconnected";
+    TooManyCalls: WARN, OneInAMinute,
+        "call refused: too many calls with this lock name are still running after their callers left. Look \
+         for work that hangs, and limit it with max_hold";
     Disconnected: INFO, OneInAMinute, "request refused: client has disconnected";
     KeyFunction: INFO, OneInAMinute,
         "request refused by the key function (the application code that chooses which keys to lock)";
@@ -171,7 +176,7 @@ events! {
     FillFailed: WARN, FiveInAMinute, "cache fill failed: the next caller will try to compute the value";
     FillDropped: WARN, FiveInAMinute,
         "cache fill dropped with its caller: the caller was cancelled before the value was computed. Use \
-         single_flight_to_end to let the fill finish";
+         single_flight instead of single_flight_scoped to let the fill finish";
     FillIsSlow: WARN, FiveInAMinute,
         "cache fill runs for longer than max_wait, so callers that wait for the value may time out: raise \
          max_wait, or speed up the fill";
@@ -201,9 +206,7 @@ pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
         }
         LostReason::TakenOver => "Another holder has the lock now: check for duplicate work",
         LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
-        LostReason::MaxHold => {
-            "The work exceeded its time limit: look for a slow call, or raise max_hold (for a cache fill, also its limit)"
-        }
+        LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise max_hold",
         LostReason::Drained => "The work outlasted the shutdown timeout: raise that timeout to let it finish",
         LostReason::Released => "The lock was released before its work had ended",
     }

@@ -18,7 +18,7 @@ const DAY: Duration = secs(24 * 3600);
 enum Call {
     RunOnce { at_least: Duration },
     Fill,
-    FillToEnd,
+    ScopedFill,
 }
 
 /// Runs work that takes `time`, and returns the call's error. `chosen` is the argument of `max_hold`.
@@ -35,9 +35,7 @@ async fn run(call: Call, chosen: Option<Option<Duration>>, time: Duration) -> Re
     match call {
         Call::RunOnce { at_least } => locker.run_once(&k, at_least, work).await.map(drop).map_err(text),
         Call::Fill => locker.single_flight(&k, miss, work).await.map(drop).map_err(text),
-        Call::FillToEnd => {
-            locker.single_flight_to_end(&k, 30 * DAY, miss, work).await.map(drop).map_err(text)
-        }
+        Call::ScopedFill => locker.single_flight_scoped(&k, miss, work).await.map(drop).map_err(text),
     }
 }
 
@@ -55,7 +53,7 @@ async fn work_just_below_its_limit_succeeds_and_longer_work_is_stopped_with_an_e
         (Call::RunOnce { at_least: secs(60) }, Some(Some(DAY)), DAY),
         (Call::Fill, None, HOUR),
         (Call::Fill, Some(Some(DAY)), DAY),
-        (Call::FillToEnd, None, HOUR),
+        (Call::ScopedFill, None, HOUR),
     ] {
         assert_eq!(run(call, chosen, limit - secs(1)).await, Ok(()), "{call:?} {chosen:?}");
         let (logged, started) = (Logged::start(), Instant::now());
@@ -68,7 +66,7 @@ async fn work_just_below_its_limit_succeeds_and_longer_work_is_stopped_with_an_e
 
 #[tokio::test(start_paused = true)]
 async fn max_hold_of_none_lifts_the_limit() {
-    for call in [Call::RunOnce { at_least: HOUR }, Call::Fill, Call::FillToEnd] {
+    for call in [Call::RunOnce { at_least: HOUR }, Call::Fill, Call::ScopedFill] {
         assert_eq!(run(call, Some(None), 2 * HOUR).await, Ok(()), "{call:?}");
     }
 }

@@ -147,7 +147,7 @@ async fn finished_job_does_not_rerun_after_an_outage_longer_than_its_lock_ttl() 
         Ok::<_, Infallible>(())
     };
     let start = Instant::now();
-    a.run_once(&key("k"), HOUR, work).await.unwrap().unwrap();
+    a.run_once_scoped(&key("k"), HOUR, work).await.unwrap().unwrap();
     sleep(secs(60)).await;
     assert!(store.is_free(&key("k")));
     answers(Act::Do);
@@ -244,7 +244,7 @@ async fn late_renewal_does_not_shorten_the_minimum_hold_time() {
         eventually("a renewal to be sent", secs(3), async || store.count(Op::Renew) == 1).await;
         Ok::<_, Infallible>(())
     };
-    assert!(locker.run_once(&key("k"), HOUR, until_renewal).await.unwrap().unwrap());
+    assert!(locker.run_once_scoped(&key("k"), HOUR, until_renewal).await.unwrap().unwrap());
     sleep(secs(60)).await;
     assert!(!store.is_free(&key("k")));
 }
@@ -278,7 +278,7 @@ async fn job_whose_lock_is_lost_is_stopped_and_reported() {
         sleep(HOUR).await;
         Ok::<_, Infallible>(())
     };
-    let result = locker.run_once(&key("k"), HOUR, work).await;
+    let result = locker.run_once_scoped(&key("k"), HOUR, work).await;
     assert!(matches!(result, Err(AcquireError::Lost(LostReason::Deleted))), "{result:?}");
 }
 

@@ -29,7 +29,7 @@ impl Job {
             sleep(self.time).await;
             if self.runs.get() > self.failures { Ok(()) } else { Err(()) }
         };
-        locker.run_once(&key("k"), at_least, work).await.unwrap()
+        locker.run_once_scoped(&key("k"), at_least, work).await.unwrap()
     }
 }
 
@@ -140,7 +140,7 @@ async fn drain_ends_a_waiting_call_with_an_error() {
 #[tokio::test(start_paused = true)]
 async fn call_under_a_lock_on_its_own_key_fails_instead_of_waiting_for_itself() {
     let (locker, k) = (locker(ScriptedStore::new(), quick()), key("k"));
-    let inner = async |_| locker.run_once(&k, HOUR, async |_| Ok::<_, ()>(())).await.map(drop);
+    let inner = async |_| locker.run_once_scoped(&k, HOUR, async |_| Ok::<_, ()>(())).await.map(drop);
     let result = timeout(secs(1), locker.run_once(&k, HOUR, inner)).await.unwrap();
     assert!(matches!(result, Ok(Err(AcquireError::Contended(_)))), "{result:?}");
 }

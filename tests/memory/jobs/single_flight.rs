@@ -50,7 +50,7 @@ impl Cache {
             sleep(LOOK_UP).await;
             Ok(value)
         };
-        locker.single_flight(&key("k"), look_up, |_held| fill).await
+        locker.single_flight_scoped(&key("k"), look_up, |_held| fill).await
     }
 
     /// Starts after another caller has acquired the lock.

@@ -99,9 +99,9 @@ impl<D: LockStore + Clone> Call<D> {
             "scoped",
             "run_once",
             "single_flight",
-            "fill to end",
+            "scoped fill",
             "leader",
-            "acquire_all",
+            "with_locks",
             "all places",
         ];
         let method = methods.get(random.usize(..13)).copied().unwrap_or("request");
@@ -111,9 +111,7 @@ impl<D: LockStore + Clone> Call<D> {
             "scoped" => drop(locker.with_lock_scoped(&key, work).await),
             "run_once" => drop(locker.run_once(&key, ms(10), job).await),
             "single_flight" => drop(locker.single_flight(&key, || async { Ok(None) }, fill).await),
-            "fill to end" => {
-                drop(locker.single_flight_to_end(&key, ms(30), || async { Ok(None) }, fill).await)
-            }
+            "scoped fill" => drop(locker.single_flight_scoped(&key, || async { Ok(None) }, fill).await),
             "leader" => drop(
                 timeout(
                     ms(50),
@@ -121,10 +119,9 @@ impl<D: LockStore + Clone> Call<D> {
                 )
                 .await,
             ),
-            "acquire_all" => {
-                if let Ok(guards) = locker.acquire_all(&[key, any_key(&mut random)]).await {
-                    let _lost = guards.run(work_on(guards.held().to_vec(), IfDropped::Expire)).await;
-                }
+            "with_locks" => {
+                let work = |locks: HeldLocks| work_on(locks.to_vec(), IfDropped::Expire);
+                drop(locker.with_locks(&[key, any_key(&mut random)], work).await);
             }
             "all places" => {
                 let name = ["a", "b"][random.usize(..2)];
@@ -145,7 +142,7 @@ impl<D: LockStore + Clone> Call<D> {
                     .release(release)
                     .on_disconnect(on_disconnect);
                 let if_dropped = match on_disconnect {
-                    OnDisconnect::Stop => IfDropped::ReleasedUnlessLost,
+                    OnDisconnect::Stop => IfDropped::Released,
                     _ => IfDropped::Expire,
                 };
                 let handler = move |locks: HeldLocks| ledger.work(name, locks.to_vec(), time, if_dropped);

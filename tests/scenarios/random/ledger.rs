@@ -28,8 +28,6 @@ const EXPIRY: Duration = Duration::from_millis(60);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IfDropped {
     Expire,
-    /// They are released, unless a loss has stopped the work.
-    ReleasedUnlessLost,
     Released,
 }
 
@@ -127,12 +125,12 @@ impl<D: LockStore + Clone> Ledger<D> {
         visit.if_dropped = None;
     }
 
-    async fn expire(self, call: String, places: Vec<LockKey>, must_stay: bool) {
+    async fn expire(self, call: String, places: Vec<LockKey>) {
         sleep(EXPIRY).await;
         for place in &places {
             match self.token_in(place).await.filter(|token| call_of(token) == call) {
                 Some(token) => self.delete(place, &token).await,
-                None if must_stay && !self.was_deleted(place, &call) => {
+                None if !self.was_deleted(place, &call) => {
                     self.fail(&call, format_args!("was cut, but its token is gone from {place:?}"));
                 }
                 None => {}
@@ -226,13 +224,10 @@ impl<D: LockStore + Clone> Drop for Visit<D> {
     fn drop(&mut self) {
         self.ledger.note(&self.call, "work ends");
         self.ledger.entries.lock().running.retain(|(_place, call)| *call != self.call);
-        let must_stay = self.if_dropped == Some(IfDropped::Expire);
-        let may_stay = self.if_dropped == Some(IfDropped::ReleasedUnlessLost)
-            && self.locks.iter().any(|lock| lock.lost_reason().is_some());
-        if must_stay || may_stay {
+        if self.if_dropped == Some(IfDropped::Expire) {
             self.ledger.note(&self.call, "was cut");
             self.ledger.entries.lock().cut.insert(self.call.clone());
-            tokio::spawn(self.ledger.clone().expire(self.call.clone(), self.places.clone(), must_stay));
+            tokio::spawn(self.ledger.clone().expire(self.call.clone(), self.places.clone()));
         }
     }
 }

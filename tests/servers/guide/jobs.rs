@@ -1,4 +1,4 @@
-//! The recipe for tokens in the documentation of `Locker::single_flight_to_end`.
+//! The recipe for tokens in the documentation of `Locker::single_flight`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,7 @@ use tower_redis_lock::{ConfigError, HeldLock, LockSettings, Locker, OnLost, lock
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
 pub(super) fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
-    let max_wait = locker.settings().ttl() + 2 * fill_limit;
-    let settings = LockSettings::builder().on_lost(OnLost::Notify).max_wait(max_wait).build()?;
+    let settings = LockSettings::builder().on_lost(OnLost::Notify).max_hold(fill_limit).build()?;
     Ok(locker.with_name("token").with_settings(settings))
 }
 
@@ -37,7 +36,7 @@ async fn refresh_token_while_redis_restarts(configure: fn(Locker) -> Locker) -> 
         redis.restart().await;
     };
     let key = lock_key!("token").unwrap();
-    let (token, ()) = tokio::join!(locker.single_flight_to_end(&key, secs(60), look_up, refresh), restart);
+    let (token, ()) = tokio::join!(locker.single_flight(&key, look_up, refresh), restart);
     let stored = *database.lock();
     assert_eq!(token.ok().map(Result::unwrap), stored);
     stored

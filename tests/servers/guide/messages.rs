@@ -1,4 +1,4 @@
-//! A message that advises `keep`, a deletion or a change to a proxy names the manual's condition for it.
+//! A message that advises a deletion or a change to a proxy names the manual's condition for it.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -20,7 +20,7 @@ async fn first_line_with(logged: &Logged, event: &str) -> String {
 }
 
 #[tokio::test]
-async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_rule_out_keep() {
+async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_say_why() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let (sender, mut terms) = unbounded_channel();
     let lead = move |leader: Leadership| ready(sender.send(leader.held().clone()));
@@ -32,7 +32,7 @@ async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_rule_o
     assert!(error.starts_with("lock was released before: "), "{error}");
     held.hold_at_least(std::time::Duration::from_secs(1));
     for message in [error, first_line_with(&logged, "lock released before its work has ended: ").await] {
-        assert!(message.contains("a job or a guard") && message.contains("never in a leader"), "{message}");
+        assert!(message.contains("a leader") && message.contains("does not keep its lock"), "{message}");
     }
 }
 

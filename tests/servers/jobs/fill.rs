@@ -33,7 +33,7 @@ async fn cache_fill_runs_once_even_if_its_caller_is_dropped_and_shutdown_waits_f
         let (cache, mut gone) = (Arc::clone(&cache), gone.clone());
         async move { gone.changed().await.map(|()| *cache.get_or_init(|| 7)) }
     };
-    let call = || locker.single_flight_to_end(&k, secs(60), || ready(Ok(cache.get().copied())), fill);
+    let call = || locker.single_flight(&k, || ready(Ok(cache.get().copied())), fill);
     eventually("the fill", secs(20), async || {
         timeout(ms(200), call()).await.unwrap_err();
         fills.load(Ordering::Relaxed) > 0
@@ -52,8 +52,10 @@ async fn hanging_cache_fill_times_out_and_releases_its_lock_in_abort_and_notify_
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let locker = waiting_locker(&redis.url(), secs(60));
-        let locker = locker.with_settings(locker.settings().to_builder().on_lost(on_lost).build().unwrap());
-        let result = locker.single_flight_to_end(&key("k"), ms(100), miss, |_| pending::<Value>()).await;
+        let locker = locker.with_settings(
+            locker.settings().to_builder().on_lost(on_lost).max_hold(ms(100)).build().unwrap(),
+        );
+        let result = locker.single_flight(&key("k"), miss, |_| pending::<Value>()).await;
         assert!(matches!(result, Err(LockError::Lost(LostReason::MaxHold))), "{result:?}");
         redis.until_no_key("p:k", secs(10)).await;
     }
@@ -66,7 +68,7 @@ async fn panic_in_a_cache_fill_reaches_its_caller_and_releases_the_lock() {
     let locker = waiting_locker(&redis.url(), secs(60));
     let call = tokio::spawn(async move {
         let fill = |_| async { panic!("in the fill") };
-        locker.single_flight_to_end(&key("k"), secs(60), miss, fill).await.map(drop)
+        locker.single_flight(&key("k"), miss, fill).await.map(drop)
     });
     assert_eq!(call.await.unwrap_err().into_panic().downcast_ref(), Some(&"in the fill"));
     redis.until_no_key("p:k", secs(10)).await;
@@ -89,7 +91,7 @@ async fn warnings_for_failed_hanging_or_cancelled_cache_fills_are_rate_limited()
     assert!(warnings("fill failed") == 5 && warnings("") <= 10, "{}", logged.text());
 
     // The same locker: one kind of warning hides no other.
-    timeout(secs(3), failing.single_flight(&k, miss, |_| pending::<Value>())).await.unwrap_err();
+    timeout(secs(3), failing.single_flight_scoped(&k, miss, |_| pending::<Value>())).await.unwrap_err();
     assert_eq!(
         (warnings("fill runs for longer than max_wait"), warnings("fill dropped with its caller")),
         (1, 1)

@@ -34,7 +34,7 @@ async fn job_does_not_rerun_if_redis_is_unreachable_when_it_finishes() {
     for swallows in [true, false] {
         let proxy = Proxy::to(redis.addr()).await;
         let job = instance(&proxy.url())
-            .run_once(&key("k"), HOUR, async |_held| {
+            .run_once_scoped(&key("k"), HOUR, async |_held| {
                 if swallows {
                     proxy.swallow(1);
                 } else {
@@ -66,7 +66,7 @@ async fn calls_that_waited_for_a_run_longer_than_at_least_skip_it_and_a_later_ca
             let (locker, gate) = (tolerant_locker(&redis.url(), ""), gate.clone());
             Running::start(async move {
                 let work = |_held| gate.pass().map(Ok::<_, Infallible>);
-                locker.run_once(&key("k"), ms(1), work).await.unwrap().unwrap()
+                locker.run_once_scoped(&key("k"), ms(1), work).await.unwrap().unwrap()
             })
         };
         let holder = start();

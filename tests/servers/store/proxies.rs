@@ -196,7 +196,7 @@ async fn job_is_marked_as_finished_even_if_redis_is_out_of_memory() {
     let redis = RedisServer::start().await;
     let locker = waiting_locker(&redis.url(), ms(0));
     let job = |_| async { redis.try_command::<()>(&["CONFIG", "SET", "maxmemory", "1"]).await };
-    locker.run_once(&key("job"), secs(600), job).await.unwrap().unwrap();
+    locker.run_once_scoped(&key("job"), secs(600), job).await.unwrap().unwrap();
     assert!(locker.holder(&key("job")).await.unwrap().unwrap().is_finished());
 }
 

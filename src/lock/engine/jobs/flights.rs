@@ -46,6 +46,8 @@ struct Flight {
     /// When the current permit to fill the cache expires, or `None` if no caller holds the permit.
     permit: Mutex<Option<Moment>>,
     permit_returned: Notify,
+    /// When a caller last knew that a fill was running.
+    fill_seen_at: Mutex<Option<Moment>>,
     fills: watch::Sender<Filled>,
 }
 
@@ -140,6 +142,16 @@ impl Caller<'_> {
             filled = announced => Woken::Filled(filled),
             woken = permit => woken,
         }
+    }
+
+    /// Notes that the lock was held at `now`.
+    pub(crate) fn saw_fill(&self, now: Moment) {
+        *self.flight.fill_seen_at.lock() = Some(now);
+    }
+
+    /// By when a caller will have looked at the lock again, if one has seen a fill.
+    pub(crate) fn next_look(&self) -> Option<Moment> {
+        self.flight.fill_seen_at.lock().map(|at| at + PERMIT_LIFETIME)
     }
 
     /// Wakes the callers waiting for this value so that they re-read the cache. A caller that

@@ -24,7 +24,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use smallvec::SmallVec;
 use tokio::time::timeout;
 
 use super::Locker;
@@ -33,12 +32,9 @@ use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::claim::ProvisionalLocks;
-use crate::lock::hold::KeptLock;
+use crate::lock::hold::{Locks, Reference};
 use crate::lock::table::{AcquireOptions, IfHeld};
 use crate::store::{StoreError, StoreErrorKind};
-
-/// Locks that were acquired together. A single lock is stored inline, without allocating.
-pub(crate) type Locks = SmallVec<[KeptLock; 1]>;
 
 /// A call tries its keys one at a time for at least this long, even if `max_wait` is shorter. Only
 /// then does it send concurrent batches. Batches are a last resort, because two competing calls can
@@ -132,8 +128,8 @@ fn limit_last(key: &LockKey) -> (&LockKey, bool) {
     (key.whole(), key.has_limit())
 }
 
-async fn release(locks: Vec<KeptLock>) {
-    join_all(locks.into_iter().map(KeptLock::release)).await;
+async fn release(locks: Vec<Reference>) {
+    join_all(locks.into_iter().map(Reference::release)).await;
 }
 
 impl Several<'_> {
@@ -211,9 +207,9 @@ impl Several<'_> {
         (0..self.keys.len()).filter(is_missing).collect()
     }
 
-    async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<KeptLock, AcquireError> {
+    async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<Reference, AcquireError> {
         let options = AcquireOptions { since: self.now(), ..options };
-        Ok(acquire(self.locker, key, options, StartDelay::LeaveToCaller).await?.into_kept())
+        Ok(acquire(self.locker, key, options, StartDelay::LeaveToCaller).await?.into_reference())
     }
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.

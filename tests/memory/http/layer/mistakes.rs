@@ -218,8 +218,7 @@ async fn reacquiring_a_lock_inside_its_own_work_logs_an_error() {
                 locker.with_lock_scoped(&key("account"), audit).await.unwrap().unwrap();
             }
             "several locks" => {
-                let both = locker.acquire_all(&[key("account"), key("audit")]).await.unwrap();
-                both.run(again()).await.unwrap();
+                locker.with_locks_scoped(&[key("account"), key("audit")], |_| again()).await.unwrap();
             }
             _ => drop(notified.with_lock_scoped(&key("account"), async |_held| again().await).await.unwrap()),
         }
@@ -256,7 +255,7 @@ async fn work_that_releases_its_own_lock_logs_no_misuse_warning() {
     }
     let layer = LockLayer::new(locker.clone(), |_: &Parts| key("42"));
     let handler = async |lock: HeldLock| {
-        let kept = lock.keep().unwrap();
+        let (kept, lock) = (lock.clone(), lock.watch());
         let work = async move {
             sleep(ms(1)).await;
             drop(kept);

@@ -1,4 +1,4 @@
-//! Work of a request that outlasts its response or its client: moved handles, and the steps of a stream.
+//! Work of a request that outlasts its response or its client: moved handles, and streams.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -82,7 +82,7 @@ async fn handle_that_is_never_dropped_keeps_its_lock_for_max_hold_and_one_ttl() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_stream_finishes_its_step_unless_the_method_is_safe_or_the_layer_stops() {
+async fn dropped_stream_runs_to_its_end_unless_the_method_is_safe_or_the_layer_stops() {
     use OnDisconnect::{RunToEnd, Stop};
     for (method, mode, finishes) in
         [(Method::POST, RunToEnd, true), (Method::GET, RunToEnd, false), (Method::POST, Stop, false)]
@@ -96,13 +96,17 @@ async fn dropped_stream_finishes_its_step_unless_the_method_is_safe_or_the_layer
             assert_eq!(store.held_keys().len(), if finishes { layers.len() } else { 0 }, "{method} {mode:?}");
             gate.open_for(3);
             sleep(ms(1)).await;
-            assert_eq!((store.held_keys(), gate.arrived()), (vec![], 1), "{method} {mode:?}");
+            assert_eq!(
+                (store.held_keys(), gate.arrived()),
+                (vec![], if finishes { 3 } else { 1 }),
+                "{method} {mode:?}"
+            );
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn step_that_outlasts_a_ttl_after_its_client_left_is_cut() {
+async fn stream_that_outlasts_a_ttl_after_its_client_left_is_cut() {
     let (log, (_, locker)) = (Logged::start(), setup(LockSettings::builder()));
     drop(call(stream(&Gate::new()).layer(LockLayer::new(locker.clone(), key("k"))), Method::POST).await);
     sleep(TTL + ms(1)).await;
@@ -111,7 +115,7 @@ async fn step_that_outlasts_a_ttl_after_its_client_left_is_cut() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_step_after_the_last_byte_of_a_response_keeps_the_lock_but_not_the_response() {
+async fn body_that_stays_open_after_its_last_byte_has_ended() {
     let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
     let commit = gate.clone();
     let handler = async move || {
@@ -123,10 +127,6 @@ async fn long_step_after_the_last_byte_of_a_response_keeps_the_lock_but_not_the_
     };
     let response = call(any(handler).layer(LockLayer::new(locker, key("k"))), Method::POST).await;
     assert_eq!(response.collect().await.unwrap().to_bytes(), "done");
-    sleep(secs(1)).await;
-    assert!(!store.is_free(&key("k")));
-    gate.open_for(1);
-    sleep(ms(1)).await;
     assert!(store.is_free(&key("k")));
 }
 
@@ -146,22 +146,13 @@ async fn drain_leaves_the_lock_of_a_waiting_stream_to_expire_unless_the_method_i
 }
 
 #[tokio::test(start_paused = true)]
-async fn stop_frees_the_lock_after_a_disconnect_but_not_after_max_hold() {
-    for (patience, stays) in [(secs(1), false), (secs(600), true)] {
+async fn stop_frees_the_lock_after_a_disconnect_and_after_max_hold() {
+    for patience in [secs(1), secs(600)] {
         let (_, locker) = setup(LockSettings::builder());
         let locks = LockLayer::new(locker.clone(), key("k")).on_disconnect(OnDisconnect::Stop);
         let _ = timeout(patience, call(any(pending::<()>).layer(locks), Method::POST)).await;
-        assert_eq!(expires(&locker, &key("k")).await, stays);
+        assert!(!expires(&locker, &key("k")).await);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn handler_inside_the_work_of_another_lock_is_cut_with_its_caller() {
-    let (store, locker) = setup(LockSettings::builder());
-    let route = any(pending::<()>).layer(LockLayer::new(locker.clone(), key("inner")));
-    let work = |_| timeout(secs(1), call(route, Method::POST));
-    assert!(locker.with_lock(&key("outer"), work).await.unwrap().is_err());
-    assert!(store.is_free(&key("outer")) && expires(&locker, &key("inner")).await);
 }
 
 #[tokio::test(start_paused = true)]

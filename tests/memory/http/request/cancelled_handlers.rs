@@ -55,7 +55,7 @@ async fn handler_that_returns_panics_loses_its_lock_or_never_starts_is_not_count
 async fn cancelled_handler_with_several_locks_is_counted_once() {
     let (same, to_end) = (locks(), || locks().on_disconnect(RunToEnd));
     let two_keys = LockLayer::from_fn(locker(ScriptedStore::new(), quick()), async || [key("a"), key("b")]);
-    // This handler makes a separate request, whose handler is cut with it.
+    // This handler makes a separate request, whose handler runs on.
     let other = slow().layer(to_end());
     let calls_other = any(async move || other.oneshot(Request::new(Body::empty())).await);
     let rows = [
@@ -64,7 +64,7 @@ async fn cancelled_handler_with_several_locks_is_counted_once() {
         (slow().layer(locks()).layer(locks()).layer(locks()), 1.0),
         (slow().layer(to_end()).layer(locks()).layer(locks()), 0.0),
         (slow().layer(locks()).layer(to_end()), 0.0),
-        (Router::new().route("/", calls_other).layer(locks()), 2.0),
+        (Router::new().route("/", calls_other).layer(locks()), 1.0),
     ];
     for (row, (app, expected)) in rows.into_iter().enumerate() {
         assert_eq!(counted(app).await, expected, "row {row}");

@@ -286,12 +286,12 @@ async fn handler_that_panics_after_a_disconnect_releases_the_lock() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guard_from_keep_lets_a_spawned_task_hold_the_lock_after_the_response() {
+async fn clone_of_the_handle_lets_a_spawned_task_hold_the_lock_after_the_response() {
     let (store, recorded, gate) = (ScriptedStore::new(), Recorded::start(), Gate::new());
     let inside = gate.clone();
     let service = LockLayer::new(locker(store.clone(), quick()), by_path).layer(service_fn(
         move |request: Request<TestBody>| {
-            let kept = request.extensions().get::<HeldLock>().unwrap().keep().expect("held");
+            let kept = request.extensions().get::<HeldLock>().unwrap().clone();
             let inside = inside.clone();
             tokio::spawn(async move {
                 inside.pass().await;
@@ -307,32 +307,6 @@ async fn guard_from_keep_lets_a_spawned_task_hold_the_lock_after_the_response() 
     gate.open_for(1);
     check_clean("after the work", &store, &recorded, 2).await;
     assert_eq!(releases_and_clean_ups(&store), (1, 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn held_lock_keep_returns_none_after_the_lock_is_lost_or_released() {
-    let store = ScriptedStore::new();
-    let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("/k")).await.unwrap();
-    let held = guard.held().clone();
-    guard.release().await.unwrap();
-    assert!(held.keep().is_none());
-
-    let guard = locker.acquire(&key("/k")).await.unwrap();
-    store.delete(&key("/k"));
-    guard.held().lost().await;
-    assert!(guard.held().keep().is_none());
-
-    let guard = locker.acquire(&key("/k")).await.unwrap();
-    let kept = [guard.held().keep().unwrap(), guard.held().keep().unwrap()];
-    guard.release().await.unwrap();
-    let [first, second] = kept;
-    drop(first);
-    tokio::task::yield_now().await;
-    assert!(!store.is_free(&key("/k")), "one share is left");
-    assert!(second.held().is_held());
-    drop(second);
-    eventually("the lock to be free", secs(5), async || store.is_free(&key("/k"))).await;
 }
 
 #[tokio::test(start_paused = true)]

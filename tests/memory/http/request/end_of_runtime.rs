@@ -122,7 +122,7 @@ fn lock_of_an_unfinished_handler_is_not_released_when_its_blocking_task_ends() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let commit = process.commit.clone();
     let handler = async move |lock: HeldLock| {
-        let kept = lock.keep();
+        let kept = lock.clone();
         tokio::task::spawn_blocking(move || {
             sleep(ms(50));
             drop(kept);
@@ -156,7 +156,7 @@ fn runtime_shutdown_leaves_no_lock_of_a_finished_or_cancellable_handler() {
 }
 
 #[test]
-fn run_to_end_request_dropped_outside_a_runtime_does_not_release_its_lock() {
+fn request_that_is_dropped_outside_its_runtime_runs_on_there() {
     let process = Process::new(one_thread(), OnLost::Abort, 300);
     let mut request = Box::pin(send(process.app(OnDisconnect::RunToEnd)));
     process.runtime.block_on(async {
@@ -166,7 +166,10 @@ fn run_to_end_request_dropped_outside_a_runtime_does_not_release_its_lock() {
         }
     });
     drop(request);
-    assert_eq!(process.exit(), 1);
+    assert_eq!(process.store.len(), 1);
+    process.commit.open_for(1);
+    process.runtime.block_on(eventually("the release", secs(10), async || process.store.is_empty()));
+    assert_eq!(process.exit(), 0);
 }
 
 #[test]
@@ -177,9 +180,7 @@ fn runtime_shutdown_does_not_release_the_lock_of_an_unfinished_background_cache_
         commit.pass().await;
         pending::<Result<(), ()>>().await
     };
-    process.begin(
-        async move { locker.single_flight_to_end(&key("k"), secs(60), async || Ok(None), fill).await },
-    );
+    process.begin(async move { locker.single_flight(&key("k"), async || Ok(None), fill).await });
     assert_eq!(process.exit(), 1);
 }
 
@@ -190,8 +191,7 @@ fn runtime_shutdown_does_not_release_a_lock_whose_handles_were_moved_into_tasks(
         let process = Process::new(runtime, OnLost::Abort, 60);
         let handler = async move |lock: HeldLock| {
             for _ in 0..2 {
-                let handle: Box<dyn Send> =
-                    if round % 4 < 2 { Box::new(lock.clone()) } else { Box::new(lock.keep()) };
+                let handle = lock.clone();
                 tokio::spawn(async move {
                     pending::<()>().await;
                     drop(handle);

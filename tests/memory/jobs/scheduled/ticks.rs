@@ -223,7 +223,7 @@ async fn job_ends_after_its_last_scheduled_run_and_sets_its_deadline_gauge_to_in
 async fn run_once_counts_failed_and_succeeded_runs_in_the_job_metric() {
     let (locker, recorded) = (locker(ScriptedStore::new(), LockSettings::builder()), Recorded::start());
     for result in [Err(()), Ok(()), Ok(())] {
-        locker.run_once(&key("k"), HOUR, async |_| result).await.unwrap().ok();
+        locker.run_once_scoped(&key("k"), HOUR, async |_| result).await.unwrap().ok();
     }
     assert_eq!(
         ["failed", "succeeded"].map(|outcome| recorded.sum(JOB_RUNS, &[("outcome", outcome)])),

@@ -82,8 +82,7 @@ async fn with_lock_that_is_dropped_while_it_waits_for_its_lock_never_runs() {
 #[tokio::test(start_paused = true)]
 async fn cut_work_leaves_its_lock_to_expire_with_one_warning_and_a_skipped_release() {
     let semaphore = key("k").at_most(1.try_into().unwrap());
-    let ways =
-        ["scoped", "try scoped", "run_once", "run", "run of several", "leader", "max_hold", "run elsewhere"];
+    let ways = ["scoped", "try scoped", "run_once", "run", "several", "leader", "max_hold", "run elsewhere"];
     for (way, k) in ways.into_iter().flat_map(|way| [(way, key("k")), (way, semaphore.clone())]) {
         let (log, recorded) = (Logged::start(), Recorded::start());
         let (store, locker) = setup(LockSettings::builder().max_hold(secs(2)));
@@ -91,9 +90,9 @@ async fn cut_work_leaves_its_lock_to_expire_with_one_warning_and_a_skipped_relea
         match way {
             "scoped" => drop_soon(locker.with_lock_scoped(&k, hang)).await,
             "try scoped" => drop_soon(locker.try_with_lock_scoped(&k, hang)).await,
-            "run_once" => drop_soon(locker.run_once(&k, secs(3600), hang)).await,
+            "run_once" => drop_soon(locker.run_once_scoped(&k, secs(3600), hang)).await,
             "run" => drop_soon(locker.acquire(&k).await.unwrap().held().run(hang(()))).await,
-            "run of several" => drop_soon(locker.acquire_all(&k.places()).await.unwrap().run(hang(()))).await,
+            "several" => drop_soon(locker.with_locks_scoped(&k.places(), hang)).await,
             "leader" => drop_soon(locker.run_as_leader(&k, hang)).await,
             "max_hold" => {
                 assert!(matches!(
@@ -142,7 +141,7 @@ async fn work_that_is_not_cut_frees_its_lock_immediately() {
             }
             "release of several" => {
                 let guards = locker.acquire_all(&[key("a"), key("k")]).await.unwrap();
-                drop_soon(guards.run(hang(()))).await;
+                drop_soon(guards.held()[1].run(hang(()))).await;
                 guards.release().await.unwrap();
             }
             "guard" => drop_soon(locker.acquire(&k).then(async |_guard| hang(()).await)).await,
@@ -164,8 +163,7 @@ async fn loss_of_one_key_leaves_the_other_keys_of_the_work_to_expire() {
         let work = async {
             match way {
                 "several" => {
-                    let guards = locker.acquire_all(&[lost.clone(), other.clone()]).await.unwrap();
-                    assert!(guards.run(hang(())).await.is_err() && guards.release().await.is_err());
+                    assert!(locker.with_locks(&[lost.clone(), other.clone()], hang).await.is_err());
                 }
                 "inner is lost" => {
                     drop(locker.with_lock_scoped(&other, |_| locker.with_lock(&lost, hang)).await)
@@ -182,15 +180,6 @@ async fn loss_of_one_key_leaves_the_other_keys_of_the_work_to_expire() {
         tokio::join!(work, sleep(secs(1)).map(|()| store.delete(&lost)));
         assert!(store.is_free(&lost) && expires(&locker, &other).await, "{way}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn call_inside_other_work_is_cut_with_its_caller_and_only_its_own_lock_expires() {
-    let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
-    let (inner, passed) = (key("inner"), gate.clone());
-    let work = |_| drop_soon(locker.with_lock(&inner, |_| async move { passed.pass().await }));
-    locker.with_lock_scoped(&key("outer"), work).await.unwrap();
-    assert!(store.is_free(&key("outer")) && expires(&locker, &inner).await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,31 +34,28 @@ async fn lock_past_max_hold_is_not_deleted_until_its_guard_is_dropped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn extra_guard_taken_after_max_hold_keeps_the_lock_in_the_store() {
+async fn handle_that_outlives_max_hold_keeps_the_lock_in_the_store() {
     let store = ScriptedStore::new();
     let (locker, key) = (losing_locker(&store, OnLost::Notify), key("k"));
     let work = locker.with_lock(&key, async |held| {
         assert_eq!(held.lost().await, LostReason::MaxHold);
-        held.keep()
+        held
     });
     let kept = work.await.unwrap();
     check_stays_with(&store, kept).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn extra_guard_taken_after_a_drain_timeout_keeps_the_lock_in_the_store() {
+async fn handle_that_outlives_a_drain_timeout_keeps_the_lock_in_the_store() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().on_lost(OnLost::Notify));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let held = locker.with_lock(&key("k"), async |held| held).await.unwrap();
     assert_eq!(locker.drain(ms(10)).await.unfinished(), 1);
-    let (held, kept) = (guard.held().clone(), guard.held().keep());
-    drop(guard);
-    check_stays_with(&store, kept).await;
-    assert!(held.keep().is_none(), "the last share is gone");
+    check_stays_with(&store, held).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn background_cache_fill_that_exceeds_max_hold_keeps_its_lock_until_it_ends() {
+async fn detached_cache_fill_keeps_its_token_until_max_hold_has_stopped_it() {
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let (store, gate, alive) = (ScriptedStore::new(), Gate::new(), Arc::new(()));
         let (locker, own_gate, running) =
@@ -70,7 +67,7 @@ async fn background_cache_fill_that_exceeds_max_hold_keeps_its_lock_until_it_end
                 sleep(secs(5)).await;
                 Ok::<_, ()>(())
             };
-            locker.single_flight_to_end(&key("k"), secs(20), async || Ok(None), fill).await
+            locker.single_flight(&key("k"), async || Ok(None), fill).await
         });
         gate.until_started(1).await;
         drop(caller);

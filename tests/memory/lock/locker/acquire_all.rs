@@ -52,9 +52,8 @@ async fn calls_with_keys_in_opposite_orders_do_not_deadlock() {
         let instance = instances[number % 2].clone();
         Running::start(async move {
             let (from, to) = (fastrand::usize(..4), fastrand::usize(..4));
-            let locks = instance.acquire_all(&[key(&from.to_string()), key(&to.to_string())]).await.unwrap();
-            locks.run(sleep(ms(1))).await.unwrap();
-            locks.release().await.unwrap();
+            let keys = [key(&from.to_string()), key(&to.to_string())];
+            instance.with_locks(&keys, |_| sleep(ms(1))).await.unwrap();
         })
     });
     ends(transfers.collect()).await;
@@ -111,16 +110,15 @@ async fn work_stops_when_one_of_the_locks_is_lost_and_the_others_expire() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick());
     for lost in ["a", "b", "c"] {
-        let locks = locker.acquire_all(&keys(["a", "b", "c"])).await.unwrap();
         let work = async {
             sleep(ms(300)).await;
             store.delete(&key(lost));
             pending::<()>().await;
         };
         let start = Instant::now();
-        assert_eq!(locks.run(work).await, Err(LostReason::Deleted));
+        let result = locker.with_locks_scoped(&keys(["a", "b", "c"]), |_| work).await;
+        assert!(matches!(result, Err(tower_redis_lock::LockError::Lost(LostReason::Deleted))), "{result:?}");
         assert!((ms(300)..=ms(301)).contains(&start.elapsed()), "{:?}", start.elapsed());
-        drop(locks);
         sleep(locker.settings().ttl()).await;
         check_all_free(&store, ["a", "b", "c"]).await;
     }

@@ -56,16 +56,14 @@ async fn methods_that_acquire_a_lock_run_work_of_64_kib() {
 #[tokio::test(flavor = "multi_thread")]
 async fn guards_run_work_of_64_kib() {
     check(async |locker| locker.acquire(&key("k")).await.unwrap().held().run(large(())).await.is_ok()).await;
-    check(async |locker| locker.acquire_all(&[key("k")]).await.unwrap().run(large(())).await.is_ok()).await;
+    check(async |locker| locker.with_locks(&[key("k")], |_| large(())).await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn single_flight_runs_a_lookup_and_a_fill_of_64_kib() {
     check(async |locker| locker.single_flight(&key("k"), || large(None), |_| large(7)).await.is_ok()).await;
-    check(async |locker| {
-        locker.single_flight_to_end(&key("k"), secs(60), || large(None), |_| large(7)).await.is_ok()
-    })
-    .await;
+    check(async |locker| locker.single_flight_scoped(&key("k"), || large(None), |_| large(7)).await.is_ok())
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,8 +76,9 @@ async fn serve_until_runs_a_server_and_a_signal_of_64_kib() {
 
 async fn nested(locker: &Locker) -> io::Result<()> {
     let [a, b, c, d] = ["a", "b", "c", "d"].map(key);
-    let fill = || locker.single_flight(&d, || large(None), async |held| held.run(large(())).await.unwrap());
-    let once = || locker.run_once(&c, secs(0), |_| large_around(fill).map(Result::unwrap));
+    let fill =
+        || locker.single_flight_scoped(&d, || large(None), async |held| held.run(large(())).await.unwrap());
+    let once = || locker.run_once_scoped(&c, secs(0), |_| large_around(fill).map(Result::unwrap));
     let tried = || locker.try_with_lock_scoped(&b, |_| large_around(once));
     locker.with_lock_scoped(&a, |_| large_around(tried)).await.unwrap().unwrap().unwrap().unwrap().map(drop)
 }

@@ -13,7 +13,7 @@ use test_support::running::{Running, ends};
 use tokio::{sync::Mutex, time::Instant};
 use tower_redis_lock::{LockError, LockSettings, Locker, lock_key};
 
-use super::single_flight::check_waiters_survive_a_late_crash;
+use super::single_flight::{check_waiters_survive_a_late_crash, with_default_wait};
 use super::{End, Work};
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -23,7 +23,7 @@ const FILL_LIMIT: Duration = Duration::from_secs(10);
 // Call this once, at startup.
 async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error> {
     let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
-    let settings = LockSettings::builder().ttl(ttl).max_wait(ttl + 2 * FILL_LIMIT).build()?;
+    let settings = LockSettings::builder().ttl(ttl).max_hold(FILL_LIMIT).build()?;
     let client = Client::open(url)?;
     let manager = client.get_connection_manager_with_config(one_retry()).await?;
     let manager = Arc::new(Mutex::new((manager, Instant::now())));
@@ -39,7 +39,7 @@ async fn prices(locker: &Locker, cache: &Cache) -> Result<String, Error> {
         Ok(prices)
     };
     // The outer error is the lock's, the inner one is yours.
-    locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
+    locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
 }
 
 // Each query waits for the retries of a reconnect. The default ones take several seconds.
@@ -78,7 +78,7 @@ async fn instance(redis: &RedisServer) -> (Locker, Cache) {
 }
 
 async fn instance_at(url: &str) -> (Locker, Cache) {
-    let (locker, cache) = for_prices(&tolerant_locker(url, "shop:"), url).await.unwrap();
+    let (locker, cache) = for_prices(&with_default_wait(url), url).await.unwrap();
     // The default timeouts of the `redis` crate can fire on a busy machine.
     let patient = ConnectionManagerConfig::new()
         .set_response_timeout(Some(secs(30)))

@@ -38,9 +38,7 @@ fn routes(locker: Locker) -> Router {
 async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
     let settings = LockSettings::builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
     let places = tenant_key(tenant)?.places();
-    let locks = locker.with_settings(settings).acquire_all(&places).await?;
-    locks.run(import()).await?; // stops if a place is lost
-    let _ = locks.release().await; // the import is done, even if this fails
+    locker.with_settings(settings).with_locks(&places, |_held| import()).await?;
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The rule of `HeldLock::keep`, in a leader, a job and a request. Each starts a blocking thread that
+//! Whose handle keeps the lock: not a leader's, but a job's and a request's. Each starts a blocking thread that
 //! retries a batch for as long as its lock is held.
 
 use std::sync::Arc;
@@ -35,17 +35,10 @@ async fn relay(db: Database, leader: Leadership) -> std::io::Result<()> {
     }
 }
 
-#[derive(Clone, Copy, PartialEq)]
-enum Thread {
-    KeepsTheLock,
-    HasAClone,
-}
-
 type Database = Arc<Outbox>;
 
 /// An outbox whose receiver is down, so no batch ever succeeds.
 struct Outbox {
-    thread: Thread,
     batches: Mutex<Vec<Arc<Batch>>>,
     is_closed: AtomicBool,
 }
@@ -59,7 +52,6 @@ struct Batch {
 }
 
 async fn send_next_batch(db: &Database, held: HeldLock) -> std::io::Result<()> {
-    let kept = (db.thread == Thread::KeepsTheLock).then(|| held.keep().unwrap());
     let (db, batch) = (Arc::clone(db), Arc::<Batch>::default());
     db.batches.lock().push(Arc::clone(&batch));
     let retry = move || {
@@ -69,7 +61,7 @@ async fn send_next_batch(db: &Database, held: HeldLock) -> std::io::Result<()> {
             batch.overlapping_steps.fetch_add(usize::from(!is_latest), SeqCst);
             batch.finished_steps.fetch_add(1, SeqCst);
         }
-        drop(kept);
+        drop(held);
         batch.has_ended.store(true, SeqCst);
         Err(std::io::Error::other("the batch was not sent"))
     };
@@ -80,8 +72,8 @@ async fn send_next_batch(db: &Database, held: HeldLock) -> std::io::Result<()> {
 struct Observer(Database);
 
 impl Observer {
-    fn new(thread: Thread) -> Self {
-        Self(Arc::new(Outbox { thread, batches: Mutex::default(), is_closed: AtomicBool::new(false) }))
+    fn new() -> Self {
+        Self(Arc::new(Outbox { batches: Mutex::default(), is_closed: AtomicBool::new(false) }))
     }
 
     fn db(&self) -> Database {
@@ -128,20 +120,8 @@ fn with_max_hold(locker: &Locker, max_hold: Option<Duration>) -> Locker {
 }
 
 #[tokio::test]
-async fn leaders_thread_that_keeps_the_lock_blocks_the_election_after_a_timeout_even_with_a_max_hold() {
-    let (service, outbox) = (FastForward::starting_at(at(0, 0)).await, Observer::new(Thread::KeepsTheLock));
-    let instances = [(); 2].map(|()| with_max_hold(&service.instance(), Some(MINUTE)));
-    elect(&outbox, &instances).await;
-    service.skip(18 * MINUTE).await;
-    outbox.until_first_batch_continues(2).await;
-    assert!(!instances.iter().any(|locker| locker.is_leader(&lock_key!("outbox").unwrap())));
-    assert_eq!(outbox.batches(), 1);
-    assert!(service.redis.get("shop:outbox").await.is_some());
-}
-
-#[tokio::test]
 async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_timeout() {
-    let (service, outbox) = (FastForward::starting_at(at(0, 0)).await, Observer::new(Thread::HasAClone));
+    let (service, outbox) = (FastForward::starting_at(at(0, 0)).await, Observer::new());
     elect(&outbox, &[service.instance(), service.instance()]).await;
     service.skip(secs(30)).await;
     outbox.check_takeover_with_at_most_one_overlapping_step().await;
@@ -149,7 +129,7 @@ async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_timeo
 
 #[tokio::test]
 async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_deployment() {
-    let (redis, outbox) = (RedisServer::start().await, Observer::new(Thread::HasAClone));
+    let (redis, outbox) = (RedisServer::start().await, Observer::new());
     let instances = [(); 2].map(|()| redis_locker(&redis.url(), "shop:", ttl_and_wait(secs(6), secs(1)))); // the stopped leader's lock expires
     elect(&outbox, &instances).await;
     assert_eq!(instances[0].drain(secs(1)).await.stopped(), 1);
@@ -159,7 +139,7 @@ async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_deplo
 
 #[tokio::test]
 async fn leaders_thread_with_a_clone_overlaps_for_at_most_one_step_after_a_lost_lock() {
-    let (mut redis, outbox) = (RedisServer::start().await, Observer::new(Thread::HasAClone));
+    let (mut redis, outbox) = (RedisServer::start().await, Observer::new());
     elect(&outbox, &[(); 2].map(|()| tolerant_locker(&redis.url(), "shop:"))).await;
     redis.restart().await;
     outbox.check_takeover_with_at_most_one_overlapping_step().await;
@@ -189,7 +169,7 @@ async fn leaders_thread_that_also_checks_for_a_shutdown_lets_the_drain_end_befor
 async fn jobs_thread_keeps_the_lock_after_a_timeout_unless_the_job_has_a_max_hold() {
     for max_hold in [None, Some(5 * MINUTE)] {
         let service = FastForward::starting_at(at(0, 0)).await;
-        let outbox = Observer::new(Thread::KeepsTheLock);
+        let outbox = Observer::new();
         let (locker, db) = (with_max_hold(&service.instance(), max_hold), outbox.db());
         let job = Running::start(async move {
             let work = |held| timeout(secs(30), send_next_batch(&db, held));
@@ -210,7 +190,7 @@ async fn jobs_thread_keeps_the_lock_after_a_timeout_unless_the_job_has_a_max_hol
 
 #[tokio::test]
 async fn requests_thread_keeps_the_lock_after_a_timeout_only_until_the_default_max_hold() {
-    let (service, outbox) = (FastForward::starting_at(at(0, 0)).await, Observer::new(Thread::KeepsTheLock));
+    let (service, outbox) = (FastForward::starting_at(at(0, 0)).await, Observer::new());
     let db = outbox.db();
     let handler = move |held: HeldLock| async move {
         assert!(timeout(secs(30), send_next_batch(&db, held)).await.is_err());

@@ -1,18 +1,15 @@
-//! The two recipes in the documentation of `Locker::run_once`.
+//! The recipe in the documentation of `Locker::run_once`.
 
 use std::cell::RefCell;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-use test_support::doubles::locker;
-use test_support::doubles::scripted_store::ScriptedStore;
-use test_support::eventually::{secs, within};
+use test_support::eventually::secs;
 use test_support::lockers::tolerant_locker;
-use test_support::redis_server::{RedisServer, connect};
+use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
-use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tower::BoxError;
-use tower_redis_lock::{KeyError, LockSettings, Locker, Run, Schedule, lock_key};
+use tower_redis_lock::{KeyError, Locker, lock_key};
 
 use super::{End, Service, Work, at, other_process};
 
@@ -20,7 +17,7 @@ const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // how long a repeat 
 
 async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let key = lock_key!("nightly", "invoices", day)?;
-    locker.run_once(&key, AT_LEAST, |_held| send_invoices(day)).await??;
+    locker.run_once(&key, AT_LEAST, |_held| send_invoices(day.to_owned())).await??;
     Ok(())
 }
 
@@ -29,9 +26,9 @@ thread_local! {
     static SENT: RefCell<Vec<String>> = RefCell::default();
 }
 
-async fn send_invoices(day: &str) -> std::io::Result<()> {
+async fn send_invoices(day: String) -> std::io::Result<()> {
     Work::run().await?;
-    SENT.with_borrow_mut(|sent| sent.push(day.to_owned()));
+    SENT.with_borrow_mut(|sent| sent.push(day));
     Ok(())
 }
 
@@ -149,93 +146,4 @@ async fn cron_program_fails_if_redis_restarts_and_the_next_one_sends_the_invoice
     Work::end(End::Success);
     cron_program(&redis.url()).end().await.unwrap();
     assert_eq!(Work::started(), 2);
-}
-
-const HOUR: Duration = Duration::from_secs(3600);
-
-async fn bill_as_before(locker: Locker, run: Run) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let hour = run.due().duration_since(UNIX_EPOCH)?.as_secs() / HOUR.as_secs();
-    let (running, key) = (lock_key!("bills", "running")?, lock_key!("bills", hour)?);
-    let once = |_held| locker.run_once(&key, 2 * HOUR, |_held| send_bills());
-    locker.with_lock_scoped(&running, once).await???;
-    Ok(())
-}
-
-/// Hangs in the process that is killed.
-async fn send_bills() -> std::io::Result<()> {
-    if other_process::url().is_none() {
-        Work::end(End::Success);
-    }
-    Work::run().await
-}
-
-#[tokio::test(start_paused = true)]
-async fn migration_from_run_once_to_a_schedule_bills_each_hour_once() {
-    let locker = locker(ScriptedStore::new(), LockSettings::builder());
-    // The test begins in the middle of an hour, whatever the time is.
-    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
-    sleep(secs(5400 - now % 3600)).await;
-    let hour = lock_key!("bills", now / 3600 + 1).unwrap();
-    locker.run_once(&hour, 2 * HOUR, |_| send_bills()).await.unwrap().unwrap();
-    let own = locker.clone();
-    let work = move |run| bill_as_before(own.clone(), run);
-    let _job = Running::start(locker.run_on_schedule("bills", Schedule::every(HOUR).unwrap(), work));
-    sleep(HOUR).await;
-    assert_eq!(Work::started(), 2);
-}
-
-/// Makes the tick due now, for all processes. Returns the hour in the loop's key.
-async fn set_tick(redis: &RedisServer) -> u64 {
-    let now = UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let () = redis.command(&["SET", "tick", &now.to_string()]).await;
-    now / 3600
-}
-
-/// Starts the job, and reports whether each try succeeds. The short window makes the pause between
-/// two tries 9 s instead of 6 minutes.
-async fn hourly_job(url: &str) -> (Running<()>, mpsc::UnboundedReceiver<bool>) {
-    let mut connection = connect(url.to_owned()).await.unwrap();
-    let tick: u64 = redis::Cmd::get("tick").query_async(&mut connection).await.unwrap();
-    let hourly = Schedule::every(HOUR).unwrap().offset(secs(tick % 3600)).start_within(secs(90));
-    let (locker, (sender, tries)) = (tolerant_locker(url, "shop:"), mpsc::unbounded_channel());
-    let job = locker.clone().run_on_schedule("bills", hourly, move |run| {
-        let (locker, sender) = (locker.clone(), sender.clone());
-        async move {
-            let result = bill_as_before(locker, run).await;
-            sender.send(result.is_ok()).unwrap();
-            result
-        }
-    });
-    (Running::start(job), tries)
-}
-
-#[tokio::test]
-async fn migrated_job_waits_if_the_hourly_key_of_a_killed_run_expires_last() {
-    if let Some(url) = other_process::url() {
-        return hourly_job(&url).await.0.end().await;
-    }
-    let redis = RedisServer::start().await;
-    let hourly_key = format!("shop:bills:{}", set_tick(&redis).await);
-    other_process::holding(&redis, &hourly_key).await.kill();
-    // Renewals have jitter, so the locks can expire in any order. The test chooses the order.
-    for (key, _) in redis.keys("shop:*").await {
-        if key != hourly_key && !key.ends_with(":record") {
-            let () = redis.command(&["PEXPIRE", &key, "1"]).await;
-        }
-    }
-    let (_job, mut tries) = hourly_job(&redis.url()).await;
-    redis.until_key("shop:bills:running").await;
-    sleep(secs(1)).await;
-    assert_eq!(Work::started(), 0);
-    let () = redis.command(&["PEXPIRE", &hourly_key, "1"]).await;
-    assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(true), 1));
-}
-
-#[tokio::test]
-async fn migrated_job_succeeds_without_billing_if_the_loop_has_finished_that_hour() {
-    let redis = RedisServer::start().await;
-    let key = lock_key!("bills", set_tick(&redis).await).unwrap();
-    tolerant_locker(&redis.url(), "shop:").run_once(&key, 2 * HOUR, |_| send_bills()).await.unwrap().unwrap();
-    let (_job, mut tries) = hourly_job(&redis.url()).await;
-    assert_eq!((within("a try", secs(60), tries.recv()).await, Work::started()), (Some(true), 1));
 }

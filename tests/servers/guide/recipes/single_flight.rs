@@ -1,11 +1,11 @@
-//! The examples of `Locker::single_flight` and `Locker::single_flight_to_end`.
+//! The examples of `Locker::single_flight`.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use test_support::eventually::{eventually, secs};
-use test_support::lockers::tolerant_locker;
+use test_support::lockers::{redis_locker, tolerant_locker};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::sleep;
@@ -15,47 +15,28 @@ use tower_redis_lock::{ConfigError, LockSettings, Locker, lock_key};
 use super::{End, Work, other_process};
 use crate::guide::jobs::for_token;
 
-const SLOWEST_FILL: Duration = Duration::from_secs(10);
+const FILL_LIMIT: Duration = Duration::from_secs(10);
 
 // Call this once, at startup, and pass the result to `prices`.
 fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
-    let max_wait = locker.settings().ttl() + 2 * SLOWEST_FILL; // outlasts a crash of the holder
-    let settings = LockSettings::builder().max_wait(max_wait).build()?;
+    let settings = LockSettings::builder().max_hold(FILL_LIMIT).build()?;
     Ok(locker.with_name("prices").with_settings(settings))
 }
 
 // In production, use a cache that all instances share.
-async fn prices(locker: &Locker, cache: &OnceLock<String>) -> Result<String, BoxError> {
+async fn prices(locker: &Locker, cache: &Arc<OnceLock<String>>) -> Result<String, BoxError> {
     let look_up = || async { Ok(cache.get().cloned()) };
-    let fill = |_held| async {
+    let cache = Arc::clone(cache);
+    let fill = |_held| async move {
         let prices = compute_prices().await?;
         Ok(cache.get_or_init(|| prices).clone())
     };
     locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
 }
 
-mod to_end {
-    use super::*;
-
-    const FILL_LIMIT: Duration = Duration::from_secs(10);
-
-    // Call this once, at startup, and pass the result to `prices`.
-    pub(super) fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
-        let max_wait = locker.settings().ttl() + 2 * FILL_LIMIT; // outlasts a crash of the holder
-        let settings = LockSettings::builder().max_wait(max_wait).build()?;
-        Ok(locker.with_name("prices").with_settings(settings))
-    }
-
-    // In production, use a cache that all instances share.
-    pub(super) async fn prices(locker: &Locker, cache: &Arc<OnceLock<String>>) -> Result<String, BoxError> {
-        let look_up = || async { Ok(cache.get().cloned()) };
-        let cache = Arc::clone(cache);
-        let fill = |_held| async move {
-            let prices = compute_prices().await?;
-            Ok(cache.get_or_init(|| prices).clone())
-        };
-        locker.single_flight_to_end(&lock_key!("prices")?, FILL_LIMIT, look_up, fill).await?
-    }
+/// The recipes rely on the default, which `tolerant_locker` replaces by a choice.
+pub(super) fn with_default_wait(url: &str) -> Locker {
+    redis_locker(url, "shop:", LockSettings::builder().command_timeout(secs(5)))
 }
 
 async fn compute_prices() -> std::io::Result<String> {
@@ -94,17 +75,8 @@ where
 #[tokio::test]
 async fn callers_of_single_flight_survive_a_crash_late_in_the_fill() {
     check_waiters_survive_a_late_crash(async |url| {
-        let (locker, cache) = (for_prices(&tolerant_locker(url, "shop:")).unwrap(), OnceLock::new());
+        let (locker, cache) = (for_prices(&with_default_wait(url)).unwrap(), Arc::default());
         async move || prices(&locker, &cache).await
-    })
-    .await;
-}
-
-#[tokio::test]
-async fn callers_of_single_flight_to_end_survive_a_crash_late_in_the_fill() {
-    check_waiters_survive_a_late_crash(async |url| {
-        let (locker, cache) = (to_end::for_prices(&tolerant_locker(url, "shop:")).unwrap(), Arc::default());
-        async move || to_end::prices(&locker, &cache).await
     })
     .await;
 }
@@ -113,38 +85,34 @@ async fn callers_of_single_flight_to_end_survive_a_crash_late_in_the_fill() {
 async fn callers_with_the_locker_for_tokens_survive_a_crash_late_in_the_fill() {
     static CACHE: OnceLock<String> = OnceLock::new();
     check_waiters_survive_a_late_crash(async |url| {
-        let locker = for_token(&tolerant_locker(url, "shop:"), secs(10)).unwrap();
+        let locker = for_token(&with_default_wait(url), secs(10)).unwrap();
         async move || {
             let look_up = async || Ok(CACHE.get().cloned());
             let fill = async |_| compute_prices().await.map(|prices| CACHE.get_or_init(|| prices).clone());
-            Ok(locker.single_flight_to_end(&lock_key!("prices")?, secs(10), look_up, fill).await??)
+            Ok(locker.single_flight(&lock_key!("prices")?, look_up, fill).await??)
         }
     })
     .await;
 }
 
 #[tokio::test]
-async fn both_examples_fill_the_cache_after_a_panic_and_a_redis_restart() {
-    for is_to_end in [false, true] {
-        let (mut redis, before) = (RedisServer::start().await, Work::started());
-        let configure = if is_to_end { to_end::for_prices } else { for_prices };
-        let instance = (configure(&tolerant_locker(&redis.url(), "shop:")).unwrap(), Arc::default());
-        let request = || {
-            let (locker, cache) = instance.clone();
-            Running::start(async move {
-                if is_to_end { to_end::prices(&locker, &cache).await } else { prices(&locker, &cache).await }
-            })
-        };
-        Work::end(End::Panic);
-        assert!(tokio::spawn(request().end()).await.unwrap_err().is_panic());
-        redis.until_no_key("shop:prices", secs(20)).await;
+async fn example_fills_the_cache_after_a_panic_and_a_redis_restart() {
+    let (mut redis, before) = (RedisServer::start().await, Work::started());
+    let instance: (_, Arc<OnceLock<_>>) =
+        (for_prices(&tolerant_locker(&redis.url(), "shop:")).unwrap(), Arc::default());
+    let request = || {
+        let (locker, cache) = instance.clone();
+        Running::start(async move { prices(&locker, &cache).await })
+    };
+    Work::end(End::Panic);
+    assert!(tokio::spawn(request().end()).await.unwrap_err().is_panic());
+    redis.until_no_key("shop:prices", secs(20)).await;
 
-        let interrupted = request();
-        Work::until_started(before + 2).await;
-        redis.restart().await;
-        assert!(interrupted.end().await.is_err());
-        Work::end(End::Success);
-        eventually("a fill", secs(20), async || request().end().await.is_ok()).await;
-        assert_eq!(instance.1.get().unwrap(), "9.99");
-    }
+    let interrupted = request();
+    Work::until_started(before + 2).await;
+    redis.restart().await;
+    assert!(interrupted.end().await.is_err());
+    Work::end(End::Success);
+    eventually("a fill", secs(20), async || request().end().await.is_ok()).await;
+    assert_eq!(instance.1.get().unwrap(), "9.99");
 }

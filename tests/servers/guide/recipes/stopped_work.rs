@@ -59,12 +59,11 @@ impl Drop for Worker {
 
 /// Blocks a thread for 20 steps of 3 s. With the remedy, it keeps the lock, and checks it between steps.
 async fn blocking_work(held: HeldLock, workers: Arc<Workers>, remedy: Remedy) -> std::io::Result<()> {
-    let kept = (remedy == Remedy::Used).then(|| held.keep().unwrap());
+    let kept = (remedy == Remedy::Used).then_some(held);
     let work = move || {
         let _worker = workers.start();
         for _ in 0..20 {
-            if workers.are_dismissed.load(SeqCst) || kept.as_ref().is_some_and(|kept| !kept.held().is_held())
-            {
+            if workers.are_dismissed.load(SeqCst) || kept.as_ref().is_some_and(|kept| !kept.is_held()) {
                 return Err(std::io::Error::other("stopped"));
             }
             std::thread::sleep(secs(3));
@@ -98,7 +97,7 @@ async fn thread_of_a_scheduled_run_overlaps_with_its_retry_after_a_shutdown_time
 
 fn start_once<F>(locker: Locker, work: impl Fn(HeldLock) -> F + Send + Sync + 'static) -> Running<()>
 where
-    F: Future<Output = std::io::Result<()>> + Send,
+    F: Future<Output = std::io::Result<()>> + Send + 'static,
 {
     Running::start(async move { drop(locker.run_once(&key("k"), secs(600), &work).await) })
 }
@@ -125,7 +124,7 @@ async fn kept_lock_expires_within_one_ttl_after_max_hold() {
     let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(9), secs(1)).max_hold(secs(1)));
     let mut kept = None;
     let work = |held: HeldLock| {
-        kept = held.keep();
+        kept = Some(held);
         pending::<()>()
     };
     assert!(matches!(

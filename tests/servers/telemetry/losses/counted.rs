@@ -157,7 +157,11 @@ async fn loss_of_a_semaphores_second_place_counts_once() {
 #[tokio::test]
 async fn loss_under_single_flight_counts_once() {
     check(async |locker, work, _| {
-        locker.single_flight(&key("k"), async || Ok(None), |held| work.run(held)).await.unwrap().unwrap();
+        locker
+            .single_flight_scoped(&key("k"), async || Ok(None), |held| work.run(held))
+            .await
+            .unwrap()
+            .unwrap();
     })
     .await;
 }
@@ -166,7 +170,7 @@ async fn loss_under_single_flight_counts_once() {
 async fn loss_under_run_once_counts_once_whether_or_not_the_work_outlasts_at_least() {
     for at_least in [ms(1), secs(3600)] {
         check(async |locker, work, _| {
-            let result = locker.run_once(&key("k"), at_least, |held| work.run(held)).await;
+            let result = locker.run_once_scoped(&key("k"), at_least, |held| work.run(held)).await;
             assert_eq!(result.unwrap(), Ok(true));
         })
         .await;

@@ -172,7 +172,7 @@ async fn two_waiters_for_a_whole_semaphore_both_succeed_after_the_store_loses_it
             let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(5)));
             Running::start(async move {
                 let guards = locker.acquire_all(&limited(4).places()).await?;
-                guards.run(sleep(ms(300))).await.map_err(AcquireError::Lost)?;
+                sleep(ms(300)).await;
                 guards.release().await.unwrap();
                 Ok::<_, AcquireError>(())
             })

@@ -275,7 +275,7 @@ async fn job_holding_a_whole_semaphore_runs_alone_and_stops_if_it_loses_one_plac
         let alone = jobs.acquire_all(&limited(3).places()).await.unwrap();
         assert!(start.elapsed() < secs(2), "{:?}", start.elapsed());
         let started = gate.arrived();
-        alone.run(sleep(secs(1))).await.unwrap();
+        sleep(secs(1)).await;
         assert_eq!(gate.arrived(), started, "a request ran beside the job");
         alone.release().await.unwrap();
     }
@@ -285,7 +285,7 @@ async fn job_holding_a_whole_semaphore_runs_alone_and_stops_if_it_loses_one_plac
     sleep(ms(300)).await;
     let start = Instant::now();
     store.delete(&lost);
-    let lost = alone.run(std::future::pending::<()>()).await.unwrap_err();
+    let lost = alone.held()[1].lost().await;
     // Another request may have taken the place already.
     assert!(matches!(lost, LostReason::Deleted | LostReason::TakenOver), "{lost}");
     assert!(start.elapsed() <= ms(1), "{:?}", start.elapsed());

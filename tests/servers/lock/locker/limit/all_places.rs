@@ -67,9 +67,7 @@ async fn two_waiters_for_a_whole_semaphore_both_succeed_after_redis_is_flushed()
         redis.rival_takes("p:bookings").await;
         redis.rival_takes("p:place:2:{p:bookings}").await;
         let job = async || {
-            let guards = instance(&redis.url()).acquire_all(&limited(4).places()).await.unwrap();
-            guards.run(sleep(ms(100))).await.unwrap();
-            guards.release().await.unwrap();
+            instance(&redis.url()).with_locks(&limited(4).places(), |_| sleep(ms(100))).await.unwrap();
         };
         let flush = async {
             redis.until_key("p:place:4:{p:bookings}").await;

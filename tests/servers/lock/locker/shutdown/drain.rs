@@ -50,7 +50,7 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
             }
             Ok::<_, LockError>(())
         };
-        own.run_once(&key("bills"), secs(60), bill).await
+        own.run_once_scoped(&key("bills"), secs(60), bill).await
     });
     let own = locker.clone();
     let without_lock = Running::start(async move { own.acquire(&key("order-4")).await.map(drop) });

@@ -66,7 +66,7 @@ async fn bill_again_and_again(locker: Locker) {
         println!("job ended");
         Ok::<_, LockError>(())
     };
-    while locker.run_once(&lock_key!("bills").unwrap(), ms(1), &bill).await.is_ok() {
+    while locker.run_once_scoped(&lock_key!("bills").unwrap(), ms(1), &bill).await.is_ok() {
         sleep(ms(50)).await;
     }
 }

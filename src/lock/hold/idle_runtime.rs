@@ -1,0 +1,76 @@
+//! Lets a lock expire if only detached work keeps it, and that work's runtime does not run.
+//!
+//! A `current_thread` runtime runs its tasks only inside `block_on`. In a blocking client, the task of
+//! detached work may never be polled again, while the background thread would renew its locks until
+//! `max_hold`. Each such renewal therefore waits for a sign that the runtime still runs.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::timeout;
+
+use super::Hold;
+use crate::telemetry::Event;
+
+/// How often a waiting renewal looks whether the lock has ended, or its work blocks the runtime.
+const READ_EVERY: Duration = Duration::from_millis(100);
+
+/// One piece of detached work on a `current_thread` runtime.
+pub(super) struct OneThread {
+    runtime: Handle,
+    /// Work that blocks its thread stops the runtime too, but needs its lock.
+    is_polled: AtomicBool,
+}
+
+impl OneThread {
+    /// Registers the work with its `holds`. Returns `None` for a runtime with worker threads.
+    pub(super) fn of<'a>(runtime: &Handle, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Option<Arc<Self>> {
+        if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+            return None;
+        }
+        let this = Arc::new(Self { runtime: runtime.clone(), is_polled: AtomicBool::new(false) });
+        for hold in holds {
+            let works = &mut hold.state.lock().on_one_thread;
+            works.retain(|work| work.strong_count() > 0);
+            works.push(Arc::downgrade(&this));
+        }
+        Some(this)
+    }
+
+    /// The work counts as being polled until the result is dropped.
+    pub(super) fn polled(&self) -> Polled<'_> {
+        self.is_polled.store(true, Ordering::Relaxed);
+        Polled(self)
+    }
+}
+
+pub(super) struct Polled<'a>(&'a OneThread);
+
+impl Drop for Polled<'_> {
+    fn drop(&mut self) {
+        self.0.is_polled.store(false, Ordering::Relaxed);
+    }
+}
+
+impl Hold {
+    /// Returns when the lock should be renewed, or has ended.
+    pub(super) async fn until_runtime_runs(&self) {
+        let works: Vec<_> = {
+            let state = self.state.lock();
+            state.on_one_thread.iter().filter(|_| state.owners == 0).filter_map(|it| it.upgrade()).collect()
+        };
+        let Some(work) = works.first() else { return };
+        let mut probe = work.runtime.spawn(async {});
+        while self.is_renewed() {
+            let is_blocked = works.iter().any(|work| work.is_polled.load(Ordering::Relaxed));
+            if is_blocked || timeout(READ_EVERY, &mut probe).await.is_ok() {
+                return;
+            }
+        }
+        if self.lease.lost_reason().is_some() {
+            self.context().metrics.log().of_key(Event::RuntimeIsIdle, self.key());
+        }
+    }
+}
