@@ -85,7 +85,7 @@ pub(crate) fn name_invisible(key: &LockKey) -> Option<LockKey> {
     let visible = |c: char| if is_invisible(c) { c.escape_default().to_string() } else { c.to_string() };
     let quoted: String = text.chars().map(visible).collect();
     errln!("The key \"{quoted}\" {place} {name}, which counts as a part of it.");
-    LockKey::new(text.replace(is_invisible, "")).ok()
+    LockKey::without_escaping(text.replace(is_invisible, "")).ok()
 }
 
 pub(crate) fn time_left(holder: &Holder) -> String {

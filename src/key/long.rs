@@ -37,7 +37,7 @@ pub(super) fn digest(bytes: &[u8]) -> String {
     hex
 }
 
-/// Warns that `LockKey::new` has shortened a key. Only the 1st, 2nd, 4th, 8th… call is logged,
+/// Warns that a key that is not escaped was shortened. Only the 1st, 2nd, 4th, 8th… call is logged,
 /// because a client could otherwise flood the log.
 pub(super) fn warn_of_shortening(length: usize) {
     static COUNT: AtomicU64 = AtomicU64::new(0);
@@ -47,9 +47,8 @@ pub(super) fn warn_of_shortening(length: usize) {
             tracing::warn!(
                 length,
                 count,
-                "lock key shortened, because it exceeds the 256 bytes that LockKey::new allows. Use \
-                 LockKey::exact if another program must lock the same full key. Otherwise use \
-                 LockKey::from_parts"
+                "lock key shortened, because it exceeds 256 bytes. Use LockKey::exact if another program \
+                 must lock the same full key. Otherwise use lock_key! or LockKey::from_parts"
             );
         });
     }

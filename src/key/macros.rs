@@ -1,8 +1,8 @@
 //! Defines the [`lock_key!`](crate::lock_key) macro.
 
-use std::any::type_name;
-
 use super::long::check_allowance;
+use super::part_source::{is_format_with_colon, is_literal_with_colon_or_brace};
+use super::part_type::{NotAKey, text_of};
 use super::{KeyError, LockKey};
 
 /// Builds a [`LockKey`](crate::LockKey) from strings, numbers, UUIDs, and other values that
@@ -19,26 +19,32 @@ use super::{KeyError, LockKey};
 /// # Ok::<_, tower_redis_lock::KeyError>(())
 /// ```
 ///
-/// Parts are not format strings: write `lock_key!("order", 42)`. A string literal containing `:` or
-/// `{` is a compile error. The macro would escape these characters, so the key would silently
-/// differ from the one that `RouteKey::new("order:{id}")` builds:
+/// Each part is escaped as a route escapes its parameters. The key therefore equals that of
+/// `RouteKey::new("{tenant}:order:{id}")`, even for an id such as `ACME:42`, `50%` or `{x}`.
 ///
-/// ```compile_fail,E0080
-/// let key = tower_redis_lock::lock_key!("order:{}", 42);
-/// ```
+/// # Refused parts
 ///
-/// A `LockKey` that is passed as a part is one part, so its colons are escaped. It is also formatted
-/// [as for a log](crate::LockKey#passing-a-key-on). List its parts instead:
+/// Give each part separately. These parts do not compile, because their colons would be escaped, and
+/// the key would differ from the route's:
+///
+/// | part | instead of | write |
+/// |---|---|---|
+/// | a string literal with `:` or `{` | `lock_key!("order:{}", id)` | `lock_key!("order", id)` |
+/// | a `format!` with a colon in its text | `lock_key!(tenant, format!("order:{id}"))` | `lock_key!(tenant, "order", id)` |
+/// | a `LockKey` | `lock_key!(lock_key!("tenant", 7)?, "order", id)` | `lock_key!("tenant", 7, "order", id)` |
+///
+/// `format!("{id:04}")` compiles. If a colon belongs to the id, put the text in a variable:
 ///
 /// ```
 /// use tower_redis_lock::lock_key;
 ///
-/// let customers = lock_key!("billing", "customer")?;
-/// assert_eq!(lock_key!(customers, 7)?.as_bytes(), b"billing%3Acustomer:7");
-/// assert_eq!(lock_key!("billing", "customer", 7)?.as_bytes(), b"billing:customer:7");
-/// assert_ne!(lock_key!(lock_key!("müller")?, 7)?, lock_key!("müller", 7)?);
+/// let (room, time) = (7, "12:30");
+/// assert_eq!(lock_key!(format!("{room:04}"), time)?.as_bytes(), b"0007:12%3A30");
 /// # Ok::<_, tower_redis_lock::KeyError>(())
 /// ```
+///
+/// In a generic function, the compiler cannot see that a part is a `LockKey`. The macro then returns
+/// [`KeyError::Application`](crate::KeyError::Application).
 ///
 /// A key of one part must be a literal, because `lock_key!(format!("order:{id}"))` would escape the
 /// colon too. For one computed part, write `LockKey::from_parts([text])`.
@@ -80,27 +86,12 @@ macro_rules! __key_of_parts {
         match $crate::LockKey::__check_allowance() {
             ::std::result::Result::Err(error) => ::std::result::Result::Err(error),
             ::std::result::Result::Ok(()) => $crate::LockKey::__from_texts([$({
-                const _: () = if let [b'"', literal @ .., b'"'] | [b'r', b'"' | b'#', literal @ .., b'"' | b'#'] =
-                    ::std::stringify!($part).as_bytes()
-                {
-                    let mut unread = literal;
-                    while let [byte, rest @ ..] = unread {
-                        ::std::assert!(
-                            !::std::matches!(byte, b':' | b'{'),
-                            "the parts of lock_key! must not contain colons or braces: write \
-                             lock_key!(\"order\", id)"
-                        );
-                        unread = rest;
-                    }
-                };
-                $crate::LockKey::__text_of(&$part)
+                const _: () = $crate::LockKey::__check_source(::std::stringify!($part));
+                $crate::LockKey::__text_of(&$part, 0)
             }),+]),
         }
     };
 }
-
-const JSON_PART: &str = "a part of lock_key! is a serde_json::Value, whose quotes would become a part of the \
-    key: convert the value to the route's type, as in lock_key!(\"order\", value.as_str().ok_or(KeyError::Missing)?)";
 
 /// The functions that the macro calls.
 #[doc(hidden)]
@@ -111,25 +102,34 @@ impl LockKey {
         check_allowance()
     }
 
-    /// Formats a part. Returns `None` for JSON whose text differs from that of its plain value.
+    /// Stops the compilation if the source text of a part shows that it contains several parts.
+    #[track_caller]
+    pub const fn __check_source(source: &str) {
+        assert!(
+            !is_literal_with_colon_or_brace(source.as_bytes()),
+            "the parts of lock_key! must not contain colons or braces: write lock_key!(\"order\", id)"
+        );
+        assert!(
+            !is_format_with_colon(source.as_bytes()),
+            "a part of lock_key! must not be a format! with a colon in its text, because the colon would \
+             be escaped: write lock_key!(tenant, \"order\", id). If the colon belongs to the id, or to keep \
+             the keys of running instances, put the text in a variable"
+        );
+    }
+
+    /// Formats a part. The macro passes a `0` without a type, which [`NotAKey`] needs.
     #[inline]
-    pub fn __text_of<T: ToString + ?Sized>(part: &T) -> Option<String> {
-        let text = part.to_string();
-        // A trait could refuse the type at compile time, but not inside a generic function, and only
-        // with a dependency on serde_json. The name also shows a value in a reference or a `Box`.
-        let name = type_name::<T>().trim_end_matches('>');
-        let is_json =
-            name.ends_with("serde_json::value::Value") || name.ends_with("serde_json::raw::RawValue");
-        if is_json && text == "null" {
-            return Some(String::new()); // a client has left out the field, so the key is missing
-        }
-        (!is_json || text.parse::<i128>().is_ok()).then_some(text)
+    pub fn __text_of<T: ToString + NotAKey<Zero> + ?Sized, Zero>(
+        part: &T,
+        _: Zero,
+    ) -> Result<String, &'static str> {
+        text_of(part)
     }
 
     #[inline]
-    pub fn __from_texts<const N: usize>(texts: [Option<String>; N]) -> Result<Self, KeyError> {
-        if texts.iter().any(Option::is_none) {
-            return Err(KeyError::Application(JSON_PART.into()));
+    pub fn __from_texts<const N: usize>(texts: [Result<String, &'static str>; N]) -> Result<Self, KeyError> {
+        if let Some(&rule) = texts.iter().find_map(|text| text.as_ref().err()) {
+            return Err(KeyError::Application(rule.into()));
         }
         Self::from_parts(texts.iter().flatten())
     }

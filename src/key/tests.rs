@@ -33,12 +33,12 @@ fn long_keys_are_bounded_and_stay_distinct() {
     let long = vec![b'x'; 60 * 1024];
     let mut other = long.clone();
     *other.last_mut().expect("not empty") = b'y';
-    let [first, second] = [&long, &other].map(|bytes| LockKey::new(bytes).expect("valid"));
+    let [first, second] = [&long, &other].map(|bytes| LockKey::without_escaping(bytes).expect("valid"));
     assert_eq!(first.as_bytes().len(), 321);
     assert_ne!(first, second);
-    let copied_by_a_client = LockKey::new(first.as_bytes()).expect("valid");
+    let copied_by_a_client = LockKey::without_escaping(first.as_bytes()).expect("valid");
     assert_ne!(first, copied_by_a_client);
-    assert_eq!(LockKey::new([b'x'; MAX_LEN]).expect("valid").as_bytes().len(), MAX_LEN);
+    assert_eq!(LockKey::without_escaping([b'x'; MAX_LEN]).expect("valid").as_bytes().len(), MAX_LEN);
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn joining_keys_gives_the_same_key_as_building_it_from_all_their_parts() {
         for second in values {
             let whole = LockKey::from_parts([first, "order", second]).expect("valid");
             let last = LockKey::from_parts(["order", second]).expect("valid");
-            for tenant in [LockKey::new(first), LockKey::from_parts([first])] {
+            for tenant in [LockKey::without_escaping(first), LockKey::from_parts([first])] {
                 let joined = LockKey::join(&[tenant.expect("valid"), last.clone()]);
                 assert_eq!(joined.as_ref(), Ok(&whole));
             }

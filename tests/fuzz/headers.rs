@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use http::{HeaderValue, Request};
 use libfuzzer_sys::fuzz_target;
-use tower_redis_lock::{HeaderKey, KeyExtractor, LockKey, OwnerLabel};
+use tower_redis_lock::{HeaderKey, KeyExtractor, Keys, LockKey, OwnerLabel};
 
 #[allow(dead_code)]
 #[path = "../../src/http/options/client_timeout.rs"]
@@ -47,5 +47,8 @@ fuzz_target!(|input: (&[u8], u32)| {
     assert!(wait(value.clone()) == Duration::MAX || value.len() <= 9);
     let mut head = Request::builder().header("x-order", &value).body(()).unwrap().into_parts().0;
     let expected = LockKey::from_parts([value.as_bytes().trim_ascii()]);
-    assert_eq!(HeaderKey::new("x-order").unwrap().typed::<String>().extract(&mut head), expected.map(Some));
+    assert_eq!(
+        HeaderKey::new("x-order").unwrap().typed::<String>().extract(&mut head).and_then(Keys::into_key),
+        expected.map(Some)
+    );
 });

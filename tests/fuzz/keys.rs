@@ -7,7 +7,7 @@ use http::Request;
 use http::request::Parts;
 use libfuzzer_sys::fuzz_target;
 use percent_encoding::percent_decode;
-use tower_redis_lock::{JoinedKey, KeyExtractor, LockKey};
+use tower_redis_lock::{JoinedKey, KeyExtractor, Keys, LockKey};
 
 fuzz_target!(|input: (Vec<Vec<u8>>, Vec<Vec<u8>>)| {
     let (first, second) = input;
@@ -27,5 +27,5 @@ fuzz_target!(|input: (Vec<Vec<u8>>, Vec<Vec<u8>>)| {
     }
     let [first, second] = [first, second].map(|parts| move |_: &Parts| LockKey::from_parts(&parts));
     let mut head = Request::new(()).into_parts().0;
-    assert_eq!(JoinedKey::new(first).and(second).extract(&mut head), Ok(Some(key)));
+    assert_eq!(JoinedKey::new(first).and(second).extract(&mut head).and_then(Keys::into_key), Ok(Some(key)));
 });

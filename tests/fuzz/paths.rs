@@ -10,7 +10,7 @@ use futures_util::FutureExt;
 use http::{StatusCode, Uri};
 use libfuzzer_sys::fuzz_target;
 use tower::ServiceExt;
-use tower_redis_lock::{ConfigError, KeyExtractor, LockKey, PathKey, RouteKey};
+use tower_redis_lock::{ConfigError, KeyExtractor, Keys, LockKey, PathKey, RouteKey};
 
 const ROUTE: &str = "/{tenant}/orders/{*order}";
 const KEY: &str = "order:{order}:{tenant}";
@@ -26,7 +26,7 @@ fn path_key() -> Result<PathKey, ConfigError> {
 async fn order(Path((tenant, order)): Path<(String, String)>, request: Request) {
     let mut head = request.into_parts().0;
     let expected = LockKey::from_parts(["order", &order, &tenant]);
-    let key = route_key().unwrap().extract(&mut head);
+    let key = route_key().unwrap().extract(&mut head).and_then(Keys::into_key);
     assert_eq!(key, expected.clone().map(Some));
     assert_eq!(path_key().unwrap().key(head.uri.path()), expected);
 }
@@ -34,8 +34,11 @@ async fn order(Path((tenant, order)): Path<(String, String)>, request: Request) 
 async fn number(Path(number): Path<i64>, request: Request) {
     let mut head = request.into_parts().0;
     let expected = LockKey::from_parts([number.to_string()]);
-    let key =
-        RouteKey::new("{number}").and_then(|key| key.typed::<i64>("number")).unwrap().extract(&mut head);
+    let key = RouteKey::new("{number}")
+        .and_then(|key| key.typed::<i64>("number"))
+        .unwrap()
+        .extract(&mut head)
+        .and_then(Keys::into_key);
     assert_eq!(key, expected.map(Some));
 }
 

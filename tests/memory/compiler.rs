@@ -20,9 +20,10 @@ const MISTAKES: &[Mistake] = &[
         message: &[
             "Key>` cannot derive a lock key from a request",
             "an `Untyped` key needs the handler's type, or `42` and `042` get two locks",
-            r#"write `RouteKey::new("order:{id}")?.typed::<u64>("id")?`"#,
+            r#"write `RouteKey::new("stock:{shop}:{sku}")?.typed::<u64>("shop")?.typed::<String>("sku")?`"#,
         ],
-        right: r#"LockLayer::new(locker.clone(), RouteKey::new("order:{id}")?.typed::<u64>("id")?);
+        right: r#"let route = RouteKey::new("stock:{shop}:{sku}")?.typed::<u64>("shop")?.typed::<String>("sku")?;
+            LockLayer::new(locker.clone(), route);
             let path = PathKey::new("/{id}", "order:{id}")?.or_route("/v2/{id}")?;
             LockLayer::new(locker, path.typed::<String>("id")?.or_route("/v3/{id}")?);"#,
     },
@@ -42,14 +43,15 @@ const MISTAKES: &[Mistake] = &[
         wrong: &[r#"PathKey::new("/{id}", "item:{id}")?.key("/7")?;"#],
         message: &[
             "this `PathKey` needs the handler's type, or `42` and `042` get two locks",
-            r#"write `PathKey::new("/orders/{id}", "order:{id}")?.typed::<u64>("id")?`"#,
+            r#"write `PathKey::new("/{shop}/{sku}", "stock:{shop}:{sku}")?.typed::<u64>("shop")?.typed::<String>("sku")?`"#,
         ],
-        right: r#"PathKey::new("/orders/{id}", "order:{id}")?.typed::<u64>("id")?.key("/orders/7")?;"#,
+        right: r#"PathKey::new("/{shop}/{sku}", "stock:{shop}:{sku}")?.typed::<u64>("shop")?.typed::<String>("sku")?
+            .key("/7/a")?;"#,
     },
     Mistake {
         wrong: &[
-            r#"LockLayer::new(locker, |head: &Parts| LockKey::new(head.headers.get("x")?).ok());"#,
-            r#"LockLayer::new(locker, |head: &Parts| head.headers.get("x").map(LockKey::new).transpose());"#,
+            r#"LockLayer::new(locker, |head: &Parts| LockKey::from_parts([head.headers.get("x")?]).ok());"#,
+            r#"LockLayer::new(locker, |head: &Parts| head.headers.get("x").map(LockKey::hashed).transpose());"#,
             r#"JoinedKey::new(|_: &Parts| None::<LockKey>);"#,
         ],
         message: &[
@@ -58,10 +60,10 @@ const MISTAKES: &[Mistake] = &[
             "to run it without a lock, return `Keys::unlocked()`, and `Keys::new(key)` for the others",
         ],
         right: r#"LockLayer::new(locker.clone(), |head: &Parts| {
-                LockKey::new(head.headers.get("x").ok_or(KeyError::Missing)?)
+                LockKey::from_parts([head.headers.get("x").ok_or(KeyError::Missing)?])
             });
             LockLayer::new(locker, |head: &Parts| match head.headers.get("x") {
-                Some(value) => Keys::new(LockKey::new(value)),
+                Some(value) => Keys::new(LockKey::from_parts([value])),
                 None => Keys::unlocked(),
             });"#,
     },
@@ -85,6 +87,68 @@ const MISTAKES: &[Mistake] = &[
             r#"the parts of lock_key! must not contain colons or braces: write lock_key!("order", id)"#,
         ],
         right: r#"lock_key!(r"order", id)?;"#,
+    },
+    Mistake {
+        wrong: &[
+            r#"LockKey::new(format!("item:{id}"))?;"#,
+            r#"LockKey::new(&format!("item:{id}"))?;"#,
+            r#"LockKey::new(id.to_be_bytes().to_vec())?;"#,
+        ],
+        message: &[
+            r#"`LockKey::new` takes only fixed text, such as "migration""#,
+            r#"write `lock_key!("stock", warehouse, sku)`"#,
+            "`LockKey::without_escaping(text)`",
+        ],
+        right: r#"let (warehouse, sku) = (id, String::new()); lock_key!("stock", warehouse, sku)?;
+            LockKey::without_escaping(&sku)?;
+            const NAME: &str = "a:b"; LockKey::new(NAME)?; LockKey::new("migration")?; LockKey::new(b"\xff")?;
+            LockKey::new(NAME.as_bytes())?; for name in &vec!["a", "b"] { LockKey::new(name)?; }"#,
+    },
+    // A library cannot change the borrow checker's message.
+    Mistake {
+        wrong: &["fn key(text: &str) { LockKey::new(text); }", "fn key(text: &[u8]) { LockKey::new(text); }"],
+        message: &["must outlive `'static`"],
+        right: r#"fn key(text: &'static str) { LockKey::new(text); }"#,
+    },
+    Mistake {
+        wrong: &[
+            r#"lock_key!("acme", format!("order:{id}"))?;"#,
+            r#"lock_key!(&std::format!("{}:{}", id, id), "acme")?;"#,
+            r#"lock_key!("acme", format_args!("{id:04}:a"))?;"#,
+        ],
+        message: &[
+            "a part of lock_key! must not be a format! with a colon in its text",
+            r#"write lock_key!(tenant, "order", id)"#,
+            "put the text in a variable",
+        ],
+        right: r#"let tenant = "acme"; lock_key!(tenant, "order", id)?; lock_key!(tenant, format!("{id:04}"))?;
+            let time = format!("{id}:30"); lock_key!(tenant, time)?;"#,
+    },
+    Mistake {
+        wrong: &[
+            r#"lock_key!(lock_key!("tenant", 7)?, "order", id)?;"#,
+            r#"let order = |tenant| lock_key!(tenant, "order", id); order(&&lock_key!("tenant", 7)?)?;"#,
+            r#"lock_key!("order", std::sync::Arc::new(LockKey::hashed("secret")?))?;"#,
+        ],
+        message: &[
+            "a `LockKey` cannot be a part of `lock_key!`",
+            r#"write `lock_key!("tenant", tenant, "order", id)`"#,
+            r#"write `lock_key!("session", LockKey::hashed(secret)?.to_string())`"#,
+        ],
+        // The compiler learns the types of the last parts only after the macro's call.
+        right: r#"let (tenant, secret) = (7, "abc"); lock_key!("tenant", tenant, "order", id)?;
+            lock_key!("session", LockKey::hashed(secret)?.to_string())?;
+            let order = |id| lock_key!("order", id); order(&"a")?;
+            for number in [1, 2].iter() { lock_key!(number, number + 1, 1.5, &id + 1)?; }"#,
+    },
+    Mistake {
+        wrong: &[r#"struct Own; impl KeyExtractor for Own {
+                fn extract(&self, _: &mut Parts) -> Result<Option<LockKey>, KeyError> { Ok(None) }
+            }"#],
+        message: &["change the output type to match the trait", "Keys, "],
+        right: r#"struct Own; impl KeyExtractor for Own {
+            fn extract(&self, _: &mut Parts) -> Result<Keys, KeyError> { Ok(Keys::unlocked()) }
+        }"#,
     },
     Mistake {
         wrong: &[r#"use tower::{Service, ServiceBuilder};

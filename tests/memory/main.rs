@@ -9,6 +9,7 @@ mod documents;
 mod http;
 mod inspect;
 mod jobs;
+mod key;
 mod lock;
 #[path = "../scenarios/mod.rs"]
 mod scenarios;

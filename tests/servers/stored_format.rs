@@ -49,8 +49,8 @@ async fn lock_is_stored_as_a_random_token_under_the_prefixed_and_escaped_key() {
         ("shop/", Ok(order()), "shop/order:42"),
         ("", LockKey::from_parts(["a:b", "%{}\n\x7f", "ä /"]), "a%3Ab:%25%7B%7D%0A%7F:ä /"),
         ("", LockKey::new("a:b%{c}"), "a:b%{c}"),
-        ("", LockKey::new(&longest), &longest),
-        ("", LockKey::new("x".repeat(257)), &cut),
+        ("", LockKey::without_escaping(&longest), &longest),
+        ("", LockKey::without_escaping("x".repeat(257)), &cut),
         ("", LockKey::hashed("secret"), hashed),
     ] {
         let guard = tolerant_locker(&redis.url(), prefix).acquire(&key.unwrap()).await.unwrap();

@@ -55,7 +55,7 @@ impl Peer for Ours {
     type Held = LockGuard;
 
     fn key(&self, name: &str) -> LockKey {
-        LockKey::new(name).expect("valid")
+        LockKey::without_escaping(name).expect("valid")
     }
 
     async fn acquire(&self, key: &LockKey) -> LockGuard {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use http::request::Parts;
 
 use super::KeyExtractor;
+use crate::http::key_fn::keys::Keys;
 use crate::key::{KeyError, LockKey, keeping_texts};
 use crate::store::ConfigError;
 
@@ -13,7 +14,7 @@ use crate::store::ConfigError;
 /// [`LockLayer::from_fn`](crate::LockLayer::from_fn).
 ///
 /// The result equals calling [`LockKey::from_parts`] on the parts of all the keys. If any extractor
-/// returns [`Keys::unlocked`](crate::Keys::unlocked), the request runs without a lock. If any key is a semaphore (`at_most`), the
+/// returns [`Keys::unlocked`], the request runs without a lock. If any key is a semaphore (`at_most`), the
 /// joined key is too, with the lowest of their limits.
 ///
 /// Joining can fail with HTTP status 500 if a key is longer than 1 KiB and was built outside its
@@ -34,8 +35,8 @@ use crate::store::ConfigError;
 ///
 /// # Constant parts
 ///
-/// **Build a constant with [`lock_key!`](crate::lock_key).** A key from [`LockKey::new`] or
-/// [`LockKey::exact`] is one part, as is a key inside `lock_key!`. Its colons are escaped, so the
+/// **Build a constant with [`lock_key!`](crate::lock_key).** A key from [`LockKey::new`],
+/// [`LockKey::without_escaping`] or [`LockKey::exact`] is one part. Its colons are escaped, so the
 /// route would run alongside a job that lists the parts separately:
 ///
 /// ```
@@ -46,8 +47,8 @@ use crate::store::ConfigError;
 /// let wrong = JoinedKey::new(LockKey::new("billing:customer")?).and(customer);
 ///
 /// let (mut head, ()) = http::Request::post("/").header("x-customer", 7).body(())?.into_parts();
-/// assert_eq!(right.extract(&mut head)?, Some(lock_key!("billing", "customer", 7)?));
-/// assert_eq!(wrong.extract(&mut head)?, Some(LockKey::new("billing%3Acustomer:7")?));
+/// assert_eq!(right.extract(&mut head)?.into_key()?, Some(lock_key!("billing", "customer", 7)?));
+/// assert_eq!(wrong.extract(&mut head)?.into_key()?, Some(LockKey::new("billing%3Acustomer:7")?));
 /// # Ok::<_, Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
@@ -68,11 +69,13 @@ impl JoinedKey {
 }
 
 impl KeyExtractor for JoinedKey {
-    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+    fn extract(&self, head: &mut Parts) -> Result<Keys, KeyError> {
         let keys: Result<Vec<_>, _> =
-            keeping_texts(|| self.0.iter().map(|extractor| extractor.extract(head)).collect());
-        let keys: Option<Vec<_>> = keys?.into_iter().collect();
-        keys.map(|keys| LockKey::join(&keys)).transpose()
+            keeping_texts(|| self.0.iter().map(|extractor| extractor.extract(head)?.into_key()).collect());
+        match keys?.into_iter().collect::<Option<Vec<_>>>() {
+            Some(keys) => LockKey::join(&keys).map(Keys::new),
+            None => Ok(Keys::unlocked()),
+        }
     }
 
     fn check(&self) -> Result<(), ConfigError> {

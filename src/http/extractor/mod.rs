@@ -3,7 +3,6 @@
 
 mod header;
 mod joined;
-pub(super) mod partly_typed;
 mod path;
 #[cfg(feature = "axum")]
 mod route;
@@ -18,6 +17,7 @@ pub use self::path::PathKey;
 #[cfg(feature = "axum")]
 pub use self::route::RouteKey;
 pub use self::untyped::Untyped;
+use crate::http::key_fn::keys::Keys;
 use crate::key::{KeyError, LockKey};
 use crate::store::ConfigError;
 
@@ -25,12 +25,12 @@ use crate::store::ConfigError;
 ///
 /// Use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, a constant `LockKey`, or a closure.
 /// Annotate the closure's argument type, as in `|head: &Parts| …`. The closure returns a
-/// [`LockKey`], [`Keys`](crate::Keys) with at most one key, or a `Result` of either:
+/// [`LockKey`], [`Keys`] with at most one key, or a `Result` of either:
 ///
 /// | returned | effect |
 /// |---|---|
 /// | a `LockKey`, or `Keys::new(key)` | the handler runs with this lock |
-/// | [`Keys::unlocked()`](crate::Keys::unlocked) | the handler runs **without a lock** |
+/// | [`Keys::unlocked()`] | the handler runs **without a lock** |
 /// | `Err` | the handler does not run: 400 or 500, see [`KeyError`] |
 ///
 /// If the client left the header or parameter out, return [`KeyError::Missing`].
@@ -59,7 +59,7 @@ use crate::store::ConfigError;
 /// ```
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot derive a lock key from a request",
-    note = "an `Untyped` key needs the handler's type, or `42` and `042` get two locks: write `RouteKey::new(\"order:{{id}}\")?.typed::<u64>(\"id\")?`, or `typed::<String>` for text. `PathKey` has the same method",
+    note = "an `Untyped` key needs the handler's type, or `42` and `042` get two locks: write `RouteKey::new(\"stock:{{shop}}:{{sku}}\")?.typed::<u64>(\"shop\")?.typed::<String>(\"sku\")?`, with one call for each parameter. `PathKey` has the same method",
     note = "for a header, write `HeaderKey::new(\"x-customer\")?.typed::<u64>()`, or `.hashed()` for a secret",
     note = "unwrap a `Result` with `?`",
     note = "for a constant key, write `lock_key!(\"exports\")?`",
@@ -67,12 +67,13 @@ use crate::store::ConfigError;
     note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey` or a `Result`"
 )]
 pub trait KeyExtractor: Send + Sync + 'static {
-    /// The key, or `None` to run the handler without a lock.
+    /// Returns `Keys::new(key)` with one key. Only [`Keys::unlocked()`] runs the handler without a
+    /// lock. To read the key of another extractor, call [`Keys::into_key`].
     ///
     /// # Errors
     ///
     /// A [`KeyError`] if no key can be derived. The handler then does not run.
-    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError>;
+    fn extract(&self, head: &mut Parts) -> Result<Keys, KeyError>;
 
     /// Checks that the extractor is complete. [`LockLayer::new`](crate::LockLayer::new) calls this,
     /// so an extractor that wraps another one should call the inner `check`.
@@ -90,23 +91,22 @@ where
     F: Fn(&Parts) -> R + Send + Sync + 'static,
     R: IntoExtracted,
 {
-    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+    fn extract(&self, head: &mut Parts) -> Result<Keys, KeyError> {
         self(head).into_extracted()
-    }
-
-    fn check(&self) -> Result<(), ConfigError> {
-        partly_typed::check()
     }
 }
 
 /// The same key for all requests.
 impl KeyExtractor for LockKey {
-    fn extract(&self, _: &mut Parts) -> Result<Option<LockKey>, KeyError> {
-        Ok(Some(self.clone()))
+    fn extract(&self, _: &mut Parts) -> Result<Keys, KeyError> {
+        Ok(Keys::new(self.clone()))
     }
 }
 
 /// What a closure may return as a [`KeyExtractor`].
+///
+/// Unlike [`IntoKeys`](crate::IntoKeys), this trait excludes lists, `Option` and error responses, so
+/// that the compiler refuses what only a key function can return.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a lock key",
     note = "return a `LockKey`, as from `lock_key!(\"order\", id)`, or a `Result` of one",
@@ -120,17 +120,23 @@ pub trait IntoExtracted {
     /// # Errors
     ///
     /// A [`KeyError`] if no key can be derived.
-    fn into_extracted(self) -> Result<Option<LockKey>, KeyError>;
+    fn into_extracted(self) -> Result<Keys, KeyError>;
 }
 
 impl IntoExtracted for LockKey {
-    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
-        Ok(Some(self))
+    fn into_extracted(self) -> Result<Keys, KeyError> {
+        Ok(Keys::new(self))
+    }
+}
+
+impl IntoExtracted for Keys {
+    fn into_extracted(self) -> Result<Keys, KeyError> {
+        Ok(self)
     }
 }
 
 impl<T: IntoExtracted, E: Into<KeyError>> IntoExtracted for Result<T, E> {
-    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
+    fn into_extracted(self) -> Result<Keys, KeyError> {
         self.map_err(Into::into)?.into_extracted()
     }
 }
@@ -149,7 +155,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let mut head = request.body(()).expect("valid").into_parts().0;
-        let key = extractor.extract(&mut head);
+        let key = extractor.extract(&mut head).and_then(Keys::into_key);
         let bytes = key.as_ref().map(|key| key.as_ref().map(LockKey::as_bytes)).map_err(Clone::clone);
         assert_eq!(bytes, expected);
     }

@@ -11,7 +11,8 @@ use http::request::Parts;
 use super::KeyExtractor;
 use super::template::KeyTemplate;
 use super::untyped::Untyped;
-use crate::key::{KeyError, LockKey};
+use crate::http::key_fn::keys::Keys;
+use crate::key::KeyError;
 use crate::store::ConfigError;
 
 /// Derives the lock key from the path parameters that axum has captured.
@@ -102,7 +103,8 @@ impl Untyped<RouteKey> {
 }
 
 impl KeyExtractor for RouteKey {
-    fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+    fn extract(&self, head: &mut Parts) -> Result<Keys, KeyError> {
+        self.0.check_use()?;
         let parameters = match RawPathParams::from_request_parts(head, &()).now_or_never() {
             Some(Ok(parameters)) => parameters,
             Some(Err(RawPathParamsRejection::InvalidUtf8InPathParam(error))) => {
@@ -119,7 +121,7 @@ impl KeyExtractor for RouteKey {
             }
             Ok(value)
         };
-        self.0.fill(value_of).map(Some)
+        self.0.fill(value_of).map(Keys::new)
     }
 
     fn check(&self) -> Result<(), ConfigError> {

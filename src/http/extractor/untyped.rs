@@ -17,7 +17,7 @@ pub struct Untyped<K>(pub(super) K);
 #[diagnostic::on_unimplemented(
     message = "this `PathKey` needs the handler's type, or `42` and `042` get two locks",
     label = "called before `typed`",
-    note = "write `PathKey::new(\"/orders/{{id}}\", \"order:{{id}}\")?.typed::<u64>(\"id\")?`, or `typed::<String>` for text"
+    note = "write `PathKey::new(\"/{{shop}}/{{sku}}\", \"stock:{{shop}}:{{sku}}\")?.typed::<u64>(\"shop\")?.typed::<String>(\"sku\")?`, with one call for each parameter"
 )]
 #[allow(unreachable_pub, reason = "a public method has this bound")]
 pub trait HasType {}

@@ -7,7 +7,6 @@ use std::time::Duration;
 use http::Extensions;
 use smallvec::SmallVec;
 
-use crate::http::extractor::IntoExtracted;
 use crate::http::rejection::Rejection;
 use crate::http::rejection::custom::{IntoErrorResponse, Refusal};
 use crate::key::{KeyError, LockKey};
@@ -40,14 +39,14 @@ pub trait IntoKeys {
 /// A key function needs this type only for [`with`](Self::with) and [`unlocked`](Self::unlocked),
 /// or to `collect` keys from an iterator.
 ///
-/// A closure in [`LockLayer::new`](crate::LockLayer::new) can return `Keys` too, with one key or
-/// `unlocked`. If it returns several keys, values, or an error other than a [`KeyError`], the client
-/// gets 500.
+/// A [`KeyExtractor`](crate::KeyExtractor), such as a closure in [`LockLayer::new`](crate::LockLayer::new),
+/// can return `Keys` too, with one key or `unlocked`. If it returns several keys, values, or an error
+/// other than a [`KeyError`], the client gets 500.
 #[derive(Debug)]
 #[must_use]
 pub struct Keys(Content);
 
-/// An extractor's closure usually returns one of the first two variants. They keep `Keys` as cheap as
+/// An extractor usually returns one of the first two variants. They keep `Keys` as cheap as
 /// an `Option<LockKey>`, whereas checking and dropping a `List` adds up to 10 ns.
 #[derive(Debug)]
 enum Content {
@@ -81,8 +80,9 @@ impl List {
             },
             Err(Refusal::Layer(Rejection::NoKey(error))) => Err(error),
             _ => Err(KeyError::Application(
-                "a closure in LockLayer::new can return only one key, Keys::unlocked() or a KeyError: for \
-                 several keys, Keys::with or another error, use LockLayer::from_fn or from_body_fn"
+                "a KeyExtractor, such as a closure in LockLayer::new, can return only one key, Keys::unlocked() \
+                 or a KeyError: for several keys, Keys::with or another error, use LockLayer::from_fn or \
+                 from_body_fn"
                     .into(),
             )),
         }
@@ -114,6 +114,7 @@ impl DistinctKeys {
 
 impl Keys {
     /// Creates `Keys` from a single key or a collection of keys.
+    #[inline]
     pub fn new(keys: impl IntoKeys) -> Self {
         keys.into_keys()
     }
@@ -157,6 +158,22 @@ impl Keys {
         let mut list = self.into_list();
         list.values.insert(value);
         list.into_keys()
+    }
+
+    /// Returns the key that a [`KeyExtractor`](crate::KeyExtractor) has derived, or `None` for
+    /// [`unlocked`](Self::unlocked). Use it to test an extractor, or to wrap it in another one.
+    ///
+    /// # Errors
+    ///
+    /// The [`KeyError`] that `self` contains, or [`KeyError::Missing`] for an empty list. Several keys,
+    /// values and other errors give [`KeyError::Application`].
+    #[inline]
+    pub fn into_key(self) -> Result<Option<LockKey>, KeyError> {
+        match self.0 {
+            Content::One(key) => Ok(Some(key)),
+            Content::Unlocked => Ok(None),
+            Content::List(list) => list.into_only_key(),
+        }
     }
 
     #[cold]
@@ -227,18 +244,6 @@ impl<T: IntoKeys> FromIterator<T> for Keys {
             }
         }
         List { keys: Ok(keys), may_be_empty, values }.into_keys()
-    }
-}
-
-/// Lets a closure run a request without a lock, with the same word as a key function.
-impl IntoExtracted for Keys {
-    #[inline]
-    fn into_extracted(self) -> Result<Option<LockKey>, KeyError> {
-        match self.0 {
-            Content::One(key) => Ok(Some(key)),
-            Content::Unlocked => Ok(None),
-            Content::List(list) => list.into_only_key(),
-        }
     }
 }
 

@@ -124,11 +124,6 @@ impl LockLayer<FromFn<RequestBody>> {
     ///   [check its length](crate::guide::uploads#partial-uploads), and rename it.
     /// - `COPY` locks its source too, so that it cannot copy half of a `PATCH`. A second copy of
     ///   one file therefore waits for the first, and gets 409 after `max_wait`.
-    ///
-    /// # Panics
-    ///
-    /// If a [`PathKey`](crate::PathKey::typed) has a type for only some of its parameters.
-    #[track_caller]
     pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self
     where
         F: FnOnce(Parts, Bytes) -> Fut + Clone + Send + Sync + 'static,
@@ -146,6 +141,6 @@ impl LockLayer<FromFn<RequestBody>> {
                 Ok(keys(head.clone(), body).await.into_keys())
             })
         });
-        Self::with_key_fn(locker, keys)
+        Self::with_keys(locker, keys)
     }
 }

@@ -82,11 +82,6 @@ impl LockLayer<FromFn<Body>> {
     ///
     /// A session is saved as a whole, so give every route that changes it these two layers. An
     /// unlocked route can overwrite the cart, even if that route changes another field.
-    ///
-    /// # Panics
-    ///
-    /// If a [`PathKey`](crate::PathKey::typed) has a type for only some of its parameters.
-    #[track_caller]
     pub fn from_fn<F, T>(locker: Locker, keys: F) -> Self
     where
         F: KeyFn<T, ()>,
@@ -97,11 +92,6 @@ impl LockLayer<FromFn<Body>> {
 
     /// Like [`from_fn`](Self::from_fn), but provides application state to extractors such as
     /// `State`.
-    ///
-    /// # Panics
-    ///
-    /// If a [`PathKey`](crate::PathKey::typed) has a type for only some of its parameters.
-    #[track_caller]
     pub fn from_fn_with_state<F, T, S>(locker: Locker, state: S, keys: F) -> Self
     where
         F: KeyFn<T, S>,
@@ -111,7 +101,7 @@ impl LockLayer<FromFn<Body>> {
         let keys = FromFn::new(Body::new, limit_of, move |head, upload| {
             keys.clone().derive_keys(head, upload, state.clone())
         });
-        Self::with_key_fn(locker, keys)
+        Self::with_keys(locker, keys)
     }
 }
 

@@ -13,7 +13,7 @@ impl LockLayer {
     /// # Panics
     ///
     /// If a parameter of a key template lacks its type. [`KeyExtractor::check`] returns that error
-    /// instead.
+    /// instead. A key inside a closure [fails at each use](crate::PathKey::typed).
     #[track_caller]
     pub fn new(locker: Locker, extractor: impl KeyExtractor) -> Self {
         if let Err(error) = extractor.check() {

@@ -18,7 +18,6 @@ use tower::Layer;
 
 #[cfg(feature = "axum")]
 pub use self::from_fn::KeyFn;
-use crate::http::extractor::partly_typed;
 use crate::http::options::{LayerState, Setup};
 use crate::http::request::acquire::FromHead;
 use crate::http::service::LockService;
@@ -120,14 +119,6 @@ pub struct LockLayer<K = FromHead> {
 }
 
 impl<K: Clone> LockLayer<K> {
-    #[track_caller]
-    fn with_key_fn(locker: Locker, keys: K) -> Self {
-        if let Err(error) = partly_typed::check() {
-            panic!("{error}");
-        }
-        Self::with_keys(locker, keys)
-    }
-
     pub(crate) fn with_keys(locker: Locker, keys: K) -> Self {
         Self { setup: Arc::new(Setup { layer_state: LayerState::new(&locker), keys }) }
     }

@@ -50,7 +50,8 @@ mod tests {
         let latest = |jobs, window| {
             let window = Duration::from_secs(window);
             let tick = Tick { due: from_unix_millis(0), window, retry_window: window, period: None };
-            let keys = (0..1000).map(|tenant| LockKey::new(format!("t{tenant}")).expect("valid"));
+            let keys =
+                (0..1000).map(|tenant| LockKey::without_escaping(format!("t{tenant}")).expect("valid"));
             keys.map(|key| stagger(&key, &tick, jobs).as_millis()).max().expect("some keys")
         };
         assert_eq!(latest(1000, 3600), 0);

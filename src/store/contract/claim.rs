@@ -146,7 +146,7 @@ impl<'a, S: LockStore> Claim<'a, S> {
 }
 
 pub(super) fn key(parts: &[&[u8]]) -> LockKey {
-    LockKey::new(parts.concat()).unwrap_or_else(|error| panic!("{error}"))
+    LockKey::without_escaping(parts.concat()).unwrap_or_else(|error| panic!("{error}"))
 }
 
 pub(super) fn done<T>(operation: &str, result: Result<T, StoreError>) -> T {

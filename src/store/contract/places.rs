@@ -102,7 +102,7 @@ pub async fn a_place_is_free_when_its_lock_has_expired<S: LockStore>(store: &S) 
 /// first place.
 pub async fn the_first_place_is_the_key_without_its_limit<S: LockStore>(store: &S) {
     let first = Claim::on_three_places(store);
-    let key = LockKey::new(first.key.as_bytes()).unwrap_or_else(|error| panic!("{error}"));
+    let key = LockKey::without_escaping(first.key.as_bytes()).unwrap_or_else(|error| panic!("{error}"));
     let exclusive = Claim { key, ..first.rival() };
     exclusive.lock(LONG_TTL).await;
     let place = first.lock_place(LONG_TTL).await;

@@ -79,7 +79,7 @@ impl RedisStore {
         }
         // These keys only select a master, so they need no prefix. A hash tag in the prefix would
         // put them all into one slot, and the other masters would not be scanned.
-        let any_key = || LockKey::new(OwnerToken::random().as_str()).ok();
+        let any_key = || LockKey::without_escaping(OwnerToken::random().as_str()).ok();
         Ok(self.router.cluster().map_or(keys, |cluster| cluster.key_of_each_master(any_key)))
     }
 

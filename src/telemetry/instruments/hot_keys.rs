@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     fn key(name: u64) -> LockKey {
-        LockKey::new(name.to_string()).expect("valid")
+        LockKey::without_escaping(name.to_string()).expect("valid")
     }
 
     fn counts(hot_keys: &HotKeys, now: Moment) -> Vec<(String, u64)> {

@@ -83,7 +83,7 @@ impl Broken {
             Fault::KeysIgnoreCase => name.to_ascii_lowercase(),
             _ => name.to_vec(),
         };
-        LockKey::new([&name, rest].concat()).unwrap()
+        LockKey::without_escaping([&name, rest].concat()).unwrap()
     }
 
     fn holder(&self, key: &LockKey, token: &OwnerToken) -> OwnerToken {

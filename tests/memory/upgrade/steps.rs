@@ -1,7 +1,7 @@
 //! Each `step!` has the code before and after an upgrade step. Both must lock the same key.
 
 use axum::body::{Body, to_bytes};
-use axum::extract::{Path, Request};
+use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::routing::post;
 use axum::{BoxError, Router};
@@ -10,18 +10,20 @@ use tower_redis_lock::*;
 
 /// The SHA-256 digest of `abc`, from FIPS 180.
 const DIGEST: &str = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+/// The SHA-256 digest of 257 times `x`.
+const LONG_DIGEST: &str = "15eb95a462ee20bd91a415ae2d4aed341288186ddaa2b37908f7d592f0c3f85f";
 
-/// Returns the key that the handler holds. The path's parameters are `a:b` and `042`.
+/// Returns the key that the handler holds.
 async fn key_of(app: Router) -> Result<Vec<u8>, BoxError> {
-    let request = Request::post("/a%3Ab/042").header("x-id", "042").header("x-name", &b"m\xfcller"[..]);
-    let request = request.header("authorization", "abc").header("x-api-key", "abc").body(Body::empty())?;
+    let request = Request::post("/").header("x-id", "042").header("x-name", &b"m\xfcller"[..]);
+    let request = request.body(Body::empty())?;
     Ok(to_bytes(app.oneshot(request).await?.into_body(), 1000).await?.into())
 }
 
 macro_rules! check_layer {
     ($layer:expr, $key:expr) => {
         let handler = async |lock: HeldLock| lock.key().as_bytes().to_vec();
-        let app = Router::new().route("/{tenant}/{id}", post(handler).route_layer($layer));
+        let app = Router::new().route("/", post(handler).route_layer($layer));
         assert_eq!(key_of(app).await?.escape_ascii().to_string(), $key, "{}", stringify!($layer));
     };
 }
@@ -34,73 +36,70 @@ pub(crate) async fn check_keys() -> Result<(), BoxError> {
         };
     }
 
+    let (tenant, id, sku) = ("acme", 42, "ACME:42");
     check!(
-        RouteKey::new("{tenant}:order:{id}")?,
-        RouteKey::new("{tenant}:order:{id}")?.typed::<String>("tenant")?.typed::<String>("id")?,
-        "shop:a%3Ab:order:042"
+        LockKey::new(format!("stock:{id}:{sku}"))?,
+        LockKey::without_escaping(format!("stock:{id}:{sku}"))?,
+        "shop:stock:42:ACME:42"
     );
     check!(
-        RouteKey::new("{tenant}:order:{id}")?.typed::<u64>("id")?,
-        RouteKey::new("{tenant}:order:{id}")?.typed::<u64>("id")?.typed::<String>("tenant")?,
-        "shop:a%3Ab:order:42"
+        JoinedKey::new(LockKey::new(format!("{tenant}:{id}"))?).and(lock_key!(7)?),
+        JoinedKey::new(LockKey::without_escaping(format!("{tenant}:{id}"))?).and(lock_key!(7)?),
+        "shop:acme%3A42:7"
     );
     check!(
-        PathKey::new("/{*path}", "file:{path}")?,
-        PathKey::new("/{*path}", "file:{path}")?.typed::<String>("path")?,
-        "shop:file:a%3Ab/042"
+        LockKey::new("x".repeat(257))?,
+        LockKey::without_escaping("x".repeat(257))?,
+        format!("shop:{}#{LONG_DIGEST}", "x".repeat(256))
     );
-    for (name, key) in
-        [("x-id", "042"), ("x-name", r"m\xfcller"), ("x-api-key", "abc"), ("authorization", DIGEST)]
-    {
-        check!(HeaderKey::new(name)?, HeaderKey::new(name)?.typed::<String>(), format!("shop:{key}"));
-    }
     check!(
-        HeaderKey::new("authorization")?,
-        HeaderKey::new("authorization")?.hashed(),
-        format!("shop:{DIGEST}")
+        |head: &Parts| LockKey::new(head.headers.get("x-name").ok_or(KeyError::Missing)?),
+        |head: &Parts| LockKey::without_escaping(head.headers.get("x-name").ok_or(KeyError::Missing)?),
+        r"shop:m\xfcller"
     );
 
     check!(
-        |head: &Parts| LockKey::new(head.headers.get("x-id")?).ok(),
-        |head: &Parts| LockKey::new(head.headers.get("x-id").ok_or(KeyError::Missing)?),
-        "shop:042"
+        lock_key!(tenant, format!("order:{id}"))?,
+        {
+            let order = format!("order:{id}");
+            lock_key!(tenant, order)?
+        },
+        "shop:acme:order%3A42"
+    );
+    let customer = lock_key!("customer", "müller")?;
+    check!(
+        lock_key!(customer, "order", id)?,
+        lock_key!(customer.to_string(), "order", id)?,
+        r"shop:customer%3Am\\xc3\\xbcller:order:42"
     );
     check!(
-        |head: &Parts| head.headers.get("x-id").map(LockKey::new).transpose(),
-        |head: &Parts| head.headers.get("x-id").map_or_else(Keys::unlocked, |id| Keys::new(LockKey::new(id))),
-        "shop:042"
+        lock_key!("session", LockKey::hashed("abc")?)?,
+        lock_key!("session", LockKey::hashed("abc")?.to_string())?,
+        format!("shop:session:{DIGEST}")
     );
 
-    let id = 42;
+    struct Own(HeaderKey);
+    let header = HeaderKey::new("x-id")?.typed::<u64>();
     check!(
-        lock_key!(format!("order:{id}"))?,
-        LockKey::from_parts([format!("order:{id}")])?,
-        "shop:order%3A42"
+        {
+            impl KeyExtractor for Own {
+                fn extract(&self, head: &mut Parts) -> Result<Option<LockKey>, KeyError> {
+                    let key = self.0.extract(head)?;
+                    Ok(key)
+                }
+            }
+            Own(header)
+        },
+        {
+            impl KeyExtractor for Own {
+                fn extract(&self, head: &mut Parts) -> Result<Keys, KeyError> {
+                    let key = self.0.extract(head)?.into_key()?;
+                    Ok(key.map_or_else(Keys::unlocked, Keys::new))
+                }
+            }
+            Own(header)
+        },
+        "shop:42"
     );
-    check!(
-        lock_key!(r"order:7", id)?,
-        LockKey::from_parts(["order:7", &id.to_string()])?,
-        "shop:order%3A7:42"
-    );
-    let body = serde_json::json!({ "id": "42" });
-    check!(
-        lock_key!("order", body["id"])?,
-        lock_key!("order", body["id"].to_string())?,
-        r#"shop:order:\"42\""#
-    );
-
-    let with_dollar = step!(
-        LockLayer::new(locker.clone(), RouteKey::new("order:${id}")?.typed::<u64>("id")?),
-        LockLayer::from_fn(locker.clone(), async |Path((_, id)): Path<(String, u64)>| {
-            lock_key!("order", format!("${id}"))
-        }),
-    );
-    check_layer!(with_dollar, "shop:order:$42");
-
-    let with_comment = step!(
-        Locker::new(MemoryStore::new(), "shop:#prod")?,
-        Locker::builder(MemoryStore::new(), "shop:#prod").allow_any_prefix().build()?,
-    );
-    check_layer!(LockLayer::new(with_comment, lock_key!("k")?), "shop:#prod:k");
     Ok(())
 }

@@ -151,7 +151,9 @@ async fn list_command_shows_all_locks_for_standalone_sentinel_and_cluster_urls()
         locker.check().await.unwrap();
         let mut guards = Vec::new();
         for order in 0..30 {
-            guards.push(locker.acquire(&LockKey::new(format!("order:{order}")).unwrap()).await.unwrap());
+            guards.push(
+                locker.acquire(&LockKey::without_escaping(format!("order:{order}")).unwrap()).await.unwrap(),
+            );
         }
         let list = output(command("locks").args(["list", "--redis-url", &url, "--prefix", &prefix])).await;
         assert_eq!(list.iter().filter(|line| line.contains(" order:")).count(), 30, "{url}: {list:#?}");

@@ -206,7 +206,7 @@ async fn cli_lists_and_shows_jobs_whose_names_contain_arbitrary_bytes() {
     let long = LockKey::from_parts(["x".repeat(300)]).unwrap();
     let keys: Vec<_> = named
         .into_iter()
-        .chain(texts.map(|text| LockKey::new(text).unwrap()))
+        .chain(texts.map(|text| LockKey::without_escaping(text).unwrap()))
         .chain([long.clone()])
         .collect();
     let _jobs: Vec<_> = keys.iter().map(|key| start(&locker, key, &daily, Some(Ok(())))).collect();

@@ -34,7 +34,7 @@ const KEYS: [(&[u8], &str); 15] = [
 ];
 
 fn key(bytes: &[u8]) -> LockKey {
-    LockKey::new(bytes).unwrap()
+    LockKey::without_escaping(bytes).unwrap()
 }
 
 /// Runs a command that has to succeed, and returns its stdout and its stderr.

@@ -20,7 +20,7 @@ async fn text_with_the_prefix_locks_a_key_with_a_doubled_prefix() {
     let redis = RedisServer::start().await;
     let locker = instance(&redis, "shop:prod:");
     let _guard = locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap();
-    for from_text in [LockKey::new, LockKey::exact] {
+    for from_text in [LockKey::without_escaping, LockKey::exact] {
         assert!(!runs(&redis, &from_text("order:42").unwrap()).await);
         let key = from_text("shop:prod:order:42").unwrap();
         let doubled = locker.with_lock_scoped(&key, |_| redis.get("shop:prod:shop:prod:order:42"));
@@ -49,8 +49,16 @@ async fn key_built_from_the_id_is_always_busy_but_one_rebuilt_from_text_is_not()
         let key = lock_key!("customer", id).unwrap();
         let _guard = instance(&redis, "shop:prod:").acquire(&key).await.unwrap();
         assert!(!runs(&redis, &lock_key!("customer", id).unwrap()).await, "{id}");
-        assert_eq!(runs(&redis, &LockKey::new(key.to_string()).unwrap()).await, runs_by_display, "{id}");
-        assert_eq!(runs(&redis, &LockKey::new(key.as_bytes()).unwrap()).await, runs_by_bytes, "{id}");
+        assert_eq!(
+            runs(&redis, &LockKey::without_escaping(key.to_string()).unwrap()).await,
+            runs_by_display,
+            "{id}"
+        );
+        assert_eq!(
+            runs(&redis, &LockKey::without_escaping(key.as_bytes()).unwrap()).await,
+            runs_by_bytes,
+            "{id}"
+        );
     }
 }
 
@@ -59,7 +67,7 @@ async fn key_rebuilt_from_text_has_lost_its_limit() {
     let redis = RedisServer::start().await;
     let limited = lock_key!("exports", 7).unwrap().at_most(2.try_into().unwrap());
     let _guard = instance(&redis, "shop:prod:").acquire(&limited).await.unwrap();
-    assert!(!runs(&redis, &LockKey::new(limited.as_bytes()).unwrap()).await);
+    assert!(!runs(&redis, &LockKey::without_escaping(limited.as_bytes()).unwrap()).await);
     assert!(runs(&redis, &limited).await);
 }
 
@@ -69,10 +77,10 @@ async fn joined_constant_excludes_a_job_only_if_it_was_built_from_parts() {
     let _guard = instance(&redis, "shop:prod:").acquire(&job).await.unwrap();
     let joined = |constant| {
         let extractor = JoinedKey::new(constant).and(lock_key!(7).unwrap());
-        extractor.extract(&mut post("/").into_parts().0).unwrap().unwrap()
+        extractor.extract(&mut post("/").into_parts().0).unwrap().into_key().unwrap().unwrap()
     };
     assert!(!runs(&redis, &joined(lock_key!("billing", "customer").unwrap())).await);
-    for from_text in [LockKey::new, LockKey::exact] {
+    for from_text in [LockKey::without_escaping, LockKey::exact] {
         let key = joined(from_text("billing:customer").unwrap());
         assert_eq!(key.as_bytes(), b"billing%3Acustomer:7");
         assert!(runs(&redis, &key).await);

@@ -32,7 +32,9 @@ async fn mark_without_an_expiry_is_logged_and_its_job_runs_once_it_is_deleted() 
     let _second = start_on(&new);
     let warnings = || logged.lines_with("lock key has no expiry");
     eventually("the warning", secs(30), async || !warnings().is_empty()).await;
-    let shown = tolerant_locker(&new.url(), "p:").shown_key(&LockKey::new(&mark[2..]).unwrap()).to_string();
+    let shown = tolerant_locker(&new.url(), "p:")
+        .shown_key(&LockKey::without_escaping(&mark[2..]).unwrap())
+        .to_string();
     assert!(warnings()[0].contains(&shown), "{shown} is not in {:?}", warnings());
 
     let _: i64 = new.command(&["DEL", &mark]).await;

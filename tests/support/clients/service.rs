@@ -23,7 +23,7 @@ pub type TestBody = Full<Bytes>;
 
 /// The lock key is the path.
 pub fn by_path(parts: &Parts) -> Result<LockKey, KeyError> {
-    LockKey::new(parts.uri.path())
+    LockKey::without_escaping(parts.uri.path())
 }
 
 pub fn post(path: &str) -> Request<TestBody> {

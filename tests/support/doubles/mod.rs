@@ -98,7 +98,7 @@ pub fn owner(text: &str) -> OwnerLabel {
 }
 
 pub fn key(text: &str) -> LockKey {
-    LockKey::new(text).unwrap()
+    LockKey::without_escaping(text).unwrap()
 }
 
 /// Returns the output of a future that completes without waiting. Panics if it does not.

@@ -185,7 +185,8 @@ mod tests {
     #[test]
     fn single_flight_at_its_caller_limit_accepts_only_the_first_caller_of_a_new_key() {
         let flights = Flights::default();
-        let join = |number: usize| flights.join(LockKey::new(number.to_string()).expect("valid"));
+        let join =
+            |number: usize| flights.join(LockKey::without_escaping(number.to_string()).expect("valid"));
         let callers: Vec<_> = (0..MAX_OF_ALL).map(|number| join(number % 10).expect("room")).collect();
         let first = join(10).expect("the first of its key");
         assert!(join(10).is_none());

@@ -20,7 +20,9 @@ use test_support::process::output_of;
 use test_support::running::{Running, ends};
 use test_support::service::send;
 use tokio::time::sleep;
-use tower_redis_lock::{FromFn, JoinedKey, KeyError, KeyExtractor, LockKey, LockLayer, Locker, lock_key};
+use tower_redis_lock::{
+    FromFn, JoinedKey, KeyError, KeyExtractor, Keys, LockKey, LockLayer, Locker, lock_key,
+};
 
 use super::json;
 use super::uploads::{KIB, MIB, app, frames, status};
@@ -186,7 +188,7 @@ async fn collected_or_repeated_long_keys_get_400_after_16_mib() {
     let builders: [fn(&str) -> Option<LockKey>; 4] = [
         |part| lock_key!("stock", part).ok(),
         |part| LockKey::from_parts([part]).ok(),
-        |part| LockKey::new(part).ok(),
+        |part| LockKey::without_escaping(part).ok(),
         |part| LockKey::hashed(part).ok(),
     ];
     for build in builders {
@@ -217,7 +219,12 @@ async fn joining_a_long_key_fails_if_it_was_built_outside_the_closure_after_3_mb
         let keys: Vec<_> = body.items.iter().map(|item| lock_key!(body.warehouse, item).unwrap()).collect();
         let mut head = Request::new(()).into_parts().0;
         let without_text = JoinedKey::new(keys[29].clone());
-        sender.send((joined.extract(&mut head), without_text.extract(&mut head))).unwrap();
+        sender
+            .send((
+                joined.extract(&mut head).and_then(Keys::into_key),
+                without_text.extract(&mut head).and_then(Keys::into_key),
+            ))
+            .unwrap();
         async { keys }
     }));
     assert_eq!(send(&app, json("/", &order(100_000, 0..30))).await.status, 200);
@@ -234,23 +241,26 @@ fn long_key_from_a_middleware_can_be_joined_while_3_mb_of_long_keys_exist() {
     let joined = JoinedKey::new(lock_key!("tenant").unwrap()).and(from_extensions);
     for (item, key) in keys.iter().enumerate() {
         let mut head = Request::builder().extension(key.clone()).body(()).unwrap().into_parts().0;
-        assert_eq!(joined.extract(&mut head), Ok(Some(lock_key!("tenant", part, item).unwrap())));
+        assert_eq!(
+            joined.extract(&mut head).and_then(Keys::into_key),
+            Ok(Some(lock_key!("tenant", part, item).unwrap()))
+        );
     }
 }
 
 #[test]
-fn lock_key_new_logs_a_warning_if_it_shortens_a_key_over_256_bytes() {
-    if !is_capped("lock_key_new_logs_a_warning_if_it_shortens_a_key_over_256_bytes", 32) {
+fn without_escaping_logs_a_warning_if_it_shortens_a_key_over_256_bytes() {
+    if !is_capped("without_escaping_logs_a_warning_if_it_shortens_a_key_over_256_bytes", 32) {
         return;
     }
     let logged = Logged::start();
-    LockKey::new([b'x'; 256])
+    LockKey::without_escaping([b'x'; 256])
         .and(LockKey::exact([b'x'; 257]))
         .and(LockKey::from_parts([[b'x'; 257]]))
         .unwrap();
     assert_eq!(logged.text(), "");
     for _ in 0..100 {
-        LockKey::new([b'x'; 257]).unwrap();
+        LockKey::without_escaping([b'x'; 257]).unwrap();
     }
     let lines = logged.lines_with("lock key shortened");
     assert_eq!(lines.len(), 7);

@@ -148,8 +148,9 @@ async fn bodies_beyond_max_buffered_get_503_unless_they_are_small() {
 
 #[tokio::test(start_paused = true)]
 async fn non_axum_service_receives_the_request_body_and_trailers_unchanged() {
-    let locks =
-        LockLayer::from_body_fn(locker(ScriptedStore::new(), quick()), async |_, body| LockKey::new(body));
+    let locks = LockLayer::from_body_fn(locker(ScriptedStore::new(), quick()), async |_, body| {
+        LockKey::without_escaping(body)
+    });
     let echo = locks.layer(service_fn(async |request: Request<RequestBody>| {
         assert_eq!(request.extensions().get::<HeldLocks>().unwrap()[0].key(), &key("ab"));
         Ok::<_, BoxError>(Response::new(request.into_body()))
@@ -193,7 +194,7 @@ async fn repeated_refusals_log_one_line_for_each_distinct_cause() {
     let locks =
         LockLayer::from_fn(locker(ScriptedStore::new(), quick()), async |body: String| match &*body {
             "anonymous" => Err(http::StatusCode::UNAUTHORIZED),
-            _ => Ok(body.split(',').map(LockKey::new).collect::<Vec<_>>()),
+            _ => Ok(body.split(',').map(LockKey::without_escaping).collect::<Vec<_>>()),
         });
     let (logged, app) = (Logged::start(), app(locks.max_keys(1).body_limit(100).body_timeout(secs(2))));
     for _ in 0..3 {

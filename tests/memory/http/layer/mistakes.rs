@@ -19,7 +19,7 @@ use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{
     HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, Keys, LockError, LockKey, LockLayer,
-    LockSettings, Locker, MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey, lock_key,
+    LockSettings, Locker, MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey,
 };
 use tracing::level_filters::LevelFilter;
 
@@ -84,33 +84,56 @@ async fn layer_whose_template_has_a_parameter_without_a_type_panics_when_it_is_b
 }
 
 #[tokio::test]
-async fn layer_whose_function_uses_a_path_key_with_a_parameter_without_a_type_panics_when_it_is_built() {
-    let partly = || PathKey::new("/{shop}/{id}", "{shop}:{id}").unwrap().typed::<u64>("id").unwrap();
-    let layers: [fn(Locker, PathKey); 4] = [
-        |locker, path| drop(LockLayer::new(locker, move |head: &Parts| path.key(head.uri.path()))),
+async fn partly_typed_key_in_a_function_fails_each_request_and_does_not_affect_other_layers() {
+    let partly = PathKey::new("/{id}/{shop}", "{id}:{shop}").unwrap().typed::<u64>("id").unwrap();
+    let complete = partly.clone().typed::<String>("shop").unwrap();
+    let unused = PathKey::new("/{a}/{b}", "{a}:{b}").unwrap().typed::<u64>("a").unwrap();
+    assert!(unused.check().is_err());
+    let apps: [fn(Locker, PathKey) -> Router; 3] = [
+        |locker, path| {
+            let locks = LockLayer::new(locker, move |head: &Parts| path.key(head.uri.path()));
+            Router::new().fallback(async || ()).layer(locks)
+        },
         |locker, path| {
             let joined = JoinedKey::new(key("k")).and(move |head: &Parts| path.key(head.uri.path()));
-            drop(LockLayer::new(locker, joined));
+            Router::new().fallback(async || ()).layer(LockLayer::new(locker, joined))
         },
-        |locker, path| drop(LockLayer::from_fn(locker, move |head: Parts| ready(path.key(head.uri.path())))),
         |locker, path| {
-            drop(LockLayer::from_body_fn(locker, move |head: Parts, _| ready(path.key(head.uri.path()))));
+            let locks = LockLayer::from_fn(locker, move |head: Parts| ready(path.key(head.uri.path())));
+            Router::new().fallback(async || ()).layer(locks)
         },
     ];
-    let locker = || locker(ScriptedStore::new(), quick());
-    for build in layers {
-        let path = partly().or_route("/v2/{shop}/{id}").unwrap();
-        let panic = catch_unwind(AssertUnwindSafe(|| build(locker(), path))).unwrap_err();
-        let message = panic.downcast::<String>().unwrap();
-        assert!(message.contains(r#"add .typed::<u64>("shop")?"#), "{message}");
-        build(locker(), partly().typed::<String>("shop").unwrap());
+    let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
+    for app in apps {
+        assert_eq!(status(&app(locker.clone(), complete.clone()), "/42/acme").await, StatusCode::OK);
+        let app = app(locker.clone(), partly.clone());
+        for path in ["/42/acme", "/no-number/acme", "/%ff/acme", "/no-route"] {
+            let response =
+                app.clone().oneshot(Request::get(path).body(Body::empty()).unwrap()).await.unwrap();
+            assert_eq!(response.status(), StatusCode::INTERNAL_SERVER_ERROR, "{path}");
+            let error = response.extensions().get::<Rejection>().unwrap();
+            assert!(format!("{error:?}").contains("lacks the type of {shop}"), "{path}: {error:?}");
+        }
     }
-    fn is_unwind_safe(_: impl std::panic::UnwindSafe) {}
-    is_unwind_safe(partly());
-    // A key that serves as a base for complete ones is no mistake.
-    let base = partly();
-    for build in layers {
-        build(locker(), base.clone().typed::<String>("shop").unwrap());
+}
+
+#[tokio::test]
+async fn hand_written_extractor_runs_a_request_without_a_lock_only_if_it_returns_unlocked() {
+    struct Own(fn() -> Keys);
+    impl KeyExtractor for Own {
+        fn extract(&self, _: &mut Parts) -> Result<Keys, KeyError> {
+            Ok(self.0())
+        }
+    }
+    let handler = async |lock: Option<HeldLock>| lock.map_or(StatusCode::ACCEPTED, |_| StatusCode::OK);
+    for (extractor, expected) in [
+        (Own(|| Keys::new(key("k"))), StatusCode::OK),
+        (Own(Keys::unlocked), StatusCode::ACCEPTED),
+        (Own(|| Keys::new(None::<LockKey>)), StatusCode::BAD_REQUEST),
+        (Own(|| Keys::new([key("a"), key("b")])), StatusCode::INTERNAL_SERVER_ERROR),
+    ] {
+        let locks = LockLayer::new(Locker::new(MemoryStore::new(), "shop:").unwrap(), extractor);
+        assert_eq!(status(&Router::new().route("/", get(handler).route_layer(locks)), "/").await, expected);
     }
 }
 
@@ -118,7 +141,7 @@ async fn layer_whose_function_uses_a_path_key_with_a_parameter_without_a_type_pa
 fn closure_that_returns_keys_runs_unlocked_only_if_it_says_so() {
     let extract = |keys: fn() -> Keys| {
         let closure = move |_: &Parts| Ok::<_, KeyError>(keys());
-        JoinedKey::new(key("shop")).and(closure).extract(&mut Request::new(()).into_parts().0)
+        JoinedKey::new(key("shop")).and(closure).extract(&mut Request::new(()).into_parts().0)?.into_key()
     };
     assert_eq!(extract(Keys::unlocked), Ok(None));
     assert_eq!(extract(|| Keys::new(key("k"))), Ok(Some(key("shop:k"))));
@@ -134,26 +157,6 @@ fn closure_that_returns_keys_runs_unlocked_only_if_it_says_so() {
             "{result:?}"
         );
     }
-}
-
-#[test]
-fn json_value_as_a_key_part_is_an_error_unless_it_is_an_integer_and_a_string_keeps_its_quotes() {
-    fn generic(id: impl std::fmt::Display) -> Result<LockKey, KeyError> {
-        lock_key!("order", id)
-    }
-    let body = serde_json::json!({ "text": "42", "list": [42], "float": 42.0, "integer": 42 });
-    for field in ["text", "list", "float"] {
-        let value = &body[field];
-        let (direct, boxed) = (lock_key!("order", body[field]), lock_key!(Box::new(value.clone()), "order"));
-        for result in [direct, lock_key!("order", &value), boxed, generic(value)] {
-            let error = result.expect_err(field);
-            assert!(!error.is_fault_of_client() && error.to_string().contains("is a serde_json::Value"));
-        }
-    }
-    assert_eq!(lock_key!("order", body["missing"]), Err(KeyError::Missing));
-    assert_eq!(lock_key!("order", body["integer"]), Ok(key("order:42")));
-    assert_eq!(lock_key!("order", String::from("\"42\"")), Ok(key("order:\"42\"")));
-    assert_eq!(generic("null"), Ok(key("order:null")));
 }
 
 #[test]

@@ -38,7 +38,7 @@ async fn other_process_is_not_starved_of_a_semaphore_by_a_process_that_locks_man
     let layer = LockLayer::new(busy.clone(), place.clone());
     let handler = async move || {
         sleep(ms(100)).await;
-        let keys = (0..600).map(|_| LockKey::new(uuid::Uuid::new_v4()).unwrap());
+        let keys = (0..600).map(|_| LockKey::without_escaping(uuid::Uuid::new_v4()).unwrap());
         futures_util::future::join_all(keys.map(async |key| busy.with_lock(&key, async |_| ()).await)).await;
     };
     let _busy = clients(1, &Router::new().route("/", get(handler).route_layer(layer)));

@@ -29,7 +29,7 @@ impl Store {
 
     fn next_key(&mut self) -> LockKey {
         self.attempts += 1;
-        LockKey::new((self.attempts % self.keys).to_string()).expect("valid")
+        LockKey::without_escaping((self.attempts % self.keys).to_string()).expect("valid")
     }
 
     fn refuse(&mut self, took: u64) {
