@@ -52,7 +52,7 @@ const fn arguments_of_format(mut source: &[u8]) -> Option<&[u8]> {
         let (name, rest) = source.split_at(length);
         match (name, rest.trim_ascii_start()) {
             (b"format" | b"format_args", [b'!', rest @ ..]) => {
-                let [_bracket, arguments @ ..] = rest.trim_ascii_start() else { return None };
+                let [b'(' | b'[' | b'{', arguments @ ..] = rest.trim_ascii_start() else { return None };
                 return Some(arguments.trim_ascii_start());
             }
             (_, [b':', b':', rest @ ..]) => source = rest,

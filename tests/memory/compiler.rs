@@ -139,7 +139,8 @@ const MISTAKES: &[Mistake] = &[
         right: r#"let (tenant, secret) = (7, "abc"); lock_key!("tenant", tenant, "order", id)?;
             lock_key!("session", LockKey::hashed(secret)?.to_string())?;
             let order = |id| lock_key!("order", id); order(&"a")?;
-            for number in [1, 2].iter() { lock_key!(number, number + 1, 1.5, &id + 1)?; }"#,
+            for number in [1, 2].iter() { lock_key!(number, number + 1, 1.5, &id + 1)?; }
+            use std::num::Wrapping; lock_key!("block", Wrapping(7) + Wrapping(1_u32))?;"#,
     },
     Mistake {
         wrong: &[r#"struct Own; impl KeyExtractor for Own {
