@@ -84,6 +84,8 @@ pub struct Schedule {
     offset: Duration,
     pub(super) start_within: Duration,
     is_start_within_chosen: bool,
+    /// How long before the next tick the retries after the window end. The job sets this.
+    pub(super) reserve: Duration,
     pub(super) max_tries: u32,
     pub(super) max_concurrent: Option<u32>,
     not_before: Option<WallTime>,
@@ -163,6 +165,7 @@ impl Schedule {
             offset: Duration::ZERO,
             start_within: DEFAULT_START_WITHIN,
             is_start_within_chosen: false,
+            reserve: Duration::ZERO,
             max_tries: DEFAULT_MAX_TRIES,
             max_concurrent: None,
             not_before: None,
@@ -187,8 +190,8 @@ impl Schedule {
     }
 
     /// Sets how long after its tick a run may still start or be retried. By default, a run may start
-    /// for one hour, and a run that has begun may be retried until the next tick. A schedule's last
-    /// tick may be retried for 7 days.
+    /// for one hour, and a run that has begun may be retried until one TTL before the next tick. A
+    /// schedule's last tick may be retried for 7 days.
     ///
     /// The time in which a run may start is called the *window*. The window closes early if the
     /// next tick comes first. Values below 0.1 s are raised to 0.1 s. If the store is slow, a run
@@ -388,7 +391,7 @@ impl Schedule {
         let retry_window = match next {
             _ if self.is_start_within_chosen => window,
             Err(NoTick::Ended) => LAST_RETRY_WINDOW,
-            _ => period.unwrap_or(window),
+            _ => period.unwrap_or_default().saturating_sub(self.reserve).max(window),
         };
         Tick { due, window, retry_window, period }
     }

@@ -48,7 +48,9 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new(locker: Locker, key: &LockKey, schedule: Schedule) -> Self {
+    pub(super) fn new(locker: Locker, key: &LockKey, mut schedule: Schedule) -> Self {
+        // The locks of a stopped retry are left to expire, and their last renewal may be in flight.
+        schedule.reserve = locker.settings().ttl() + locker.settings().command_timeout();
         let engine = &locker.context.engine;
         // Runs must not overlap, so the key must not be a semaphore. `without_prefix` removes any
         // `at_most` limit along with the prefix.

@@ -38,7 +38,7 @@
 //! ```
 //!
 //! When the tick's start window closes, the job reads the record again. If a run has begun and may
-//! be retried, the job goes on until the next tick, and so does a process that starts later.
+//! be retried, the job goes on until one TTL before the next tick, and so does a process that starts later.
 //! Otherwise that read is the last. The tick counts as
 //! missed unless a try has succeeded, or is still running and goes on to succeed.
 //!
@@ -52,6 +52,7 @@
 //! | `admission` | the permits and the key that a try needs |
 //! | `order` | the start order of jobs that are due at the same time |
 //! | `run` | runs one try |
+//! | `late_retry` | stops a retry that would delay the next tick |
 //! | `pacing` | slows down an instance on which every run fails |
 //! | `retry_policy` | when the next try may start |
 //! | `record` | the job's state in the store |
@@ -60,6 +61,7 @@ mod admission;
 mod follow;
 mod followed;
 mod job;
+mod late_retry;
 mod order;
 mod pacing;
 mod record;
@@ -118,8 +120,13 @@ impl Locker {
     /// [`run_on_schedule_for`](Self::run_on_schedule_for).
     ///
     /// A run must start within its tick's *window*, which lasts for an hour or until the next tick,
-    /// whichever is shorter. **A run that has begun may be retried until the next tick,** while a try
-    /// is left. [`start_within`](Schedule::start_within) sets one limit for both.
+    /// whichever is shorter. **A run that has begun may be retried after its window,** while a try is
+    /// left. [`start_within`](Schedule::start_within) sets one limit for both.
+    ///
+    /// Retries after the window end one TTL and one `command_timeout` before the next tick, so that
+    /// the tick starts on time. Such a retry that is still running is then stopped as at `max_hold`,
+    /// whatever that setting is. With [`OnLost::Notify`](crate::OnLost::Notify), the next tick waits
+    /// until the retry returns.
     ///
     /// | event | effect |
     /// |---|---|

@@ -99,7 +99,12 @@ impl Job {
         let may_run =
             self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held();
         let status = if may_run {
-            self.run_work(followed, number, [key.held(), mark.held()], work).await
+            let stop_if_late = self.stop_if_late(&followed.tick, key.held());
+            tokio::select! {
+                biased;
+                never = stop_if_late => never,
+                status = self.run_work(followed, number, [key.held(), mark.held()], work) => status,
+            }
         } else {
             followed.later()
         };

@@ -11,7 +11,7 @@ use crate::telemetry::{Event, ExpectedRun, JobMetrics};
 
 /// How often to re-read the wall clock while sleeping. Timers do not account for clock adjustments
 /// or for time that the machine spends suspended.
-const READ_EVERY: Duration = Duration::from_secs(1);
+pub(super) const READ_EVERY: Duration = Duration::from_secs(1);
 /// If the wall clock and the monotonic clock diverge by at least this much between two readings,
 /// the wall clock is assumed to have been adjusted.
 const SET_BY: Duration = Duration::from_secs(1);

@@ -139,6 +139,8 @@ events! {
     LastRunFailed: ERROR, FiveIn10s, "job failed: this scheduled run will not be retried";
     LastRunStopped: WARN, FiveIn10s,
         "job stopped before it finished: this scheduled run will not be retried";
+    RetryStopped: WARN, FiveIn10s,
+        "job retry stopped, whatever max_hold is, so that the next tick starts on time";
     RunInterrupted: ERROR, FiveIn10s,
         "job interrupted: the process that ran it crashed, lost the lock or cancelled the job";
     JobStartedTwice: ERROR, FiveIn10s,

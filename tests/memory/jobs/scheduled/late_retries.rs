@@ -1,4 +1,4 @@
-//! A tick whose run has begun may be retried after its window, until the next tick.
+//! A tick whose run has begun may be retried after its window.
 
 use super::*;
 

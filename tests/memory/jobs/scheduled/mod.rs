@@ -6,6 +6,7 @@ mod hold_limits;
 mod keys;
 mod late_retries;
 mod many;
+mod next_tick;
 mod offsets;
 mod overloaded_store;
 mod progress;
