@@ -193,7 +193,7 @@ impl Locker {
         }
         let Some(guard) = Box::pin(self.take_over(key)).await? else { return Ok(None) };
         let is_done = Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
-        if !is_done.await.map_err(AcquireError::Store)? {
+        if !is_done.await? {
             return Ok(Some(guard));
         }
         let _ = guard.release().await;

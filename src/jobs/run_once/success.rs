@@ -7,8 +7,10 @@
 
 use std::time::Duration;
 
+use tokio::time::sleep;
+
 use crate::clock::Moment;
-use crate::error::LockError;
+use crate::error::{AcquireError, LockError};
 use crate::jobs::hold_limit::held_for;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, LockContext, LockGuard, Observer};
@@ -22,6 +24,8 @@ const SHORTEST_NOTICE: Duration = Duration::from_secs(3);
 /// How long the job's own key stays if the second key cannot be written. This is just enough for
 /// one poll, because the key also turns away later calls.
 const FALLBACK_NOTICE: Duration = Duration::from_secs(2);
+/// The pause between two reads of the second key while the store fails.
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Makes sure that waiting calls see the success of the work under `held`. Call this before the
 /// release, with the period that was passed to `hold_at_least`.
@@ -89,17 +93,33 @@ pub(super) async fn came_during_wait(
     key: &LockKey,
     began: Moment,
     awaited: Option<&OwnerToken>,
-) -> Result<bool, StoreError> {
-    let timeout = context.settings.command_timeout();
-    let Some(success) = context.engine.store.holder(&key_of(context, key), timeout).await? else {
-        return Ok(false);
-    };
+) -> Result<bool, AcquireError> {
+    let Some(success) = read(context, &key_of(context, key)).await? else { return Ok(false) };
     // The age covers a run that took over unseen, between two polls. The token covers a call that
     // began between a run's announcement and its release.
     let waited = context.engine.clock.now().since(began);
     let is_recent = success.remaining().is_some_and(|left| TTL.saturating_sub(left) < waited);
     let is_awaited = awaited.is_some_and(|awaited| success.token() == Some(&awaited.finished()));
     Ok(success.is_finished() && (is_recent || is_awaited))
+}
+
+/// Reads the second key, and retries for as long as the takeover does. In a cluster, another master
+/// can own this key, and can fail while the job's key is available.
+async fn read(context: &LockContext, key: &LockKey) -> Result<Option<Holder>, AcquireError> {
+    let LockContext { engine, settings, .. } = context;
+    // After `TTL`, the success would have expired, and the call would repeat the work.
+    let give_up = engine.clock.now() + settings.max_wait().max(settings.ttl()).min(TTL);
+    loop {
+        match engine.store.holder(key, settings.command_timeout()).await {
+            Err(error) if error.is_transient() && engine.clock.now() < give_up => {}
+            result => return result.map_err(AcquireError::Store),
+        }
+        tokio::select! {
+            biased;
+            () = engine.caller_refused() => return Err(AcquireError::ShuttingDown),
+            () = sleep(RETRY_PAUSE) => {}
+        }
+    }
 }
 
 fn key_of(context: &LockContext, key: &LockKey) -> LockKey {

@@ -104,6 +104,42 @@ async fn waiting_call_survives_an_outage_shorter_than_the_ttl_and_fails_in_a_lon
 }
 
 #[tokio::test(start_paused = true)]
+async fn takeover_retries_its_read_of_the_done_key_for_a_ttl_unless_that_cannot_help() {
+    use StoreErrorKind::{Connect, NoPermission};
+    let never = HOUR;
+    for (kind, fails_for, drain_at, expected, ends_at) in [
+        (Connect, secs(20), never, "Ok(Ok(true))", 20),
+        (Connect, never, never, "Err(Store(", 30),
+        (NoPermission, never, never, "Err(Store(", 0),
+        (Connect, never, secs(10), "Err(ShuttingDown)", 10),
+    ] {
+        let (store, k, started) = (ScriptedStore::new(), key("k"), Instant::now());
+        let holder = locker(store.clone(), quick()).acquire(&k).await.unwrap();
+        let waiting = locker(store.clone(), LockSettings::builder());
+        let faults = async {
+            sleep(ms(100)).await;
+            store.always(Op::Holder, Act::Fail(kind));
+            holder.release().await.unwrap();
+            let repair = async {
+                sleep(fails_for).await;
+                store.always(Op::Holder, Act::Do);
+            };
+            let drain = async {
+                sleep(drain_at).await;
+                waiting.drain(secs(60)).await
+            };
+            tokio::join!(repair, drain)
+        };
+        let result = tokio::select! {
+            result = waiting.run_once(&k, HOUR, async |_| Ok::<_, ()>(())) => format!("{result:?}"),
+            _ = faults => panic!("the call never ended"),
+        };
+        assert!(result.starts_with(expected), "{result}");
+        assert_eq!(started.elapsed().as_secs(), ends_at, "{result}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn waiting_call_sends_no_more_commands_than_a_standby_leader() {
     for new_store in [ScriptedStore::new, ScriptedStore::with_watch] {
         let commands = async |is_leader| {

@@ -4,6 +4,8 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::join_all;
+use test_support::cluster::Cluster;
 use test_support::doubles::gate::Gate;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
@@ -80,4 +82,35 @@ async fn calls_that_waited_for_a_run_longer_than_at_least_skip_it_and_a_later_ca
         assert_eq!((holder.end().await, waiter.end().await), (true, false), "round {round}");
         assert!((200_000..=300_000).contains(&redis.pttl("job:::k:done").await));
     }
+}
+
+#[tokio::test]
+async fn waiting_call_takes_over_although_the_master_of_its_done_key_hangs_for_a_while() {
+    let mut cluster = Cluster::without_replicas().await;
+    let owner_of = async |key: &str| {
+        let exists = ["EXISTS", key];
+        let answers = cluster.nodes.iter().map(|node| node.try_command::<bool>(&exists));
+        join_all(answers).await.iter().position(Result::is_ok).unwrap()
+    };
+    let (mut name, mut owners) = (String::new(), (0, 0));
+    while owners.0 == owners.1 {
+        name.push('k');
+        owners = (owner_of(&name).await, owner_of(&format!("job:::{name}:done")).await);
+    }
+    let locker = redis_locker(&cluster.url(), "", LockSettings::builder().ttl(secs(120)));
+    locker.check().await.unwrap();
+    cluster.nodes[owners.0].rival_takes(&name).await;
+    let (job, refusals) = (key(&name), async || cluster.nodes[owners.0].calls().await["set"]);
+    let before = refusals().await;
+    let call = async move { locker.run_once(&job, HOUR, async |_| Ok::<_, Infallible>(())).await };
+    let call = Running::start(call);
+    eventually("the first attempt", secs(30), async || refusals().await > before).await;
+    sleep(secs(1)).await;
+
+    cluster.nodes[owners.1].pause().await;
+    let () = cluster.nodes[owners.0].command(&["DEL", &name]).await;
+    cluster.nodes[owners.0].until_key(&name).await;
+    sleep(secs(2)).await;
+    cluster.nodes[owners.1].resume();
+    assert_eq!(call.end().await.unwrap(), Ok(true));
 }
