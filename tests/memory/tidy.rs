@@ -92,12 +92,13 @@ fn modules_import_only_lower_layers_and_use_restricted_crates_only_where_allowed
 }
 
 /// The parts of `store/redis`. Each imports only from those after it.
-const REDIS: [&str; 14] = [
+const REDIS: [&str; 15] = [
     "builder",
     "url",
     "scan",
     "store",
     "check",
+    "verdict",
     "diagnosis",
     "watch",
     "queue",

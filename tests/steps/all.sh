@@ -58,7 +58,8 @@ step_versions() {
       store::redis_resp3 store::cluster store::failover::demoted store::versions stored_format \
       store::proxies::hash store::proxies::job store::proxies::check_with \
       store::sentinels::planned_failover guide::persistence \
-      store::writable_replica::check_fails store::writable_replica::direct_url || status=1
+      store::writable_replica::check_fails store::writable_replica::direct_url \
+      store::without_check::unsafe_server store::without_check::safe_server || status=1
   done
   # Kvrocks has no watch, no users and no Sentinel.
   folder=$(from_conda_forge kvrocks=2.14)

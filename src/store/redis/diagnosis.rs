@@ -6,14 +6,13 @@ use std::fmt;
 use parking_lot::Mutex;
 use redis::ConnectionAddr;
 
-use super::connection::open::connector::Connector;
+use super::connection::open::connector::{Connector, ON_REPLICA};
 use super::protocol::classify::out_of_files;
 use super::routing::router::Router;
 use crate::log;
 use crate::store::{StoreError, prefix_problem};
 
 pub(super) const WATCH: &str = "watch";
-pub(super) const ROLE: &str = "role";
 pub(super) const TWO_HOLDERS: &str = "a lock can have two holders";
 pub(super) const SEVERAL_SERVERS: &str = "the address leads to several servers";
 
@@ -172,7 +171,7 @@ impl Warned {
     pub(super) fn log(&self, finding: &Finding) {
         let Finding { topic, state, advice: Some(advice) } = finding.clone() else { return };
         let mut topics = self.0.lock();
-        if topic != ROLE && !topics.contains(&topic) {
+        if advice != ON_REPLICA && !topics.contains(&topic) {
             topics.push(topic);
             drop(topics);
             log::write(move || {

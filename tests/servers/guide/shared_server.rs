@@ -43,11 +43,12 @@ async fn eviction_finding_names_a_separate_server_wherever_it_asks_for_noevictio
     redis.config_set("maxmemory-policy", "allkeys-lru").await;
     redis.command::<()>(&["ACL", "SETUSER", "blind", "on", ">secret", "~*", "+@all", "-info"]).await;
     let without_info = format!("redis://blind:secret@{}/", redis.addr());
-    for (url, reason) in [(redis.url(), "without a memory limit"), (without_info, "not revealed")] {
-        let (state, advice) = finding_at(&url).await;
-        assert!(state.contains(reason) && names_both(&state), "{state}");
-        assert_eq!(advice, None);
-    }
+    let (state, advice) = finding_at(&redis.url()).await;
+    assert!(state.contains("without a memory limit") && names_both(&state), "{state}");
+    assert_eq!(advice, None);
+    let (state, advice) = finding_at(&without_info).await;
+    assert_eq!(state, "not revealed");
+    assert!(advice.as_deref().is_some_and(names_both), "{advice:?}");
 
     redis.config_set("maxmemory", "1gb").await;
     let (state, advice) = finding_at(&redis.url()).await;

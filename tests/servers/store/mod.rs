@@ -7,6 +7,7 @@ mod distant;
 mod false_reports;
 mod fencing;
 mod hints;
+mod info_replies;
 mod login;
 mod lua;
 mod over_pool;
@@ -28,6 +29,7 @@ mod tls;
 mod tls_alerts;
 mod trust;
 mod versions;
+mod without_check;
 mod writable_replica;
 
 use test_support::attempts::{LIMIT, lock_once};

@@ -86,6 +86,15 @@ impl Router {
         matches!(self, Self::One(..)) && self.cluster().is_none()
     }
 
+    /// The connectors for the servers that own `keys`, as far as the store knows. Sends no command.
+    pub(crate) fn servers_of(&self, keys: &[LockKey]) -> Vec<Connector> {
+        match (self, self.cluster()) {
+            (_, Some(cluster)) => cluster.servers_of(keys),
+            (Self::Master(sentinels), _) => sentinels.master().into_iter().collect(),
+            _ => vec![self.connector().clone()],
+        }
+    }
+
     /// Polls for the current masters, so that key tracking moves to the new master after a
     /// failover. Runs until the future is dropped.
     pub(crate) async fn follow_masters(self) {

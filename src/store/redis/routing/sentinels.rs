@@ -147,6 +147,11 @@ impl Sentinels {
         self.sentinels.iter().map(|sentinel| sentinel.server.connector().name(Stage::Greeting))
     }
 
+    /// The connector for the master that the store uses, if it has chosen one.
+    pub(super) fn master(&self) -> Option<Connector> {
+        self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address))
+    }
+
     pub(crate) fn ended(&self, owned: Owned<'_>, kept: Option<(&OwnerToken, Duration)>) {
         self.ended.add(self.clock.now(), owned, kept);
     }
@@ -275,8 +280,7 @@ impl Sentinels {
     async fn ask_within(&self, nearby: Duration, at_most: Duration) -> Result<Arc<Node>, StoreError> {
         // Also query the current master's role directly. A `FAILOVER` command demotes the master to
         // a replica, but the sentinels keep reporting it as the master for about 20 s.
-        let in_use = self.choice.lock().as_ref().map(|choice| self.servers.to(&choice.address));
-        if let Some(master) = in_use {
+        if let Some(master) = self.master() {
             spawn_to_end(master.confirm_role());
         }
         let answers = self.sentinels.iter().map(|sentinel| async move {

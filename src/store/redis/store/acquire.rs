@@ -1,5 +1,5 @@
-//! Acquires a lock when a plain `SET` is not enough: with a script, through the queue of waiting
-//! processes, or by trying each key of a semaphore in turn.
+//! Acquires a lock: with a plain `SET`, with a script, through the queue of waiting processes, or by
+//! trying each key of a semaphore in turn.
 
 use std::slice;
 use std::time::Duration;
@@ -11,12 +11,66 @@ use crate::log;
 use crate::store::redis::cleanup::note_if_unanswered;
 use crate::store::redis::commands::{self, Set};
 use crate::store::redis::connection::link::Reply;
+use crate::store::redis::protocol::classify::is_split;
 use crate::store::redis::protocol::request::Request;
 use crate::store::redis::routing::budget::Budget;
-use crate::store::{Acquire, AcquirePlace, Attempt, Holder, LockStore, StoreError};
+use crate::store::{Acquire, AcquirePlace, Attempt, Holder, LockStore, StoreError, StoreErrorKind};
 
 impl RedisStore {
-    pub(super) fn avoid_get(&self, reason: &'static str) {
+    pub(super) async fn acquire_key(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
+        let budget = Budget::start(attempt.timeout);
+        if attempt.number > 1 || !self.get.is_on() {
+            return Box::pin(self.acquire_by_script(attempt, budget)).await;
+        }
+        let mut limit = attempt.timeout;
+        if attempt.waiter.is_some() && self.queue.is_contended(attempt.key, budget.started) {
+            let places = slice::from_ref(attempt.key);
+            if let Some(reply) = Box::pin(self.attempt_in_order(&attempt, places, limit)).await {
+                return reply.and_then(|reply| self.acquired(&attempt, &reply));
+            }
+            limit = budget.for_command();
+        }
+        let reply = self.router.run(attempt.key, limit, &commands::set(&attempt)).await;
+        let reply = reply.inspect_err(|error| {
+            self.queue.note_error(&attempt, error);
+            if error.kind() == StoreErrorKind::Connect && error.is_unresolved() && !self.get.has_worked() {
+                self.avoid_get(
+                    "the connection was closed after SET and GET, so a proxy may not support them",
+                );
+            }
+        })?;
+        self.get.worked();
+        self.queue.note_reply(&reply, budget.started);
+        match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
+            Set::Decided(acquire) => Ok(acquire),
+            // `SET` and `GET` did not confirm the lock, so fall back to the acquire script. Box
+            // this uncommon path to keep the `acquire` future small.
+            set => Box::pin(self.acquire_after(reply, set, attempt, budget)).await,
+        }
+    }
+
+    pub(super) async fn acquire_any_place(&self, attempt: Attempt<'_>) -> Result<AcquirePlace, StoreError> {
+        let mut places = attempt.key.places();
+        let keys: Vec<_> = places.iter().map(LockKey::as_bytes).collect();
+        let request = commands::acquire_place(&attempt, &keys);
+        let budget = Budget::start(attempt.timeout);
+        let reply = match self.attempt_in_order(&attempt, &places, attempt.timeout).await {
+            Some(reply) => reply,
+            None => self.attempt_plain(&attempt, budget.for_command(), &request).await,
+        };
+        let reply = match reply {
+            Err(error) if is_split(&error) => {
+                return Box::pin(self.acquire_one_of(&attempt, places, budget)).await;
+            }
+            reply => reply?,
+        };
+        Ok(match self.place(&attempt, &reply, places.len())? {
+            Ok(number) => AcquirePlace::Acquired(places.swap_remove(number - 1)),
+            Err(holder) => AcquirePlace::Full(holder),
+        })
+    }
+
+    fn avoid_get(&self, reason: &'static str) {
         if self.get.turn_off() {
             log::write(move || {
                 tracing::info!(
@@ -31,7 +85,7 @@ impl RedisStore {
     /// Falls back to the acquire script when `first`, the reply to `SET NX` and `GET`, did not
     /// confirm the lock. The script takes the lock if it is free, succeeds if the key already
     /// contains the attempt's token, and otherwise reports the holder.
-    pub(super) async fn acquire_after(
+    async fn acquire_after(
         &self,
         first: Reply,
         set: Set,
@@ -66,22 +120,18 @@ impl RedisStore {
         self.acquired(&attempt, &second)
     }
 
-    pub(super) async fn acquire_by_script(
-        &self,
-        attempt: Attempt<'_>,
-        budget: Budget,
-    ) -> Result<Acquire, StoreError> {
+    async fn acquire_by_script(&self, attempt: Attempt<'_>, budget: Budget) -> Result<Acquire, StoreError> {
         let reply = self.attempt_by_script(&attempt, budget).await?;
         self.acquired(&attempt, &reply)
     }
 
     /// Interprets the reply of a script that acquires an ordinary lock.
-    pub(super) fn acquired(&self, attempt: &Attempt<'_>, reply: &Reply) -> Result<Acquire, StoreError> {
+    fn acquired(&self, attempt: &Attempt<'_>, reply: &Reply) -> Result<Acquire, StoreError> {
         Ok(self.place(attempt, reply, 1)?.map_or_else(Acquire::Held, |_| Acquire::Acquired))
     }
 
     /// Interprets the reply of an acquire script, like [`Reply::place`].
-    pub(super) fn place(
+    fn place(
         &self,
         attempt: &Attempt<'_>,
         reply: &Reply,
@@ -102,7 +152,7 @@ impl RedisStore {
     }
 
     /// Sends `script`, an acquire script that does not use the queue.
-    pub(super) async fn attempt_plain(
+    async fn attempt_plain(
         &self,
         attempt: &Attempt<'_>,
         limit: Duration,
@@ -120,7 +170,7 @@ impl RedisStore {
     ///
     /// Returns `None` if the attempt has no queue entry (`attempt.waiter`), the queue is suspended,
     /// or the server rejected the script. The caller must then acquire the lock without the queue.
-    pub(super) async fn attempt_in_order(
+    async fn attempt_in_order(
         &self,
         attempt: &Attempt<'_>,
         places: &[LockKey],
@@ -133,7 +183,7 @@ impl RedisStore {
     /// Tries to acquire a semaphore place by attempting each key in `places` separately. This is
     /// the fallback during a slot migration, when the keys may be split across two nodes and Redis
     /// rejects the usual multi-key script.
-    pub(super) async fn acquire_one_of(
+    async fn acquire_one_of(
         &self,
         attempt: &Attempt<'_>,
         mut places: Vec<LockKey>,

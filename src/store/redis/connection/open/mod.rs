@@ -21,3 +21,5 @@ pub(crate) mod hello;
 mod auth_reply;
 pub(crate) mod tcp;
 pub(crate) mod stage;
+
+pub(crate) use self::race::is_full;

@@ -74,7 +74,7 @@ async fn until_cancelled<F: Future>(handshake: F, start: Start) -> Option<(Momen
     }
 }
 
-pub(super) fn is_full(error: &StoreError) -> bool {
+pub(crate) fn is_full(error: &StoreError) -> bool {
     error.to_string().contains("max number of clients")
 }
 

@@ -294,6 +294,20 @@ impl Cluster {
         self.state.lock().slots.nodes.iter().for_each(|node| node.close_if_idle());
     }
 
+    /// The connectors for the owners of `keys`, each once. A key whose owner is unknown has caused no
+    /// redirect, so any node to which the store is connected may own it.
+    pub(super) fn servers_of(&self, keys: &[LockKey]) -> Vec<Connector> {
+        let slots = &self.state().slots;
+        let owners: Vec<_> =
+            keys.iter().map(|key| &slots.owners[usize::from(slot(key.as_bytes()))]).collect();
+        let may_own = |node: &&Arc<Node>| {
+            owners
+                .iter()
+                .any(|owner| owner.as_ref().map_or_else(|| node.is_open(), |owner| Arc::ptr_eq(owner, node)))
+        };
+        slots.nodes.iter().filter(may_own).map(|node| node.connector().clone()).collect()
+    }
+
     /// Returns one key owned by each master, so that the caller can route a command to every
     /// master. `make` generates random keys to choose from.
     pub(crate) fn key_of_each_master(&self, make: impl Fn() -> Option<LockKey>) -> Vec<LockKey> {

@@ -1,0 +1,132 @@
+//! What `check`, `diagnose` and the first lock make of each reply to `INFO`. The replies of KeyDB and
+//! of managed services are imitated.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use test_support::doubles::key;
+use test_support::doubles::logged::Logged;
+use test_support::eventually::{eventually, secs};
+use test_support::front::{Verdict, front};
+use test_support::lockers::{default_locker, tolerant_locker};
+use test_support::redis_server::RedisServer;
+use test_support::twemproxy::Twemproxy;
+use tower_redis_lock::{AcquireError, Locker, RedisStore};
+
+use super::without_check::{EVICTING, locker_on, refusal_of};
+
+fn answering_info(redis: &RedisServer, reply: impl Fn() -> Verdict + Send + Sync + 'static) -> String {
+    front(redis, move |words, _| if words[0] == "INFO" { reply() } else { Verdict::Pass })
+}
+
+fn text(info: &str) -> Verdict {
+    Verdict::Send(vec!["ECHO".to_owned(), info.replace(' ', "\r\n")])
+}
+
+async fn until_refused(locker: &Locker) {
+    eventually("the refusal", secs(60), async || {
+        matches!(locker.acquire(&key("k")).await, Err(AcquireError::Store(error)) if error.allows_two_holders())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn hidden_policy_passes_with_one_warning_that_allow_eviction_silences() {
+    let (redis, twemproxy) = tokio::join!(RedisServer::start_with(EVICTING), Twemproxy::start(true));
+    redis.command::<()>(&["ACL", "SETUSER", "blind", "on", ">secret", "~*", "+@all", "-info"]).await;
+    let imitated = [
+        Verdict::Refuse("ERR unknown command 'INFO'".to_owned()),
+        Verdict::Refuse("ERR invalid request".to_owned()),
+        Verdict::Close,
+        text("role:master"),
+        text("role:master maxmemory:1000 maxmemory_policy: "),
+    ];
+    let imitated = imitated.map(|reply| answering_info(&redis, move || reply.clone()));
+    for url in
+        [twemproxy.url.clone(), format!("redis://blind:secret@{}", redis.addr())].iter().chain(&imitated)
+    {
+        for (accepts, checks_first) in [(false, false), (false, true), (true, false)] {
+            let (store, logged) = (RedisStore::new(url).unwrap(), Logged::start());
+            let store = if accepts { store.allow_eviction() } else { store };
+            let (locker, expected) = (locker_on(store.clone()), usize::from(!accepts));
+            let warnings = || logged.lines_with("maxmemory-policy");
+            if checks_first {
+                locker.check().await.unwrap();
+            }
+            assert!(refusal_of(&locker, &key("k")).await.is_none(), "{url}");
+            assert_eq!(warnings().len(), expected, "{url}: {}", logged.text());
+            locker.check().await.unwrap();
+            assert!(warnings().len() == expected && warnings().iter().all(|line| line.contains("WARN")));
+            let report = store.diagnose("p:").await.to_string();
+            assert!(report.contains("not revealed"), "{report}");
+            assert_eq!(report.contains("-> Verify that maxmemory-policy"), !accepts, "{report}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn active_replica_is_refused_like_a_writable_replica() {
+    let redis = RedisServer::start().await;
+    let url =
+        answering_info(&redis, || text("role:active-replica slave_read_only:1 maxmemory_policy:noeviction"));
+    let error = refusal_of(&tolerant_locker(&url, "p:"), &key("k")).await.expect("a lock was granted");
+    assert!(error.to_string().contains("allow_writable_replica"), "{error}");
+    assert_eq!(tolerant_locker(&url, "p:").check().await.unwrap_err().to_string(), error.to_string());
+
+    let (accepting, logged) = (RedisStore::new(&url).unwrap().allow_writable_replica(), Logged::start());
+    assert!(refusal_of(&locker_on(accepting), &key("k")).await.is_none());
+    assert_eq!(logged.lines_with("active replica").len(), 1, "{}", logged.text());
+}
+
+#[tokio::test]
+async fn at_maxclients_check_fails_and_locks_are_granted_until_the_store_gets_its_answer() {
+    let redis = RedisServer::start_with(EVICTING).await;
+    let mut admin = redis.connection().await;
+    let mut command = async |words: &[&str]| {
+        redis::Cmd::new().arg(words).query_async::<redis::Value>(&mut admin).await.unwrap();
+    };
+    // A read opens the store's connection, and takes no lock.
+    let locker = tolerant_locker(&redis.url(), "p:");
+    locker.holder(&key("k")).await.unwrap();
+    command(&["CONFIG", "SET", "maxclients", "1"]).await;
+    let error = locker.check().await.unwrap_err();
+    assert!(!error.allows_two_holders() && error.to_string().contains("max number of clients"), "{error}");
+    assert!(refusal_of(&locker, &key("k")).await.is_none());
+
+    command(&["CONFIG", "SET", "maxclients", "100"]).await;
+    until_refused(&locker).await;
+}
+
+#[tokio::test]
+async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_store_gets_its_answer() {
+    let check = async |failure: Verdict| {
+        let (redis, works) = (RedisServer::start_with(EVICTING).await, Arc::new(AtomicBool::new(false)));
+        let answers = Arc::clone(&works);
+        let reply = move || if answers.load(Ordering::Relaxed) { Verdict::Pass } else { failure.clone() };
+        let url = answering_info(&redis, reply);
+        let (checked, locker) = (default_locker(&url, "p:"), default_locker(&url, "p:"));
+        let error = checked.check().await.unwrap_err();
+        assert!(!error.allows_two_holders() && error.to_string().contains("INFO"), "{error}");
+        // With both risks accepted, the answer could change nothing.
+        RedisStore::new(&url).unwrap().allow_eviction().allow_writable_replica().probe("p:").await.unwrap();
+        eventually("a lock", secs(30), async || locker.acquire(&key("k")).await.is_ok()).await;
+
+        works.store(true, Ordering::Relaxed);
+        until_refused(&locker).await;
+    };
+    let refuse = |error: &str| check(Verdict::Refuse(error.to_owned()));
+    tokio::join!(
+        check(Verdict::Hang),
+        refuse("BUSY Redis is busy running a script"),
+        refuse("ERR no upstream host")
+    );
+}
+
+#[tokio::test]
+async fn connection_that_closes_once_does_not_pass_for_a_hidden_policy() {
+    let (redis, has_closed) = (RedisServer::start_with(EVICTING).await, AtomicBool::new(false));
+    let reply = move || if has_closed.swap(true, Ordering::Relaxed) { Verdict::Pass } else { Verdict::Close };
+    let error = refusal_of(&tolerant_locker(&answering_info(&redis, reply), "p:"), &key("k")).await;
+    let error = error.expect("a lock was granted").to_string();
+    assert!(error.contains("/guide/providers/"), "{error}");
+}
