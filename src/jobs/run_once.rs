@@ -18,7 +18,7 @@ use crate::key::LockKey;
 use crate::lock::{
     AcquireOptions, Caller, Effect, HeldLock, IfDown, IfHeld, LockGuard, Locker, Work, WorkKind, boxed_work,
 };
-use crate::store::{Holder, StoreError};
+use crate::store::Holder;
 use crate::telemetry::{CountedRun, Event, RunOutcome};
 
 /// A waiting call polls the key, because a watch reports only that a key is free, and a success
@@ -211,7 +211,7 @@ impl Locker {
         }
         let is_done = || Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
         let Some(guard) = Box::pin(self.take_over(key, &is_done)).await? else { return Ok(None) };
-        if !is_done().await.map_err(AcquireError::Store)? {
+        if !is_done().await? {
             return Ok(Some(guard));
         }
         let _ = guard.release().await;
@@ -219,7 +219,7 @@ impl Locker {
     }
 
     /// Waits until the holder of `key` has ended, and acquires the key unless it is kept as finished.
-    async fn take_over<F: Future<Output = Result<bool, StoreError>>>(
+    async fn take_over<F: Future<Output = Result<bool, AcquireError>>>(
         &self,
         key: &LockKey,
         is_done: &impl Fn() -> F,
@@ -248,7 +248,7 @@ impl Locker {
 
     /// Polls `key`. Returns `true` if its holder has finished, and `false` if the key is free or the
     /// store fails.
-    async fn until_free_or_finished<F: Future<Output = Result<bool, StoreError>>>(
+    async fn until_free_or_finished<F: Future<Output = Result<bool, AcquireError>>>(
         &self,
         key: &LockKey,
         is_done: &impl Fn() -> F,
