@@ -16,7 +16,7 @@ async fn ship(_lock: HeldLock, Path(id): Path<u64>) -> String {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt().init(); // logs why requests are refused
-    let metrics = prometheus::install_all()?;
+    let metrics = prometheus::install()?;
     let url = std::env::var("REDIS_URL").unwrap_or("redis://127.0.0.1/".into());
     let locker = Locker::new(RedisStore::new(&url)?, "shop:prod:")?; // the key prefix
     let mut terminate = signal(SignalKind::terminate())?; // before `check`, which can take seconds

@@ -107,7 +107,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
     let app = Router::new().route("/report", post(report));
     #[cfg(feature = "prometheus")]
-    let app = app.route_service("/metrics", tower_redis_lock::telemetry::prometheus::install_all()?);
+    let app = app.route_service("/metrics", tower_redis_lock::telemetry::prometheus::install()?);
 
     let locker = match redis_url {
         Some(url) => Locker::builder(RedisStore::new(&url)?, "billing:"),

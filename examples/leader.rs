@@ -17,7 +17,7 @@ use clap::Parser;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::sleep;
 use tower_redis_lock::{
-    Leadership, LockError, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, lock_key,
+    Leadership, LockError, LockSettings, Locker, MemoryStore, OwnerLabel, RedisStore, TermEnd, lock_key,
 };
 
 /// Elects one leader among its instances. Prints `leading` when this instance becomes the leader,
@@ -52,7 +52,7 @@ const STEP: Duration = Duration::from_millis(20);
 /// **If your work calls another service, give each call a timeout. Nothing else stops or reports a
 /// leader that hangs.** A call that timed out may still take effect. The recipe in `guide/jobs.md`
 /// has such a timeout.
-async fn work(leader: Leadership, verbose: bool) -> Result<(), LockError> {
+async fn work(leader: Leadership, verbose: bool) -> Result<TermEnd, LockError> {
     // Give this number to the database, so that it can refuse the late writes of a former leader.
     let fencing_token = leader.held().fencing_token().await?;
     let mut term = None;
@@ -68,7 +68,7 @@ async fn work(leader: Leadership, verbose: bool) -> Result<(), LockError> {
         }
         tokio::select! {
             () = sleep(STEP) => {}
-            () = leader.shutting_down() => return Ok(()),
+            () = leader.shutting_down() => return Ok(leader.stand_by()),
         }
     }
 }
@@ -111,7 +111,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
     #[cfg(feature = "prometheus")]
     if let Some(address) = options.listen {
-        let metrics = tower_redis_lock::telemetry::prometheus::install_all()?;
+        let metrics = tower_redis_lock::telemetry::prometheus::install()?;
         let app = axum::Router::new().route_service("/metrics", metrics);
         tokio::spawn(axum::serve(tokio::net::TcpListener::bind(address).await?, app).into_future());
     }

@@ -14,11 +14,12 @@ use tokio::time::sleep;
 use tower::BoxError;
 
 use super::failure::{describe, describe_panic};
+use super::leadership::{Leadership, Next, TermEnd};
 use super::standby::Standby;
 use crate::error::LostReason;
 use crate::key::LockKey;
 use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker, boxed_work};
-use crate::telemetry::{Details, Event};
+use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// How often a leader candidate polls the lock if the store does not send change notifications. A
 /// shorter interval would detect a free lock sooner, but candidates may poll for days.
@@ -36,21 +37,22 @@ const SLOW_STOP: Duration = Duration::from_millis(500);
 impl Locker {
     /// Leader election: runs `work` on one instance at a time. Spawn the returned future on every
     /// instance. One becomes the leader, and the rest wait as standbys, even through store outages.
-    /// When the leader stops, a standby takes over. The future ends only at shutdown.
+    /// When the leader stops, a standby takes over. The future ends at shutdown, or when `work` returns
+    /// [`leader.leave()`](Leadership::leave).
     ///
     /// ```
     /// use std::time::Duration;
     /// use tokio::time::{sleep, timeout};
-    /// use tower_redis_lock::{Leadership, Locker, MemoryStore, lock_key};
+    /// use tower_redis_lock::{Leadership, Locker, MemoryStore, TermEnd, lock_key};
     ///
     /// # async fn send_next_batch() -> std::io::Result<()> { Ok(()) }
-    /// async fn relay(leader: Leadership) -> std::io::Result<()> {
+    /// async fn relay(leader: Leadership) -> std::io::Result<TermEnd> {
     ///     while !leader.is_shutting_down() {
     ///         // Nothing else stops or reports a batch that hangs.
     ///         timeout(Duration::from_secs(30), send_next_batch()).await??;
     ///         sleep(Duration::from_millis(100)).await;
     ///     }
-    ///     Ok(())
+    ///     Ok(leader.stand_by())
     /// }
     ///
     /// # #[tokio::main(flavor = "current_thread")]
@@ -72,11 +74,12 @@ impl Locker {
     ///
     /// | event | effect |
     /// |---|---|
-    /// | `work` returns, fails or panics | the cause is logged, and the lock is released. The instance pauses for 1 s, so that another can take over, and stands by again |
+    /// | `work` returns [`leader.leave()`](Leadership::leave) | the lock is released; the future ends |
+    /// | `work` returns [`leader.stand_by()`](Leadership::stand_by), fails or panics | the cause is logged, and the lock is released. The instance pauses for 1 s, so that another can take over, and stands by again |
     /// | the lock is lost | `work` is dropped, and the instance stands by again |
-    /// | [`drain`](Self::drain) or `shutdown` is called on the leader | [`Leadership`] notifies `work`, which must then return; the future ends |
+    /// | [`drain`](Self::drain) is called on the leader | [`Leadership`] notifies `work`, which must then return; the future ends |
     /// | `work` has not returned when `drain` times out | `work` is dropped; the future ends |
-    /// | a standby is drained or shut down, or its [`serve_until`](Self::serve_until) receives the shutdown signal | the future ends |
+    /// | a standby is drained, or its [`serve_until`](Self::serve_until) receives the shutdown signal | the future ends |
     ///
     /// **A leader's handle does not keep the lock.** Give a thread `leader.held().clone()`, and let
     /// it check [`is_held`](HeldLock::is_held) between short steps. The thread's current step can
@@ -86,8 +89,11 @@ impl Locker {
     /// An inner [`with_lock`](Self::with_lock) that `work` has left running keeps the leader's lock. After
     /// the term, it gets one TTL to finish, or during a drain the rest of that drain.
     ///
-    /// `work` is started again even after it returned `Ok`. For work that must be done only once, use
-    /// [`run_once`](Self::run_once).
+    /// **The term ends when `work` returns,** so await what it spawns. Each instance runs `work` when it is
+    /// elected. For work that must be done only once, use [`run_once`](Self::run_once).
+    ///
+    /// Each term counts in `tower_lock_job_runs_total`, and `TowerLockJobFailing` reports a leader that
+    /// keeps failing.
     ///
     /// If the leader is killed, its lock expires after the TTL. The settings `max_wait`, `max_hold`
     /// and `on_lost` do not apply. Give each election key its own locker [name](Self::with_name),
@@ -107,7 +113,7 @@ impl Locker {
     ) -> impl Future<Output = ()> + use<W, F, E>
     where
         W: FnMut(Leadership) -> F,
-        F: Future<Output = Result<(), E>>,
+        F: Future<Output = Result<TermEnd, E>>,
         E: Into<BoxError>,
     {
         let (candidate, key) = (self.candidate(), key.clone());
@@ -125,8 +131,7 @@ impl Locker {
                 if signalled.is_cancelled() {
                     return;
                 }
-                let Ok(result) = candidate.lead(guard.held(), &mut work).await else { continue };
-                candidate.log_end(guard.held().key(), result);
+                let Ok(next) = candidate.lead(guard.held(), &mut work).await else { continue };
                 // Detached work keeps the lock. It may hang, and a leader has no `max_hold` to end it.
                 if !candidate.context.engine.shutdown.begun.is_cancelled() {
                     guard.held().hold().limit_to(candidate.settings().ttl());
@@ -134,44 +139,58 @@ impl Locker {
                 // The result is ignored: if the store does not answer, the background task retries
                 // the release.
                 let _ = guard.release().await;
+                if next == Next::Leave {
+                    return;
+                }
                 signalled.run_until_cancelled(sleep(REJOIN_AFTER)).await;
             }
         }
     }
 
-    /// Runs one term. The inner error describes the work's error or panic.
+    /// Runs one term, and counts and logs its end.
     async fn lead<F, E>(
         &self,
         held: &HeldLock,
         work: &mut impl FnMut(Leadership) -> F,
-    ) -> Result<Result<(), String>, LostReason>
+    ) -> Result<Next, LostReason>
     where
-        F: Future<Output = Result<(), E>>,
+        F: Future<Output = Result<TermEnd, E>>,
         E: Into<BoxError>,
     {
-        let _term = Term::begin(held);
-        self.metrics().log().of_key(Event::Leading, held.key());
+        let (_term, log) = (Term::begin(held), self.metrics().log());
+        log.of_key(Event::Leading, held.key());
+        let mut counted = CountedRun::new(self.metrics());
         // The closure is called inside the future, so that its panic is caught too. The error becomes
         // a string immediately, so that its type does not have to be `Send`.
         let term = async {
-            let work = boxed_work(|| work(Leadership { held: held.clone() }));
+            let work = boxed_work(|| work(Leadership::new(held)));
             held.run_until_lost(work.map(|result| result.map_err(|error| describe(&error.into())))).await
         };
-        tokio::select! {
-            ended = AssertUnwindSafe(term).catch_unwind() => ended.unwrap_or_else(|panic| Ok(Err(describe_panic(&*panic)))),
+        let ended = tokio::select! {
+            ended = AssertUnwindSafe(term).catch_unwind() => ended,
             never = self.report_slow_stop(held.key()) => match never {},
-        }
-    }
-
-    fn log_end(&self, key: &LockKey, result: Result<(), String>) {
-        let log = self.metrics().log();
-        match result {
-            Err(reason) => {
-                log.write(Event::LeaderFailed, Details { reason: Some(&reason), ..Details::of(key) })
+        };
+        let is_draining = self.context.engine.shutdown.begun.is_cancelled();
+        let (outcome, reason) = match ended {
+            Ok(Ok(Ok(TermEnd(next)))) => {
+                counted.ended(RunOutcome::Succeeded);
+                if !is_draining {
+                    log.of_key(
+                        if next == Next::Leave { Event::LeaderLeft } else { Event::Resigned },
+                        held.key(),
+                    );
+                }
+                return Ok(next);
             }
-            Ok(()) if self.context.engine.shutdown.begun.is_cancelled() => {}
-            Ok(()) => log.of_key(Event::Resigned, key),
-        }
+            Ok(Err(lost)) => return Err(lost),
+            // As for a job, an error is one way to stop during a shutdown, and must raise no alert.
+            Ok(Ok(Err(error))) if is_draining => (RunOutcome::Stopped, error),
+            Ok(Ok(Err(error))) => (RunOutcome::Failed, error),
+            Err(panic) => (RunOutcome::Panicked, describe_panic(&*panic)),
+        };
+        counted.ended(outcome);
+        log.write(Event::LeaderFailed, Details { reason: Some(&reason), ..Details::of(held.key()) });
+        Ok(Next::StandBy)
     }
 
     /// Returns whether this instance is the leader for `key`, without contacting the store. This is
@@ -279,35 +298,5 @@ impl Drop for Term {
     fn drop(&mut self) {
         let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(&self.0));
         self.0.context().engine.jobs.leaders.send_modify(|leaders| leaders.retain(is_other));
-    }
-}
-
-/// The argument that [`Locker::run_as_leader`] passes to its `work` closure. Gives access to the
-/// leader's lock and the shutdown state.
-#[derive(Clone, Debug)]
-pub struct Leadership {
-    held: HeldLock,
-}
-
-impl Leadership {
-    /// Returns the leader's lock, which you can use to get a [fencing
-    /// token](HeldLock::fencing_token).
-    pub fn held(&self) -> &HeldLock {
-        &self.held
-    }
-
-    /// Whether [`Locker::drain`] or [`Locker::shutdown`] was called. The lock stays held until the work returns.
-    pub fn is_shutting_down(&self) -> bool {
-        self.held.hold().context().engine.shutdown.begun.is_cancelled()
-    }
-
-    /// Waits until [`Locker::drain`] or [`Locker::shutdown`] is called. Returns immediately if
-    /// either has already been called.
-    ///
-    /// # Cancel safety
-    ///
-    /// Can be dropped and called again at any time.
-    pub async fn shutting_down(&self) {
-        self.held.hold().context().engine.shutdown.begun.cancelled().await;
     }
 }

@@ -19,12 +19,13 @@
 mod scheduled;
 mod run_once;
 mod leader;
+mod leadership;
 mod single_flight;
 mod failure;
 mod fill;
 mod schedule;
 mod standby;
 
-pub use self::leader::Leadership;
+pub use self::leadership::{Leadership, TermEnd};
 pub use self::schedule::Schedule;
 pub use self::scheduled::Run;

@@ -35,8 +35,11 @@ impl Locker {
     /// job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
     /// If another instance is running the work, the call waits, and takes over if that instance fails
-    /// or dies. After a success, calls skip the work for `at_least`. To skip the work instead of
-    /// waiting, use [`try_with_lock`](Self::try_with_lock).
+    /// or dies. After a success, calls skip the work for `skip_for`. To skip the work instead of
+    /// waiting, use [`no_wait`](Self::no_wait) and `with_lock`.
+    ///
+    /// **This is not for migrations,** because the next release would skip its own. See
+    /// [migrations](crate::guide::jobs#migrations).
     ///
     /// | result | meaning |
     /// |---|---|
@@ -52,11 +55,11 @@ impl Locker {
     /// use std::time::Duration;
     /// use tower_redis_lock::{Locker, lock_key};
     ///
-    /// const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
+    /// const SKIP_FOR: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
     ///
     /// async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     ///     let key = lock_key!("nightly", "invoices", day)?;
-    ///     locker.run_once(&key, AT_LEAST, |_held| send_invoices(day.to_owned())).await??;
+    ///     locker.run_once(&key, SKIP_FOR, |_held| send_invoices(day.to_owned())).await??;
     ///     Ok(())
     /// }
     ///
@@ -75,7 +78,7 @@ impl Locker {
     ///
     /// A job that keeps failing runs once on each instance, so **make the work safe to repeat.**
     ///
-    /// A run is stopped after 1 hour, or after `at_least` if that is longer, but after 7 days at the
+    /// A run is stopped after 1 hour, or after `skip_for` if that is longer, but after 7 days at the
     /// latest. Set [`max_hold`](crate::LockSettingsBuilder::max_hold) for another limit. **The work's
     /// [threads, tasks, child processes and
     /// statements](crate::guide::guarantees#cancellation-and-timeouts) are not stopped,** and can
@@ -89,17 +92,17 @@ impl Locker {
     /// counts as a success. If the job must not overlap with requests for some resource, lock that
     /// resource separately inside `work`.
     ///
-    /// # How long is `at_least`?
+    /// # How long is `skip_for`?
     ///
     /// The period is measured from the start of the successful run. During that time,
     /// [`holder`](Self::holder) shows `(finished)`. To allow another run, call
     /// [`force_release`](Self::force_release).
     ///
-    /// Choose a duration longer than the job takes. If the job outlasts `at_least`, an error is
+    /// Choose a duration longer than the job takes. If the job outlasts `skip_for`, an error is
     /// logged. The calls that waited for it do not repeat it, but a later call does.
     ///
     /// If the key names the period, as above, cover the latest start on any instance: a monthly job
-    /// can lock `["invoices", "2026-12"]` with an `at_least` of more than a month.
+    /// can lock `["invoices", "2026-12"]` with an `skip_for` of more than a month.
     ///
     /// The alternative is one fixed key, whose runs exclude each other. If a scheduler starts the job on
     /// all instances at the same time, use half the period: 12 hours for a nightly job. This tolerates
@@ -126,7 +129,7 @@ impl Locker {
     pub async fn run_once<F, E>(
         &self,
         key: &LockKey,
-        at_least: Duration,
+        skip_for: Duration,
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<Result<bool, E>, AcquireError>
     where
@@ -136,7 +139,7 @@ impl Locker {
         self.admit().await?;
         let caller = Caller::current();
         let Some(guard) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
-        let run = self.once(&guard, key, at_least, caller, work).or_finish(|mut run| {
+        let run = self.once(&guard, key, skip_for, caller, work).or_finish(|mut run| {
             Box::pin(async move {
                 if let Some(success) = (&mut run).map(|ended| ended.ok()?.ok()).await {
                     success.announce().await;
@@ -159,7 +162,7 @@ impl Locker {
     pub async fn run_once_scoped<F, E>(
         &self,
         key: &LockKey,
-        at_least: Duration,
+        skip_for: Duration,
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<Result<bool, E>, AcquireError>
     where
@@ -167,7 +170,7 @@ impl Locker {
     {
         let caller = Caller::current();
         let Some(guard) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
-        let run = self.once(&guard, key, at_least, caller, work);
+        let run = self.once(&guard, key, skip_for, caller, work);
         end_run(run.await, guard).await
     }
 
@@ -176,7 +179,7 @@ impl Locker {
         &self,
         guard: &LockGuard,
         key: &LockKey,
-        at_least: Duration,
+        skip_for: Duration,
         caller: Caller,
         work: W,
     ) -> Work<Run<F>>
@@ -185,10 +188,10 @@ impl Locker {
         F: Future<Output = Result<(), E>>,
     {
         let (held, key) = (guard.held().watch(), key.clone());
-        let scope = self.begin_work([held.hold()].into_iter(), WorkKind::Job(at_least), caller);
+        let scope = self.begin_work([held.hold()].into_iter(), WorkKind::Job(skip_for), caller);
         let counted = CountedRun::new(self.metrics());
         let work = boxed_work(|| work(HeldLock::keeping(held.hold())));
-        Work::new(scope, Effect::MayWrite, Run { work, counted, held, key, at_least })
+        Work::new(scope, Effect::MayWrite, Run { work, counted, held, key, skip_for })
     }
 
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
@@ -281,21 +284,21 @@ struct Run<F> {
     counted: CountedRun,
     held: HeldLock,
     key: LockKey,
-    at_least: Duration,
+    skip_for: Duration,
 }
 
 impl<F: Future<Output = Result<(), E>>, E> Future for Run<F> {
     type Output = Result<Success, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { work, counted, held, key, at_least } = &mut *self;
+        let Self { work, counted, held, key, skip_for } = &mut *self;
         if let Err(error) = ready!(work.poll_unpin(cx)) {
             counted.ended(RunOutcome::Failed);
             held.hold().context().metrics.log().of_key(Event::JobFailed, held.key());
             return Poll::Ready(Err(error));
         }
         counted.ended(RunOutcome::Succeeded);
-        Poll::Ready(Ok(Success::new(held.watch(), key.clone(), *at_least)))
+        Poll::Ready(Ok(Success::new(held.watch(), key.clone(), *skip_for)))
     }
 }
 

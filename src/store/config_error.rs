@@ -3,8 +3,6 @@
 use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
-use std::io;
-use std::sync::Arc;
 
 /// An invalid setting. The message names the setting and the rule it violates, as in
 /// `max_wait must be at most 7 days`.
@@ -12,16 +10,11 @@ use std::sync::Arc;
 pub struct ConfigError {
     field: Cow<'static, str>,
     rule: Cow<'static, str>,
-    source: Option<Arc<io::Error>>,
 }
 
 impl ConfigError {
     pub(crate) fn new(field: impl Into<Cow<'static, str>>, rule: impl Into<Cow<'static, str>>) -> Self {
-        Self { field: field.into(), rule: rule.into(), source: None }
-    }
-
-    pub(crate) fn with_source(self, source: io::Error) -> Self {
-        Self { source: Some(Arc::new(source)), ..self }
+        Self { field: field.into(), rule: rule.into() }
     }
 
     /// The name of the builder method or argument that received the invalid value.
@@ -41,8 +34,4 @@ impl fmt::Display for ConfigError {
     }
 }
 
-impl Error for ConfigError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.source.as_deref().map(|source| source as _)
-    }
-}
+impl Error for ConfigError {}

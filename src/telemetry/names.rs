@@ -100,7 +100,7 @@ catalogue! {
     LEADER = "tower_lock_leader", Gauge(lock),
         "1 while this process is the leader, otherwise 0. Absent until run_as_leader is first called.";
     JOB_RUNS = "tower_lock_job_runs_total", Counter(lock, outcome: RunOutcome),
-        "Job runs in this process (run_on_schedule and run_once), by outcome. outcome=\"stopped\" means a lost lock, cancellation or shutdown interrupted the run.";
+        "Job runs and leader terms that have ended in this process, by outcome. outcome=\"stopped\" means a lost lock, cancellation or shutdown interrupted the run.";
     JOB_MISSED_TICKS = "tower_lock_job_missed_ticks_total", Counter(lock),
         "Scheduled runs that passed their start deadline without succeeding. Several instances can count the same run, so do not sum across instances.";
     JOB_LAST_SUCCESS = "tower_lock_job_last_success_timestamp_seconds", Gauge(lock),

@@ -7,6 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::join_all;
 use http::header::RETRY_AFTER;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::{key, locker, locker_builder, quick};
 use test_support::eventually::{ms, secs};
 use test_support::running::Running;
@@ -117,10 +118,10 @@ async fn nested_layers_share_a_second_place_only_with_the_same_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hot_keys_count_a_busy_acquire_but_no_busy_try_with_lock() {
+async fn hot_keys_count_a_busy_acquire_but_no_busy_no_wait() {
     let (locker, key) = (locker(store(), quick()), key("k"));
     let _guard = locker.acquire(&key).await.unwrap();
-    assert_eq!(locker.try_with_lock(&key, async |_| ()).await.unwrap(), None);
+    assert_eq!(locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap(), None);
     locker.acquire(&key).await.unwrap_err();
     assert_eq!(locker.hot_keys()[0].count(), 1);
 }

@@ -1,5 +1,6 @@
 //! Calls of `Locker` in a handler, which answers 409 if the lock is busy and 503 after other errors.
 
+use test_support::doubles::UnlessBusy;
 use test_support::eventually::ms;
 use tower_redis_lock::LockKey;
 
@@ -12,8 +13,8 @@ pub(crate) async fn with_lock(turn: &Turn, keys: Vec<LockKey>) -> Seen {
     result.unwrap_or_else(|error| Seen::refused(error.is_busy()))
 }
 
-async fn try_with_lock(turn: &Turn, keys: Vec<LockKey>) -> Seen {
-    let result = turn.locker.try_with_lock(&keys[0], async |_| Served).await;
+async fn no_wait(turn: &Turn, keys: Vec<LockKey>) -> Seen {
+    let result = turn.locker.no_wait().with_lock(&keys[0], async |_| Served).await.unless_busy();
     result.map_or(Unavailable, |ran| ran.unwrap_or(Skipped))
 }
 
@@ -49,8 +50,8 @@ fn dashboard_counts_with_lock_during_an_outage_as_failed() {
 
 /// The description of the tile *Lock busy* states this limit.
 #[test]
-fn dashboard_counts_try_with_lock_on_a_held_key_as_skipped() {
-    let service = Service::of(async |turn| try_with_lock(&turn, turn.busy_keys(1, 10)).await);
+fn dashboard_counts_no_wait_on_a_held_key_as_skipped() {
+    let service = Service::of(async |turn| no_wait(&turn, turn.busy_keys(1, 10)).await);
     service
         .clients_saw(10, Skipped)
         .requests()
@@ -60,10 +61,10 @@ fn dashboard_counts_try_with_lock_on_a_held_key_as_skipped() {
 }
 
 #[test]
-fn dashboard_counts_try_with_lock_during_an_outage_as_failed() {
+fn dashboard_counts_no_wait_during_an_outage_as_failed() {
     let service = Service::of(async |turn| {
         turn.fail_half_of_the_time();
-        try_with_lock(&turn, turn.keys(1)).await
+        no_wait(&turn, turn.keys(1)).await
     });
     service.clients_saw(50, Unavailable).requests().assert_with_alerts(&["ErrorBudgetBurn"]);
 }

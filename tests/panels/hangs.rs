@@ -65,7 +65,13 @@ impl Work {
                 locker.run_on_schedule("work", schedule, move |_| self.clone().hang()).await;
             }
             Kind::SingleFlight => locker.single_flight(&key, miss, |_| self.hang()).map(drop).await,
-            Kind::Leader => locker.run_as_leader(&key, |_| self.clone().hang()).map(drop).await,
+            Kind::Leader => {
+                locker
+                    .run_as_leader(&key, |leader| {
+                        self.clone().hang().map(move |ended| ended.map(|()| leader.stand_by()))
+                    })
+                    .await
+            }
         }
     }
 }

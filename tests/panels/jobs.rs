@@ -52,7 +52,7 @@ fn start_background_work(turn: &Turn, name: &'static str) {
         spawn_local(
             turn.locker
                 .with_name(name)
-                .run_as_leader(&key("leader"), |_| std::future::pending::<std::io::Result<()>>()),
+                .run_as_leader(&key("leader"), |_| std::future::pending::<std::io::Result<_>>()),
         );
     }
 }

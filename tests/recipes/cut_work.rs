@@ -5,167 +5,213 @@
 //! early, it reads the old balance, and one deposit is lost.
 
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, to_bytes};
+use axum::http::StatusCode;
 use axum::routing::{MethodRouter, post};
+use futures_util::TryFutureExt;
 use futures_util::future::join_all;
 use futures_util::stream::once;
 use sqlx::{Connection, PgConnection, PgPool};
 use test_support::eventually::{secs, within};
 use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
-use test_support::service::{self, send};
-use tokio::sync::Notify;
-use tokio::time::sleep;
-use tower_redis_lock::{HeldLock, LockKey, LockLayer, Locker, Schedule, lock_key};
+use test_support::service;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt;
+use tower_redis_lock::{HeldLock, LockKey, LockLayer, LockSettings, Locker, Schedule, lock_key};
 
 use crate::servers::{Postgres, SlowCommits};
 
-const TTL: Duration = secs(9);
+const TTL: Duration = secs(12);
 /// All commits must be in flight by then.
 const MAX_HOLD: Duration = secs(5);
 
-const WAYS: [&str; 18] = [
-    "handler: disconnect",
-    "handler: max_hold",
-    "handler: drain",
-    "handler: other key is lost",
-    "handler: key of an inner layer is lost",
-    "handler: runtime ends",
-    "handler: moves its handle",
-    "stream: disconnect",
-    "with_lock: dropped",
-    "with_lock: max_hold",
-    "with_lock: runtime ends",
-    "with_lock: inside other work",
-    "with_lock_scoped: dropped",
-    "run_once: dropped",
-    "HeldLock::run: dropped",
-    "LockGuards::run: dropped",
-    "leader: aborted",
-    "job: aborted",
+const ENTRIES: [&str; 9] = [
+    "handler",
+    "stream",
+    "with_lock",
+    "with_lock_scoped",
+    "with_locks",
+    "with_locks_scoped",
+    "run_once",
+    "run_once_scoped",
+    "HeldLock::run",
+];
+/// Unless the work is alone, the second instance needs only the lock around it.
+const PLACES: [&str; 3] = ["alone", "nested", "under a guard"];
+const ENDS: [&str; 5] = ["caller leaves", "max_hold", "drain", "key is lost", "runtime ends"];
+const OTHER_WAYS: [[&str; 3]; 10] = [
+    ["handler that moves its handle", "alone", "caller leaves"],
+    ["with_lock that moves its handle", "alone", "caller leaves"],
+    ["handler with two keys", "alone", "other key is lost"],
+    ["handler with two layers", "alone", "other key is lost"],
+    ["with_locks", "alone", "other key is lost"],
+    ["with_lock", "in work that times it out", "caller leaves"],
+    ["with_lock_scoped", "in work that times it out", "caller leaves"],
+    ["handler that times out", "alone", "answers 504"],
+    ["leader", "alone", "caller leaves"],
+    ["job", "alone", "caller leaves"],
 ];
 
 #[derive(Clone)]
 struct Account {
-    database: String,
-    way: &'static str,
+    way: [&'static str; 3],
+    connection: Arc<Mutex<PgConnection>>,
 }
 
 impl Account {
+    async fn connect(database: &str, way: [&'static str; 3]) -> Self {
+        Self { way, connection: Arc::new(Mutex::new(PgConnection::connect(database).await.unwrap())) }
+    }
+
     fn key(&self, part: &str) -> LockKey {
-        lock_key!("account", self.way, part).unwrap()
+        lock_key!("account", self.way.join(", "), part).unwrap()
     }
 
     async fn deposit(self) -> sqlx::Result<()> {
-        let mut connection = PgConnection::connect(&self.database).await?;
+        let (mut connection, way) = (self.connection.lock().await, self.way.join(", "));
         let mut tx = connection.begin().await?;
-        let read = sqlx::query_scalar("SELECT balance FROM account WHERE way = $1").bind(self.way);
+        let read = sqlx::query_scalar("SELECT balance FROM account WHERE way = $1").bind(&way);
         let balance: i32 = read.fetch_one(&mut *tx).await?;
-        let write = sqlx::query("UPDATE account SET balance = $2 WHERE way = $1").bind(self.way);
+        let write = sqlx::query("UPDATE account SET balance = $2 WHERE way = $1").bind(&way);
         write.bind(balance + 1).execute(&mut *tx).await?;
         tx.commit().await
     }
 }
 
 async fn request(route: MethodRouter) {
-    send(&Router::new().route("/", route), service::post("/")).await;
+    let response = Router::new().route("/", route).oneshot(service::post("/")).await.unwrap();
+    drop(to_bytes(response.into_body(), 100).await);
 }
 
-/// Starts the first deposit, with default settings apart from the TTL and `max_hold`.
-async fn first(locker: Locker, account: Account) {
-    let (key, other, way) = (account.key("main"), account.key("other"), account.way);
+async fn enter(locker: Locker, account: Account) {
+    let (key, entry) = (account.key("own"), account.way[0]);
+    let keys = [key.clone(), account.key("other")];
     let deposit = move || account.clone().deposit();
     let locks = LockLayer::new(locker.clone(), key.clone());
     let handler = {
         let deposit = deposit.clone();
         post(async move || deposit().await.unwrap())
     };
-    match way {
-        "handler: other key is lost" => {
-            request(handler.route_layer(LockLayer::from_fn(locker, async move || vec![key, other]))).await
+    let move_handle = {
+        let deposit = deposit.clone();
+        async move |lock: HeldLock| drop(tokio::spawn(async move { (deposit().await, drop(lock)) }))
+    };
+    match entry {
+        "handler" => request(handler.route_layer(locks)).await,
+        "handler with two keys" => {
+            request(handler.route_layer(LockLayer::from_fn(locker, async move || keys.to_vec()))).await
         }
-        "handler: key of an inner layer is lost" => {
-            request(handler.route_layer(LockLayer::new(locker, other)).route_layer(locks)).await
+        "handler with two layers" => {
+            request(handler.route_layer(LockLayer::new(locker, keys[1].clone())).route_layer(locks)).await
         }
-        "handler: moves its handle" => {
-            let spawn = async move |lock: HeldLock| {
-                tokio::spawn(async move { (deposit().await, drop(lock)) });
+        "handler that moves its handle" => request(post(move_handle).route_layer(locks)).await,
+        "handler that times out" => {
+            let limited = async move || {
+                timeout(MAX_HOLD, deposit()).await.map(drop).or(Err(StatusCode::GATEWAY_TIMEOUT))
             };
-            request(post(spawn).route_layer(locks)).await
+            request(post(limited).route_layer(locks)).await
         }
-        "stream: disconnect" => {
+        "stream" => {
             let stream = async move || Body::from_stream(once(async move { deposit().await.map(|()| "ok") }));
             request(post(stream).route_layer(locks)).await
         }
-        "with_lock: inside other work" => {
-            let inner = async |_| locker.with_lock(&key, |_| deposit()).await;
-            drop(locker.with_lock_scoped(&other, inner).await)
-        }
-        "with_lock_scoped: dropped" => drop(locker.with_lock_scoped(&key, |_| deposit()).await),
-        "run_once: dropped" => drop(locker.run_once(&key, secs(60), |_| deposit()).await),
-        "HeldLock::run: dropped" => drop(locker.acquire(&key).await.unwrap().held().run(deposit()).await),
-        "LockGuards::run: dropped" => {
-            drop(locker.acquire_all(&[key, other]).await.unwrap().run(deposit()).await)
-        }
-        "leader: aborted" => locker.run_as_leader(&key, move |_| deposit()).await,
-        "job: aborted" => {
+        "with_lock" => drop(locker.with_lock(&key, |_| deposit()).await),
+        "with_lock that moves its handle" => drop(locker.with_lock(&key, move_handle).await),
+        "with_lock_scoped" => drop(locker.with_lock_scoped(&key, |_| deposit()).await),
+        "with_locks" => drop(locker.with_locks(&keys, |_| deposit()).await),
+        "with_locks_scoped" => drop(locker.with_locks_scoped(&keys, |_| deposit()).await),
+        "run_once" => drop(locker.run_once(&key, Duration::ZERO, |_| deposit()).await),
+        "run_once_scoped" => drop(locker.run_once_scoped(&key, Duration::ZERO, |_| deposit()).await),
+        "HeldLock::run" => drop(locker.acquire(&key).await.unwrap().held().run(deposit()).await),
+        "leader" => locker.run_as_leader(&key, |leader| deposit().map_ok(move |()| leader.stand_by())).await,
+        "job" => {
             let schedule = Schedule::every(secs(3600)).unwrap();
             locker.run_on_schedule_for(&key, schedule, move |_| deposit()).await
         }
-        _ if way.starts_with("with_lock") => drop(locker.with_lock(&key, |_| deposit()).await),
-        _ => request(handler.route_layer(locks)).await,
+        _ => unreachable!("{entry}"),
     }
 }
 
-/// Runs the first deposit on a runtime of its own, and stops it when `stop` is notified.
-fn instance(redis: String, account: Account, stop: Arc<Notify>) {
+/// Starts the first deposit, with default settings apart from the TTL and `max_hold`.
+async fn first(locker: Locker, account: Account) {
+    let ([_, place, end], around) = (account.way, account.key("around"));
+    let limited = LockSettings::builder().max_hold(MAX_HOLD).build().unwrap();
+    let inner = if end == "max_hold" { locker.with_settings(limited) } else { locker.clone() };
+    let work = Box::pin(enter(inner, account));
+    match place {
+        "alone" => work.await,
+        "nested" => drop(locker.with_lock(&around, |_| work).await),
+        "in work that times it out" => drop(locker.with_lock(&around, |_| timeout(MAX_HOLD, work)).await),
+        _ => {
+            let _guard = locker.acquire(&around).await.unwrap();
+            work.await
+        }
+    }
+}
+
+/// Runs the first deposit on a runtime of its own, and ends it when `stop` is notified.
+fn instance(redis: &str, database: &str, way: [&'static str; 3], start: &Barrier, stop: &Notify) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (way, other) = (account.way, account.key("other"));
-    let max_hold = if way.ends_with("max_hold") { MAX_HOLD } else { secs(600) };
     runtime.block_on(async {
-        let locker = redis_locker(&redis, "bank:", ttl_and_wait(TTL, secs(60)).max_hold(max_hold));
-        let caller = tokio::spawn(first(locker.clone(), account));
+        let account = Account::connect(database, way).await;
+        let locker = redis_locker(redis, "bank:", ttl_and_wait(TTL, secs(60)));
+        start.wait();
+        let caller = tokio::spawn(first(locker.clone(), account.clone()));
         stop.notified().await;
-        if way.ends_with("drain") {
-            locker.drain(Duration::ZERO).await;
-        } else if way.ends_with("is lost") {
-            let holder = locker.holder(&other).await.unwrap().unwrap();
-            locker.force_release(&other, holder.token().unwrap()).await.unwrap();
-        } else if way.ends_with("runtime ends") {
-            return;
-        } else if !way.ends_with("max_hold") {
-            caller.abort();
+        match way[2] {
+            "caller leaves" => caller.abort(),
+            "drain" => drop(locker.drain(Duration::ZERO).await),
+            "runtime ends" => return,
+            "key is lost" | "other key is lost" => {
+                let key = account.key(if way[2] == "key is lost" { "own" } else { "other" });
+                let holder = locker.holder(&key).await.unwrap().unwrap();
+                locker.force_release(&key, holder.token().unwrap()).await.unwrap();
+            }
+            _ => {}
         }
         pending().await
     });
 }
 
+fn ways() -> Vec<[&'static str; 3]> {
+    let table =
+        ENTRIES.iter().flat_map(|entry| PLACES.map(|place| ENDS.map(|end| [*entry, place, end]))).flatten();
+    // Nothing can protect work whose only lock is gone.
+    table.filter(|way| way[1..] != ["alone", "key is lost"]).chain(OTHER_WAYS).collect()
+}
+
 #[tokio::test]
 async fn no_deposit_is_lost_however_its_work_is_stopped_or_left_during_the_commit() {
-    let (database, redis) = (Postgres::start(), RedisServer::start().await);
+    let (database, redis, ways) = (Postgres::start(), RedisServer::start().await, ways());
     let pool = PgPool::connect(&database.url).await.unwrap();
     let create = "CREATE TABLE account AS SELECT unnest($1::text[]) AS way, 0 AS balance";
-    sqlx::query(create).bind(&WAYS[..]).execute(&pool).await.unwrap();
-    let accounts = WAYS.map(|way| Account { database: database.url.clone(), way });
-
+    let names: Vec<_> = ways.iter().map(|way| way.join(", ")).collect();
+    sqlx::query(create).bind(names).execute(&pool).await.unwrap();
     let mut commits = SlowCommits::after("UPDATE ON account", &database).await;
-    let stops = accounts.clone().map(|account| {
-        let (redis, stop) = (redis.url(), Arc::new(Notify::new()));
-        let notified = Arc::clone(&stop);
-        std::thread::spawn(move || instance(redis, account, notified));
-        stop
-    });
-    commits.until_blocked(WAYS.len().try_into().unwrap()).await;
+
+    let (start, mut stops) = (Arc::new(Barrier::new(ways.len() + 1)), Vec::new());
+    for way in ways.clone() {
+        let (redis, database, start) = (redis.url(), database.url.clone(), Arc::clone(&start));
+        let stop = Arc::new(Notify::new());
+        stops.push(Arc::clone(&stop));
+        std::thread::spawn(move || instance(&redis, &database, way, &start, &stop));
+    }
+    let accounts = join_all(ways.iter().map(|way| Account::connect(&database.url, *way))).await;
+    start.wait();
+    commits.until_blocked(ways.len().try_into().unwrap()).await;
     sleep(MAX_HOLD).await;
     stops.iter().for_each(|stop| stop.notify_one());
 
     let second = redis_locker(&redis.url(), "bank:", ttl_and_wait(TTL, secs(60)));
-    let deposits = accounts.map(async |account| {
-        second.with_lock(&account.key("main"), |_| account.clone().deposit()).await.unwrap().unwrap();
+    let deposits = accounts.into_iter().map(async |account| {
+        let key = account.key(if account.way[1] == "alone" { "own" } else { "around" });
+        second.with_lock(&key, |_| account.deposit()).await.unwrap().unwrap();
     });
     let end_commits = async {
         sleep(secs(1)).await; // time for the second instance to read too early

@@ -54,7 +54,7 @@ impl Instance {
         };
         let (locker, key) = (&self.ours.0, self.ours.key(name));
         if let Way::SingleFlight = way {
-            return locker.single_flight(&key, look_up, |_| fill()).await.expect("not refused");
+            return locker.single_flight_scoped(&key, look_up, |_| fill()).await.expect("not refused");
         }
         loop {
             if let Some(value) = look_up().await? {

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures_util::TryFutureExt;
 use futures_util::future::join_all;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::proxy::Proxy;
@@ -88,7 +89,10 @@ pub(crate) async fn run(url: &str, work: Work, tick: SystemTime) {
     let task = match work {
         Work::Leader => {
             let key = LockKey::new("work").expect("valid");
-            tokio::spawn(locker.run_as_leader(&key, move |_| endless.clone()()))
+            tokio::spawn(
+                locker
+                    .run_as_leader(&key, move |leader| endless.clone()().map_ok(move |()| leader.stand_by())),
+            )
         }
         Work::Job => {
             let once = Schedule::from_fn(move |after| (after < tick).then_some(tick));

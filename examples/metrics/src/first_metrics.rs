@@ -1,6 +1,6 @@
 use axum::Router;
-use tower_redis_lock::telemetry::prometheus::install_all;
+use tower_redis_lock::telemetry::prometheus::install;
 
 pub fn with_metrics(app: Router) -> Result<Router, Box<dyn std::error::Error>> {
-    Ok(app.route_service("/metrics", install_all()?))
+    Ok(app.route_service("/metrics", install()?))
 }

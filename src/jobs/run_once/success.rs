@@ -1,6 +1,6 @@
 //! Shows a success of `run_once` to the calls that waited for it.
 //!
-//! Normally the job's key does that, because it stays as a finished token for `at_least`. If little
+//! Normally the job's key does that, because it stays as a finished token for `skip_for`. If little
 //! or nothing is left of that period, a waiting call would find the key free, and repeat the work.
 //! Keeping the key for longer would also turn away later calls, which may run. The holder therefore
 //! stores its finished token under a second key, which only calls that waited read. So does a holder
@@ -32,28 +32,28 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 pub(super) struct Success {
     held: HeldLock,
     key: LockKey,
-    at_least: Duration,
+    skip_for: Duration,
 }
 
 impl Success {
-    /// Keeps the lock of `held` as finished for `at_least`, however the call ends from now on.
-    pub(super) fn new(held: HeldLock, key: LockKey, at_least: Duration) -> Self {
-        held.hold_at_least(at_least);
+    /// Keeps the lock of `held` as finished for `skip_for`, however the call ends from now on.
+    pub(super) fn new(held: HeldLock, key: LockKey, skip_for: Duration) -> Self {
+        held.hold_at_least(skip_for);
         if !held.hold().is_kept() {
-            let details = Details { at_least: Some(at_least), ..Details::of(held.key()) };
+            let details = Details { skip_for: Some(skip_for), ..Details::of(held.key()) };
             held.hold().context().metrics.log().write(Event::JobCanRepeat, details);
         }
-        Self { held, key, at_least }
+        Self { held, key, skip_for }
     }
 
     /// Makes sure that waiting calls see the success. Call this before the release.
     pub(super) async fn announce(&self) {
-        let Self { held, key, at_least } = self;
+        let Self { held, key, skip_for } = self;
         let context = held.hold().context();
         // Like a holder, a waiting call may be paused or cut off from the store for up to a TTL.
         let notice = context.settings.ttl().clamp(SHORTEST_NOTICE, TTL);
         // Only the release flags the job's key, and a task that has a handle delays the release.
-        if *at_least >= held.hold().age() + notice && !held.hold().is_shared() {
+        if *skip_for >= held.hold().age() + notice && !held.hold().is_shared() {
             return;
         }
         let mut fallback = KeepKey(Some(held));

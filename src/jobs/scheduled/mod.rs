@@ -138,7 +138,7 @@ impl Locker {
     /// | the lock is lost | `work` is stopped, unless [`OnLost::Notify`](crate::OnLost::Notify) is set; one instance tries again |
     /// | [`max_tries`](Schedule::max_tries) is reached | the tick is abandoned, and counts as missed once its window has closed |
     /// | [`serve_until`](Self::serve_until) receives its shutdown signal | no new run starts; the future completes when the current run ends |
-    /// | [`drain`](Self::drain) or `shutdown` is called | as above, and [`Run`] notifies `work` of the shutdown. A run that [stops early](Run::is_shutting_down) needs a retry. After the signal, `serve_until` waits at most a tenth of its timeout before it starts draining |
+    /// | [`drain`](Self::drain) is called | as above, and [`Run`] notifies `work` of the shutdown. A run that [stops early](Run::is_shutting_down) needs a retry. After the signal, `serve_until` waits at most a tenth of its timeout before it starts draining |
     /// | the schedule has no more ticks | the future ends |
     ///
     /// A killed run can be retried only after its locks expire, so a short window
@@ -368,7 +368,7 @@ impl Run {
         &self.held
     }
 
-    /// Whether [`Locker::drain`] or [`Locker::shutdown`] was called. [`Locker::serve_until`] starts its
+    /// Whether [`Locker::drain`] was called. [`Locker::serve_until`] starts its
     /// drain at most a tenth of its timeout after the signal.
     ///
     /// Check this between the steps of a long run, as the [guide](crate::guide::jobs#scheduled-jobs)
@@ -384,8 +384,8 @@ impl Run {
         self.held.hold().context().engine.shutdown.begun.is_cancelled()
     }
 
-    /// Waits until [`Locker::drain`] or [`Locker::shutdown`] is called. Returns immediately if
-    /// either has already been called. [`is_shutting_down`](Self::is_shutting_down) says when a run
+    /// Waits until [`Locker::drain`] is called. Returns immediately if
+    /// it has already been called. [`is_shutting_down`](Self::is_shutting_down) says when a run
     /// should stop early.
     ///
     /// # Cancel safety

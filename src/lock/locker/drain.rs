@@ -1,4 +1,4 @@
-//! Graceful shutdown: [`Locker::drain`] and [`Locker::shutdown`].
+//! Graceful shutdown: [`Locker::drain`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -149,29 +149,6 @@ impl Locker {
         }
     }
 
-    /// Refuses all acquisitions, including those that are already waiting, and waits for up to
-    /// `limit` until all locks are released. A [leader](Self::run_as_leader) is asked to return.
-    ///
-    /// **Before exiting the process, prefer [`drain`](Self::drain).** After `shutdown`, a running
-    /// job cannot acquire any more locks. Work that outlasts `limit` is not stopped: its locks are
-    /// renewed until the process exits. They then expire or are released, as described for `drain`.
-    ///
-    /// This affects all clones of this locker, including those with other settings or names.
-    ///
-    /// # Cancel safety
-    ///
-    /// The future can be dropped at any time, but the locker keeps rejecting acquisitions. Call
-    /// `shutdown` again to resume waiting.
-    pub async fn shutdown(&self, limit: Duration) -> ShutdownReport {
-        let engine = &self.context.engine;
-        engine.shutdown.tasks.close();
-        engine.shutdown.closed.cancel();
-        // Report zero unfinished locks if all were released in time. `shutdown.tasks` could
-        // overcount here, because it briefly includes new requests that are about to be rejected.
-        let unfinished = if self.refuse_and_wait(limit).await { 0 } else { engine.shutdown.tasks.len() };
-        ShutdownReport { unfinished, stopped: 0 }
-    }
-
     /// Starts rejecting new work and waits up to `limit` for all locks to be released. Returns
     /// `false` on timeout.
     async fn refuse_and_wait(&self, limit: Duration) -> bool {
@@ -186,7 +163,7 @@ impl Locker {
     }
 }
 
-/// The result of [`Locker::drain`] and [`Locker::shutdown`].
+/// The result of [`Locker::drain`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShutdownReport {
     unfinished: usize,

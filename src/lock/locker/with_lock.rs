@@ -10,6 +10,7 @@ use tokio::task::yield_now;
 use super::Locker;
 use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
+use crate::lock::engine::LockContext;
 use crate::lock::hold::{
     Caller, Effect, HeldLock, HeldLocks, Hold, Locks, MAX_DETACHED, Reference, Scope, Work, WorkKind,
     boxed_work, release_all,
@@ -67,7 +68,7 @@ impl Locker {
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
         self.admit().await?;
-        let call = self.lock_one(key, self.context.options(self.settings().max_wait())).await?;
+        let call = self.lock_one(key).await?;
         let work = call.work(work).run_to_end();
         call.run(work).await
     }
@@ -88,7 +89,7 @@ impl Locker {
         key: &LockKey,
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
-        let call = self.lock_one(key, self.context.options(self.settings().max_wait())).await?;
+        let call = self.lock_one(key).await?;
         let work = call.work(work);
         call.run(work).await
     }
@@ -159,71 +160,42 @@ impl Locker {
         call.run(work).await
     }
 
-    /// Like [`with_lock`](Self::with_lock), but skips `work` and returns `None` if the lock is
-    /// busy.
+    /// Returns a clone of this locker whose `max_wait` is zero, for work that is skipped if its lock is busy.
     ///
     /// ```
     /// # use tower_redis_lock::{Locker, MemoryStore, lock_key};
-    /// # async fn sync_stock() -> u32 { 7 }
+    /// # async fn sync_stock() -> std::io::Result<u32> { Ok(7) }
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// match locker.try_with_lock(&lock_key!("stock")?, |_held| sync_stock()).await? {
-    ///     Some(items) => println!("{items} items updated"),
-    ///     None => println!("not updated: the lock is busy"),
+    /// match locker.no_wait().with_lock(&lock_key!("stock")?, |_held| sync_stock()).await {
+    ///     Err(error) if error.is_busy() => println!("not updated: the lock is busy"),
+    ///     items => println!("{} items updated", items??),
     /// }
     /// # Ok(())
     /// # }
     /// ```
     ///
-    /// **`None` does not mean that the work is done.** The holder can fail, and the lock of a killed
-    /// process stays busy for up to one TTL. Skip only work that a later call repeats. Otherwise
-    /// treat `None` as an error.
+    /// **A busy lock does not mean that the work is done.** The holder can fail, and the lock of a killed
+    /// process stays busy for up to one TTL. Skip only work that a later call repeats.
     ///
-    /// A skip counts in the metrics as `skipped`, not as contention.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`with_lock`](Self::with_lock), except that errors for which
-    /// [`is_busy`](LockError::is_busy) is true become `Ok(None)`.
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`with_lock`](Self::with_lock).
-    pub async fn try_with_lock<F: Future + Send + 'static>(
-        &self,
-        key: &LockKey,
-        work: impl FnOnce(HeldLock) -> F,
-    ) -> Result<Option<F::Output>, LockError> {
-        self.admit().await?;
-        let Some(call) = self.try_lock_one(key).await? else { return Ok(None) };
-        let work = call.work(work).run_to_end();
-        call.run(work).await.map(Some)
+    /// With [`with_lock`](Self::with_lock), [`with_locks`](Self::with_locks) and their `_scoped` forms, a
+    /// skip counts in the metrics as `skipped`, not as contention. `max_wait` does not limit how long
+    /// [`run_once`](Self::run_once) waits for another run.
+    #[must_use]
+    #[doc(alias = "try_with_lock")]
+    pub fn no_wait(&self) -> Self {
+        // The `max_wait` gauge of this name must not come from the clone.
+        self.context.register_metrics();
+        let settings = self.settings().clone().with_max_wait(Some(Duration::ZERO));
+        let context = LockContext { settings, skips: true, ..LockContext::clone(&self.context) };
+        Self { context: Arc::new(context), owner: self.owner.clone() }
     }
 
-    /// Like [`try_with_lock`](Self::try_with_lock), for work that borrows or is not `Send`.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`try_with_lock`](Self::try_with_lock).
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`with_lock_scoped`](Self::with_lock_scoped).
-    pub async fn try_with_lock_scoped<F: Future>(
-        &self,
-        key: &LockKey,
-        work: impl FnOnce(HeldLock) -> F,
-    ) -> Result<Option<F::Output>, LockError> {
-        let Some(call) = self.try_lock_one(key).await? else { return Ok(None) };
-        let work = call.work(work);
-        call.run(work).await.map(Some)
-    }
-
-    async fn try_lock_one(&self, key: &LockKey) -> Result<Option<Call<'_>>, AcquireError> {
-        match self.lock_one(key, self.context.skipping(Duration::ZERO)).await {
-            Err(error) if error.is_busy() => Ok(None),
-            call => call.map(Some),
+    fn call_options(&self) -> AcquireOptions {
+        match self.settings().max_wait() {
+            Duration::ZERO if self.context.skips => self.context.skipping(Duration::ZERO),
+            max_wait => self.context.options(max_wait),
         }
     }
 
@@ -238,15 +210,15 @@ impl Locker {
         Err(AcquireError::Overloaded)
     }
 
-    async fn lock_one(&self, key: &LockKey, options: AcquireOptions) -> Result<Call<'_>, AcquireError> {
+    async fn lock_one(&self, key: &LockKey) -> Result<Call<'_>, AcquireError> {
         let caller = Caller::current();
-        let locks = Locks::from_buf([self.run_call(key, options).await?.into_reference()]);
+        let locks = Locks::from_buf([self.run_call(key, self.call_options()).await?.into_reference()]);
         Ok(Call { locker: self, locks, caller })
     }
 
     async fn lock_all(&self, keys: &[LockKey]) -> Result<Call<'_>, AcquireError> {
         let caller = Caller::current();
-        let locks = self.acquire_all_within(keys, self.settings().max_wait()).await?;
+        let locks = self.run_call_of_all(keys, self.call_options()).await?;
         Ok(Call { locker: self, locks, caller })
     }
 

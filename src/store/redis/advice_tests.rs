@@ -15,7 +15,7 @@ use super::connection::open::stage::Stage;
 use super::connection::transport::reply_check::is_refused;
 use super::diagnosis::advice;
 use super::protocol::classify::{refusal, store_error};
-use crate::store::{Evidence, StoreErrorKind};
+use crate::store::{Check, Evidence, LockStore, StoreErrorKind};
 
 /// Pairs of a command name and the fake server's reply. The name `*` matches every command, and
 /// `PORT` in a reply is replaced with the server's port (`$PORT`: as a bulk string).
@@ -191,7 +191,7 @@ async fn password_is_redacted_from_auth_errors_except_from_standard_redis_messag
 
 /// The error of a login with `password`, which the server answers with `reply`.
 async fn login_error(password: &str, reply: &str) -> String {
-    let probe = async |store: RedisStore| store.probe("shop:").await.unwrap_err();
+    let probe = async |store: RedisStore| store.check(Check::new(b"shop:")).await.unwrap_err();
     let error = with_store(&format!("redis://:{password}@HOST"), &[("AUTH", reply)], probe).await;
     format!("{error} {error:?} {:?}", std::error::Error::source(&error))
 }
@@ -313,7 +313,7 @@ async fn credentials_callback_without_a_file_descriptor_is_no_outage() {
         let fail =
             move || async move { Err(Reworded(io::Error::from_raw_os_error(code.raw_os_error())).into()) };
         let store = RedisStore::builder("redis://127.0.0.1:1/").credentials(fail).build().unwrap();
-        let error = store.probe("p:").await.unwrap_err();
+        let error = store.check(Check::new(b"p:")).await.unwrap_err();
         assert_eq!(error.evidence() == Evidence::KeyOnly, is_out_of_files, "{error}");
         assert_eq!(advice(&error).contains("limit of open files"), is_out_of_files, "{error}");
     }

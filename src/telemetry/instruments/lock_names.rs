@@ -73,7 +73,7 @@ impl LockNames {
     }
 
     pub(crate) fn elects_leader(&self, lock: &'static str) {
-        self.change(lock, |name| Name { elects_leader: true, ..name });
+        self.change(lock, |name| Name { elects_leader: true, runs_jobs: true, ..name });
     }
 
     pub(crate) fn runs_jobs(&self, lock: &'static str) {

@@ -130,8 +130,8 @@ events! {
     // may have been dropped.
     JobFailed: WARN, FiveIn10s, "job returned an error: a waiting or later call of run_once runs it again";
     JobCanRepeat: ERROR, FiveIn10s,
-        "job took longer than at_least, the period in which run_once prevents a repeat, so a later call may \
-         run it again. Set at_least well above the job's duration";
+        "job took longer than skip_for, the period in which run_once prevents a repeat, so a later call may \
+         run it again. Set skip_for well above the job's duration";
     Scheduled: INFO, Unlimited, "job scheduled";
     RunStarted: DEBUG, Unlimited, "job run started";
     RunSucceeded: INFO, Unlimited, "job succeeded";
@@ -168,6 +168,8 @@ events! {
     Leading: INFO, FiveInAMinute, "leader started: this instance won the leader election";
     Resigned: WARN, FiveInAMinute,
         "leader's work returned before a shutdown: this instance rejoins the election after a pause";
+    LeaderLeft: WARN, FiveInAMinute,
+        "leader left the election before a shutdown: this instance does not lead again";
     LeaderFailed: ERROR, FiveInAMinute,
         "leader's work failed: unless it is shutting down, this instance rejoins the election after a pause";
     LeaderContinues: WARN, Unlimited,

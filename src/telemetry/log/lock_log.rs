@@ -49,7 +49,7 @@ pub(crate) struct Details<'a> {
     pub(crate) wait: Option<Duration>,
     pub(crate) held_for: Option<Duration>,
     pub(crate) ttl: Option<Duration>,
-    pub(crate) at_least: Option<Duration>,
+    pub(crate) skip_for: Option<Duration>,
     pub(crate) max_wait: Option<Duration>,
     /// The token of this process's lock. Only its label is logged, never the token itself.
     pub(crate) owner: Option<&'a OwnerToken>,
@@ -159,7 +159,7 @@ impl LockLog {
                     wait = details.wait.map(debug),
                     held_for = details.held_for.map(debug),
                     ttl = details.ttl.map(debug),
-                    at_least = details.at_least.map(debug),
+                    skip_for = details.skip_for.map(debug),
                     max_wait = details.max_wait.map(debug),
                     owner = details.owner.and_then(OwnerToken::label),
                     suppressed,

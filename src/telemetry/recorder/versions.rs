@@ -99,7 +99,7 @@ pub(crate) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
 pub(crate) mod of_0_25 {
     use metrics_0_25::Recorder;
 
-    use super::{Arc, Handle, address_of_0_25};
+    use super::{Arc, Handle};
 
     pub(super) struct To0_24;
 
@@ -113,14 +113,9 @@ pub(crate) mod of_0_25 {
     forward_updates!(metrics_0_25::GaugeFn => metrics::Gauge, f64, increment decrement set);
     forward_updates!(metrics_0_25::HistogramFn => metrics::Histogram, f64, record);
 
-    pub(crate) fn has_recorder() -> bool {
-        address_of_0_25().is_some()
-    }
-
-    /// Installs [`To0_24`] as the global `metrics` 0.25 recorder. Returns `false` if one is already
-    /// installed.
-    pub(crate) fn collect() -> bool {
-        metrics_0_25::set_global_recorder(To0_24).is_ok()
+    /// Installs [`To0_24`] as the global `metrics` 0.25 recorder, unless the application has its own.
+    pub(crate) fn collect() {
+        drop(metrics_0_25::set_global_recorder(To0_24));
     }
 }
 

@@ -159,7 +159,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: late, lock: bills}
             exp_annotations:
-              summary: Most runs of a job are failing.
+              summary: Most runs of a job or a leader are failing.
               description: Earlier runs of bills in late returned an error or panicked, and the job became overdue. Look for the cause in the log.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
   # older: the next key has an older success. first: it has none. added: a new key with an earlier deadline never succeeds.

@@ -26,7 +26,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: shop, lock: bills}
             exp_annotations:
-              summary: Most runs of a job are failing.
+              summary: Most runs of a job or a leader are failing.
               description: 100% of the recent runs of bills in shop returned an error or panicked. Look for the cause in the log.
               runbook_url: https://example.com/tower-redis-lock/RUNBOOK.md#towerlockjobfailing
       - {eval_time: 97m, alertname: TowerLockJobFailing}
@@ -57,6 +57,27 @@ tests:
       - expr: count by (lock) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
         eval_time: 35m
         exp_samples: [{labels: '{lock="panics"}', value: 1}, {labels: '{lock="most"}', value: 1}]
+  - name: leader that keeps failing warns, but not one that has failed once or for a minute
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="fails"}', values: '0x40'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="fails",outcome="failed"}', values: '0+50x40'}
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="panics"}', values: '1x40'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="panics",outcome="panicked"}', values: '0+1x40'}
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="once"}', values: '1x40'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="once",outcome="failed"}', values: '0x4 1x36'}
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="burst"}', values: '1x40'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="burst",outcome="failed"}', values: '0x4 40x36'}
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="gone"}', values: '1x5 stale'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="gone",outcome="failed"}', values: '0x4 1 stale'}
+      # A scheduled job shares this name, and fails once.
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="shared"}', values: '1x40'}
+      - {series: 'tower_lock_job_period_seconds{job="shop",instance="a",lock="shared"}', values: '86400x40'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="shared",outcome="failed"}', values: '0x4 1x36'}
+    promql_expr_test:
+      - expr: count by (lock) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{labels: '{lock="fails"}', value: 1}, {labels: '{lock="panics"}', value: 1}, {labels: '{lock="shared"}', value: 1}]
   - name: first call of run_once that fails warns, also if its process ends
     interval: 1m
     input_series:

@@ -70,7 +70,7 @@ async fn random_workload_on_a_failing_store_keeps_locks_exclusive_and_leaks_none
         for locker in check(seed, secs(3), &store).await {
             // A shutdown waits only about 5 s for an attempt on a closed connection, so `check` has
             // already waited for the tokens of such attempts to be removed.
-            assert_eq!(locker.shutdown(secs(35)).await.unfinished(), 0, "seed {seed}");
+            assert_eq!(locker.drain(secs(35)).await.unfinished(), 0, "seed {seed}");
         }
         // A short `at_least` leaves the success of `run_once` under a second key, which is no lock.
         let mut left = store.held_keys();

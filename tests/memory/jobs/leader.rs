@@ -14,7 +14,7 @@ use test_support::running::Running;
 use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::*;
-use tower_redis_lock::{LockKey, Locker, OnLost};
+use tower_redis_lock::{Leadership, LockKey, Locker, OnLost, TermEnd};
 
 /// An instance whose work returns 100 ms after a shutdown.
 struct Instance {
@@ -40,7 +40,11 @@ impl Instance {
                 sleep(ms(100)).await;
                 drop(running);
                 // A failure shows in the log.
-                if leader.is_shutting_down() && leader.held().is_held() { Ok(()) } else { Err("not held") }
+                if leader.is_shutting_down() && leader.held().is_held() {
+                    Ok(leader.stand_by())
+                } else {
+                    Err("not held")
+                }
             }
         }));
         sleep(ms(10)).await;
@@ -60,9 +64,9 @@ async fn shutdown_lets_the_work_finish_and_another_instance_takes_over() {
             [Instance::start(&store).await, Instance::start(&store).await, Instance::start(&store).await];
         assert_eq!([a.leads(), b.leads(), c.leads()], [true, false, false]);
         let started = Instant::now();
-        assert_eq!(c.locker.shutdown(secs(60)).await.unfinished(), 0);
+        assert_eq!(c.locker.drain(secs(60)).await.unfinished(), 0);
         c.call.end().await;
-        assert_eq!(a.locker.shutdown(secs(60)).await.unfinished(), 0);
+        assert_eq!(a.locker.drain(secs(60)).await.unfinished(), 0);
         a.call.end().await;
         assert_eq!((started.elapsed(), logged.lines_with("leader's work").len()), (ms(100), 0));
         sleep(delay).await;
@@ -114,21 +118,26 @@ async fn standby_waits_through_a_store_outage_and_then_becomes_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn leader_whose_work_ends_immediately_logs_the_cause_and_leads_again_once_a_second() {
-    type Work = fn() -> Ready<Result<(), &'static str>>;
-    let cases: [(Work, &str); 3] = [
-        (|| ready(Ok(())), "leader's work returned"),
-        (|| ready(Err("the database is down")), "the database is down"),
-        (|| resume_unwind(Box::new("a defect")), "panic: a defect"),
+    type Work = fn(Leadership) -> Ready<Result<TermEnd, &'static str>>;
+    let cases: [(Work, &str, &str); 3] = [
+        (|leader| ready(Ok(leader.stand_by())), "leader's work returned", "succeeded"),
+        (|_| ready(Err("the database is down")), "the database is down", "failed"),
+        (|_| resume_unwind(Box::new("a defect")), "panic: a defect", "panicked"),
     ];
-    for (work, cause) in cases {
+    for (work, cause, outcome) in cases {
+        let recorded = Recorded::start();
         let (store, logged, mut terms) = (ScriptedStore::new(), Logged::start(), 0);
         let locker = locker(store.clone(), quick());
-        let call = locker.run_as_leader(&key("k"), |_| {
+        let call = locker.run_as_leader(&key("k"), |leader| {
             terms += 1;
-            work()
+            work(leader)
         });
         timeout(ms(59_500), call).await.expect_err("only a shutdown ends the call");
         assert_eq!((terms, store.commands(), store.is_free(&key("k"))), (60, 120, true), "{cause}");
+        assert_eq!(
+            [&[("outcome", outcome)][..], &[]].map(|labels| recorded.sum(JOB_RUNS, labels)),
+            [60.0; 2]
+        );
         assert_eq!(logged.lines_with(cause).len(), 5, "{}", logged.text());
         assert!(logged.text().lines().count() <= 10, "{}", logged.text());
     }
@@ -163,7 +172,7 @@ async fn leader_election_does_not_affect_latency_contention_or_hold_age_metrics(
     assert_eq!([LEADER, ACQUISITIONS].map(|name| recorded.sum(name, &[])), [1.0; 2]);
     assert_eq!([OLDEST_HOLD, CONTENTION, WAITING, LOST].map(|name| recorded.sum(name, &[])), [0.0; 4]);
     for instance in [b, a] {
-        instance.locker.shutdown(secs(1)).await;
+        instance.locker.drain(secs(1)).await;
     }
     recorded.check_settled(1).await;
     for name in [HOLD_DURATION, ACQUIRE_DURATION] {
@@ -200,7 +209,7 @@ async fn leader_work_that_returns_after_losing_its_lock_is_restarted() {
             if terms == 1 {
                 store.delete(k);
             }
-            leader.held().fencing_token().await.map(drop)
+            leader.held().fencing_token().await.map(|_| leader.stand_by())
         }
     });
     timeout(ms(1500), call).await.unwrap_err();
@@ -208,10 +217,43 @@ async fn leader_work_that_returns_after_losing_its_lock_is_restarted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_ignores_the_shutdown_keeps_its_lock_and_is_logged() {
+async fn work_that_ignores_the_shutdown_is_logged_and_stopped() {
     let (locker, logged) = (locker(ScriptedStore::new(), quick()), Logged::start());
-    let _call = Running::start(locker.run_as_leader(&key("k"), |_| pending::<std::io::Result<()>>()));
+    let _call = Running::start(locker.run_as_leader(&key("k"), |_| pending::<std::io::Result<_>>()));
     sleep(ms(10)).await;
-    assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 1);
+    assert_eq!(locker.drain(secs(1)).await.stopped(), 1);
     assert_eq!(logged.lines_with("leader still works after shutdown").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leader_that_leaves_ends_its_call_and_a_standby_takes_over() {
+    let (store, logged) = (ScriptedStore::new(), Logged::start());
+    let leave = async |leader: Leadership| {
+        sleep(secs(1)).await;
+        Ok::<_, String>(leader.leave())
+    };
+    let call = Running::start(locker(store.clone(), quick()).run_as_leader(&key("k"), leave));
+    sleep(ms(10)).await;
+    let standby = Instance::start(&store).await;
+    timeout(secs(1), call.end()).await.unwrap();
+    sleep(ms(255)).await;
+    assert!(standby.leads());
+    assert_eq!(logged.lines_with("leader left the election").len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn end_of_a_term_during_a_drain_is_no_failure_and_no_warning() {
+    for fails in [false, true] {
+        let (recorded, logged) = (Recorded::start(), Logged::start());
+        let locker = locker(ScriptedStore::new(), quick());
+        let call = Running::start(locker.run_as_leader(&key("k"), move |leader| async move {
+            leader.shutting_down().await;
+            if fails { Err("interrupted") } else { Ok(leader.leave()) }
+        }));
+        sleep(ms(10)).await;
+        locker.drain(secs(1)).await;
+        call.end().await;
+        assert_eq!(recorded.sum(JOB_RUNS, &[("outcome", "failed")]), 0.0);
+        assert_eq!(logged.lines_with("leader left").len(), 0);
+    }
 }

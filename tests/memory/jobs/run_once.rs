@@ -231,7 +231,7 @@ async fn job_does_not_run_again_if_its_process_was_paused_until_its_lock_had_exp
         Ok::<_, Infallible>(())
     };
     assert_eq!(a.run_once(&key("k"), HOUR, paused).await.unwrap(), Ok(true));
-    assert_eq!(a.shutdown(secs(1)).await.unfinished(), 0);
+    assert_eq!(a.drain(secs(1)).await.unfinished(), 0);
     assert!(!runs(&b, HOUR).await);
 }
 

@@ -148,7 +148,9 @@ async fn waiting_call_sends_no_more_commands_than_a_standby_leader() {
             let (locker, work) =
                 (locker(store.clone(), LockSettings::builder()), pending::<Result<(), String>>);
             if is_leader {
-                timeout(secs(600), locker.run_as_leader(&k, |_| work())).await.unwrap_err();
+                timeout(secs(600), locker.run_as_leader(&k, |_| pending::<Result<_, String>>()))
+                    .await
+                    .unwrap_err();
             } else {
                 timeout(secs(600), locker.run_once(&k, HOUR, |_| work())).await.unwrap_err();
             }
@@ -177,6 +179,6 @@ async fn drain_ends_a_waiting_call_with_an_error() {
 async fn call_under_a_lock_on_its_own_key_fails_instead_of_waiting_for_itself() {
     let (locker, k) = (locker(ScriptedStore::new(), quick()), key("k"));
     let inner = async |_| locker.run_once_scoped(&k, HOUR, async |_| Ok::<_, ()>(())).await.map(drop);
-    let result = timeout(secs(1), locker.run_once(&k, HOUR, inner)).await.unwrap();
+    let result = timeout(secs(1), locker.run_once_scoped(&k, HOUR, inner)).await.unwrap();
     assert!(matches!(result, Ok(Err(AcquireError::Contended(_)))), "{result:?}");
 }

@@ -16,7 +16,7 @@ use tokio::join;
 use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::WAITING;
-use tower_redis_lock::{AcquireError, LockError, Locker};
+use tower_redis_lock::{AcquireError, LockError, LockSettings, Locker};
 
 const LOOK_UP: Duration = ms(20);
 const FILL: Duration = ms(300);
@@ -163,8 +163,7 @@ async fn caller_that_is_no_longer_polled_does_not_block_the_key() {
 async fn shutdown_refuses_waiting_callers_and_lets_the_running_cache_fill_finish() {
     let ([a], cache) = (instances(&ScriptedStore::new()), Cache::default());
     let waiter = sleep(ms(1)).then(|()| cache.get(&a));
-    let (filler, waiter, report) =
-        join!(cache.get(&a), waiter, sleep(ms(100)).then(|()| a.shutdown(secs(1))));
+    let (filler, waiter, report) = join!(cache.get(&a), waiter, sleep(ms(100)).then(|()| a.drain(secs(1))));
     assert!(matches!(waiter, Err(LockError::Acquire(AcquireError::ShuttingDown))));
     assert_eq!((filler.unwrap(), report.unfinished()), (Ok(1), 0));
 }
@@ -203,4 +202,37 @@ async fn cache_fills_that_store_nothing_average_at_most_four_lookups_per_caller(
         assert_eq!(waiting, 299.0);
         assert!(cache.look_ups.get() <= 4 * 300, "{} look-ups", cache.look_ups.get());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn callers_wait_by_default_through_a_slow_fill_that_fails_and_the_next_one() {
+    let (store, k) = (ScriptedStore::new(), key("k"));
+    let lockers = [(); 2].map(|()| locker(store.clone(), LockSettings::builder()));
+    let (value, fills) = (Cell::new(None), Cell::new(0));
+    let fill = async |_| {
+        sleep(secs(80)).await;
+        value.set((fills.replace(fills.get() + 1) > 0).then_some(7));
+        value.get().ok_or("failed")
+    };
+    let get =
+        |number: usize| lockers[number % 2].single_flight_scoped(&k, || async { Ok(value.get()) }, fill);
+    let served = join_all((0..50).map(get)).await.into_iter().filter(|got| matches!(got, Ok(Ok(7))));
+    assert_eq!((served.count(), fills.get()), (49, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn default_wait_ends_after_two_limits_and_a_ttl_or_immediately_for_the_holder() {
+    let (store, k) = (ScriptedStore::new(), key("k"));
+    let [a, b] = [(); 2].map(|()| locker(store.clone(), LockSettings::builder()));
+    let b = b.with_settings(LockSettings::builder().max_hold(secs(10)).build().unwrap());
+    let wait = async |locker: &Locker| {
+        let began = Instant::now();
+        let result = locker.single_flight(&k, || async { Ok(None) }, async |_| Ok::<_, ()>(())).await;
+        assert!(result.unwrap_err().is_busy());
+        began.elapsed().as_secs()
+    };
+    let waits = a.with_lock_scoped(&k, async |_| [wait(&a).await, wait(&b).await]).await;
+    assert_eq!(waits.unwrap(), [0, 0]);
+    store.rival_takes(&k);
+    assert_eq!(wait(&b).await, 50);
 }

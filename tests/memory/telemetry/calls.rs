@@ -20,7 +20,7 @@ async fn call(locker: &Locker, method: &str) {
         "acquire" => drop(locker.acquire(&k).await),
         "try_acquire" => drop(locker.try_acquire(&k).await),
         "with_lock" => drop(locker.with_lock(&k, work).await),
-        "try_with_lock" => drop(locker.try_with_lock(&k, work).await),
+        "no_wait" => drop(locker.no_wait().with_lock(&k, work).await),
         "run_once" => drop(locker.run_once(&k, secs(9), work).await),
         "single_flight" => drop(locker.single_flight(&k, async || Ok(None), work).await),
         "keys" => drop(locker.acquire_all(&["a", "b", "k", "z"].map(key)).await),
@@ -30,7 +30,7 @@ async fn call(locker: &Locker, method: &str) {
 
 #[tokio::test(start_paused = true)]
 async fn each_lock_method_increments_the_call_metric_once_for_any_outcome() {
-    let skipping = ["try_with_lock", "run_once"];
+    let skipping = ["no_wait", "run_once"];
     for method in
         ["acquire", "try_acquire", "with_lock", "single_flight", "keys", "places"].iter().chain(&skipping)
     {
@@ -75,7 +75,7 @@ async fn scheduled_jobs_and_leader_election_do_not_increment_the_call_metric() {
     let locker = locker(ScriptedStore::new(), quick());
     tokio::select! {
         _ = locker.run_on_schedule("job", Schedule::every(secs(1)).unwrap(), async |_| Ok::<_, String>(())) => {}
-        _ = locker.run_as_leader(&k, |_| pending::<std::io::Result<()>>()) => {}
+        _ = locker.run_as_leader(&k, |_| pending::<std::io::Result<_>>()) => {}
         () = sleep(secs(5)) => {}
     }
     assert!(recorded.acquisitions("acquired") > 2.0);

@@ -5,7 +5,7 @@ use http_body_util::BodyExt;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use test_support::process::output_of_this_test;
 use tower::ServiceExt;
-use tower_redis_lock::telemetry::prometheus::{MetricsService, install, install_all, install_all_with};
+use tower_redis_lock::telemetry::prometheus::{MetricsService, install, install_with};
 use tower_redis_lock::{Locker, MemoryStore};
 
 /// Runs the current test in a new process and returns `false`. There, it returns `true`.
@@ -32,17 +32,24 @@ fn counter_of_another_thread() -> metrics_0_25::Counter {
 }
 
 #[tokio::test]
-async fn install_all_exports_a_counter_created_on_another_thread_before_any_locker() {
+async fn install_exports_a_counter_created_on_another_thread_before_any_locker() {
     if !is_alone() {
         return;
     }
-    let service = install_all().unwrap();
+    let service = install().unwrap();
     let counter = counter_of_another_thread();
     let _locker = locker();
     counter.increment(2);
     metrics::counter!("old_total").increment(3);
-    assert_exported(service, &["new_total 2", "old_total 3", r#"tower_lock_held{lock="default"} 0"#]).await;
-    let error = install_all().unwrap_err().to_string();
+    metrics_0_25::describe_gauge!("stock", "Items in stock.");
+    metrics_0_25::gauge!("stock").set(7);
+    let held = r#"tower_lock_held{lock="default"} 0"#;
+    assert_exported(
+        service,
+        &["new_total 2", "old_total 3", "# HELP stock Items in stock.", "stock 7", held],
+    )
+    .await;
+    let error = install().unwrap_err().to_string();
     assert!(error.contains("twice, clone the first result"), "{error}");
 }
 
@@ -52,41 +59,27 @@ async fn custom_prometheus_builder_applies_to_a_locker_created_before_installati
         return;
     }
     let _locker = locker();
-    let service = install_all_with(PrometheusBuilder::new().add_global_label("region", "eu")).unwrap();
+    let service = install_with(PrometheusBuilder::new().add_global_label("region", "eu")).unwrap();
     assert_exported(service, &[r#"tower_lock_held{region="eu",lock="default"} 0"#]).await;
 }
 
 #[test]
-fn install_all_fails_if_a_metrics_0_25_recorder_exists_but_install_succeeds() {
+fn install_succeeds_if_a_metrics_0_25_recorder_exists() {
     if !is_alone() {
         return;
     }
     metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
-    let error = install_all().unwrap_err().to_string();
-    assert!(error.contains("`metrics` 0.25") && error.contains("prometheus::install instead"), "{error}");
     install().unwrap();
 }
 
 #[test]
-fn install_all_fails_if_a_metrics_0_24_recorder_exists_and_sets_no_0_25_recorder() {
+fn install_fails_if_a_metrics_0_24_recorder_exists_and_sets_no_0_25_recorder() {
     if !is_alone() {
         return;
     }
     PrometheusBuilder::new().install_recorder().unwrap();
-    let error = install_all().unwrap_err().to_string();
+    let error = install().unwrap_err().to_string();
     assert!(error.contains("installed already") && error.contains("with_buckets"), "{error}");
     let _locker = locker();
     metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
-}
-
-#[tokio::test]
-async fn install_exports_a_metrics_0_25_counter_created_on_another_thread_before_any_locker() {
-    if !is_alone() {
-        return;
-    }
-    let service = install().unwrap();
-    counter_of_another_thread().increment(2);
-    metrics_0_25::describe_gauge!("stock", "Items in stock.");
-    metrics_0_25::gauge!("stock").set(7);
-    assert_exported(service, &["# HELP stock Items in stock.", "stock 7", "new_total 2"]).await;
 }

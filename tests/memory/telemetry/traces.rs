@@ -126,7 +126,7 @@ async fn span_of_an_acquisition_ends_with_the_outcome_if_it_fails_or_is_dropped(
     let dropped = traced.all("lock.acquire").pop().unwrap();
     assert_eq!(dropped.field("outcome"), "cancelled");
     assert_eq!(dropped.field("wait"), "100ms");
-    locker.shutdown(secs(1)).await;
+    locker.drain(secs(1)).await;
     locker.acquire(&key("k")).await.unwrap_err();
     ends("cancelled", "0");
     assert!(traced.all(HELD_ELSEWHERE).is_empty() && traced.all(HELD_HERE).is_empty(), "{}", traced.text());

@@ -115,7 +115,9 @@ impl<D: LockStore + Clone> Call<D> {
             "leader" => drop(
                 timeout(
                     ms(50),
-                    locker.run_as_leader(&key, |leader| work(leader.held().clone()).map(Ok::<_, String>)),
+                    locker.run_as_leader(&key, |leader| {
+                        work(leader.held().clone()).map(move |()| Ok::<_, String>(leader.stand_by()))
+                    }),
                 )
                 .await,
             ),

@@ -61,7 +61,7 @@ struct Visit<D: LockStore + Clone> {
     ledger: Ledger<D>,
     call: String,
     places: Vec<LockKey>,
-    locks: Vec<HeldLock>,
+    _locks: Vec<HeldLock>,
     /// `None` once the work has finished.
     if_dropped: Option<IfDropped>,
 }
@@ -206,7 +206,7 @@ impl<D: LockStore + Clone> Visit<D> {
         entries.running.extend(places.iter().map(|place| (place.clone(), call.clone())));
         entries.runs += 1;
         drop(entries);
-        Self { ledger, call, places, locks, if_dropped: Some(if_dropped) }
+        Self { ledger, call, places, _locks: locks, if_dropped: Some(if_dropped) }
     }
 
     async fn check_tokens(&self) {

@@ -9,6 +9,7 @@ mod observed;
 use std::time::Duration;
 
 use fastrand::Rng;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::{key, owner, prefixed_locker_builder};
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant;
@@ -44,7 +45,7 @@ enum Method {
     WithLock {
         max_wait: Duration,
     },
-    TryWithLock,
+    NoWait,
     /// What `run_once` does, without its wait: the work leaves a cooldown.
     RunOnce,
 }
@@ -96,7 +97,7 @@ fn some_time(random: &mut Rng) -> Duration {
 
 async fn call(locker: Locker, instance: usize, journal: Journal, mut random: Rng) {
     let method = match random.u8(..6) {
-        0 => Method::TryWithLock,
+        0 => Method::NoWait,
         1 => Method::RunOnce,
         _ => Method::WithLock { max_wait: ms(random.choice([0, 200, 200, 1000, 3000]).unwrap()) },
     };
@@ -122,8 +123,8 @@ async fn call(locker: Locker, instance: usize, journal: Journal, mut random: Rng
     };
     let mut call = Box::pin(async {
         match method {
-            Method::TryWithLock | Method::RunOnce => {
-                matches!(locker.try_with_lock(&key, work).await, Ok(None))
+            Method::NoWait | Method::RunOnce => {
+                matches!(locker.no_wait().with_lock(&key, work).await.unless_busy(), Ok(None))
             }
             Method::WithLock { max_wait } => {
                 let settings = locker.settings().to_builder().max_wait(max_wait).build().unwrap();

@@ -1,5 +1,6 @@
 //! "Passing a key on" in the documentation of `LockKey`, and "Constant parts" in that of `JoinedKey`.
 
+use test_support::doubles::UnlessBusy;
 use test_support::eventually::ms;
 use test_support::lockers::{redis_locker, tolerant};
 use test_support::redis_server::RedisServer;
@@ -12,7 +13,13 @@ fn instance(redis: &RedisServer, prefix: &str) -> Locker {
 
 /// Whether another instance runs its work under `key`, instead of finding the lock busy.
 async fn runs(redis: &RedisServer, key: &LockKey) -> bool {
-    instance(redis, "shop:prod:").try_with_lock_scoped(key, async |_| ()).await.unwrap().is_some()
+    instance(redis, "shop:prod:")
+        .no_wait()
+        .with_lock_scoped(key, async |_| ())
+        .await
+        .unless_busy()
+        .unwrap()
+        .is_some()
 }
 
 #[tokio::test]

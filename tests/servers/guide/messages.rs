@@ -23,7 +23,8 @@ async fn first_line_with(logged: &Logged, event: &str) -> String {
 async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_say_why() {
     let (redis, logged) = (RedisServer::start().await, Logged::start());
     let (sender, mut terms) = unbounded_channel();
-    let lead = move |leader: Leadership| ready(sender.send(leader.held().clone()));
+    let lead =
+        move |leader: Leadership| ready(sender.send(leader.held().clone()).map(|()| leader.stand_by()));
     let _leader = Running::start(locker(&redis.url()).run_as_leader(&lock_key!("outbox").unwrap(), lead));
     let held = terms.recv().await.unwrap();
     eventually("the end of the term", secs(60), async || !held.is_held()).await;

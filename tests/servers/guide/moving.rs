@@ -110,7 +110,7 @@ async fn after_failover_the_new_leader_starts_only_when_the_old_one_has_lost_its
         let (sender, terms) = unbounded_channel();
         let lead = move |leader: Leadership| {
             sender.send(leader.held().clone()).unwrap();
-            pending::<std::io::Result<()>>()
+            pending::<std::io::Result<_>>()
         };
         let key = lock_key!("outbox").unwrap();
         (Running::start(locker.run_as_leader(&key, lead)), terms)

@@ -9,6 +9,8 @@ use test_support::doubles::Tune;
 use test_support::eventually::{ms, secs};
 use test_support::lockers::{redis_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
+use tower_redis_lock::store::LockStore;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::{LockKey, Locker, RedisStore};
 
 use super::persistence::path_of;
@@ -93,7 +95,7 @@ async fn users_line_in_the_configuration_survives_a_restart_and_leaves_requirepa
     fs::write(path_of(&redis, "redis.conf").await, format!("{line}\nrequirepass new\n")).unwrap();
     redis.restart_with_data(&[]).await;
     let store = RedisStore::new(&format!("redis://locks:PASSWORD@{}", redis.addr())).unwrap();
-    store.probe("shop:prod:").await.unwrap();
+    store.check(Check::new(b"shop:prod:")).await.unwrap();
     assert!(accepts(&redis, "default", "new").await && !accepts(&redis, "default", "other").await);
 }
 

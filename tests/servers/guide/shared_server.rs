@@ -6,6 +6,8 @@ use redis::{
 use test_support::doubles::logged::Logged;
 use test_support::redis_server::{RedisServer, connect};
 use test_support::twemproxy::Twemproxy;
+use tower_redis_lock::store::LockStore;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::{RedisStore, lock_key};
 
 use super::advice::locker;
@@ -79,7 +81,7 @@ async fn documented_acl_takes_a_shared_users_other_permissions_unless_only_keys_
         redis.command::<()>(&["ACL", "SETUSER", "app", "on", ">secret", "~cart:*", "+@hash"]).await;
         redis.command::<()>(&[&["ACL", "SETUSER", "app"], &rules[..]].concat()).await;
         let url = format!("redis://app:secret@{}/", redis.addr());
-        RedisStore::new(&url).unwrap().probe("shop:prod:").await.unwrap();
+        RedisStore::new(&url).unwrap().check(Check::new(b"shop:prod:")).await.unwrap();
         let write: RedisResult<()> = connect(url).await.unwrap().hset("cart:1", "milk", 2).await;
         assert_eq!(write.is_ok(), keeps_access, "{write:?}");
     }

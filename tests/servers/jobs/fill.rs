@@ -41,9 +41,9 @@ async fn cache_fill_runs_once_even_if_its_caller_is_dropped_and_shutdown_waits_f
     .await;
     timeout(ms(200), call()).await.unwrap_err();
 
-    assert_eq!(locker.shutdown(ms(50)).await.unfinished(), 1);
+    assert_eq!(locker.drain(ms(50)).await.unfinished(), 1);
     go.send(()).unwrap();
-    assert_eq!(locker.shutdown(secs(20)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(20)).await.unfinished(), 0);
     assert_eq!((cache.get(), fills.into_inner(), redis.get("p:k").await), (Some(&7), 1, None));
 }
 
@@ -142,7 +142,7 @@ async fn single_flight_waiter_returns_the_cached_value_instead_of_a_shutdown_err
     let (value, _) = tokio::join!(waiter, async {
         sleep(ms(200)).await;
         cache.set(7).unwrap();
-        locker.shutdown(secs(10)).await
+        locker.drain(secs(10)).await
     });
     assert_eq!(value.unwrap(), Ok(7));
 }

@@ -12,7 +12,7 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
-use tower_redis_lock::{LockSettingsBuilder, Locker, RedisStore};
+use tower_redis_lock::{Leadership, LockSettingsBuilder, Locker, RedisStore};
 
 async fn check_is_announced(
     settings: LockSettingsBuilder,
@@ -27,9 +27,9 @@ async fn check_is_announced(
     let own_gate = gate.clone();
     gate.open_for(1);
     let _leader = Running::start(async move {
-        let work = |_| async {
+        let work = async |leader: Leadership| {
             own_gate.pass().await;
-            block_in_place(|| end.lock().recv())
+            block_in_place(|| end.lock().recv()).map(|()| leader.stand_by())
         };
         own.run_as_leader(&key("leader"), work).await
     });

@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::num::NonZeroU8;
 
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{secs, within};
@@ -12,25 +13,28 @@ use test_support::running::Running;
 use tower_redis_lock::{AcquireError, LockError};
 
 #[tokio::test]
-async fn try_with_lock_skips_the_work_if_the_lock_is_held_and_fails_if_redis_is_down() {
+async fn no_wait_skips_the_work_if_the_lock_is_held_and_fails_if_redis_is_down() {
     let (mut redis, recorded) = (RedisServer::start().await, Recorded::start());
     let (locker, other) = (tolerant_locker(&redis.url(), "p:"), tolerant_locker(&redis.url(), "p:"));
     for k in [key("k"), key("k").at_most(NonZeroU8::MIN)] {
         let try_inside = async |_| {
             assert!(other.try_acquire(&k).await.unwrap_err().is_busy());
             (
-                locker.try_with_lock_scoped(&k, async |_| ()).await.unwrap(),
-                other.try_with_lock_scoped(&k, async |_| ()).await.unwrap(),
+                locker.no_wait().with_lock_scoped(&k, async |_| ()).await.unless_busy().unwrap(),
+                other.no_wait().with_lock_scoped(&k, async |_| ()).await.unless_busy().unwrap(),
             )
         };
-        assert_eq!(locker.try_with_lock_scoped(&k, try_inside).await.unwrap(), Some((None, None)));
+        assert_eq!(
+            locker.no_wait().with_lock_scoped(&k, try_inside).await.unless_busy().unwrap(),
+            Some((None, None))
+        );
         assert_eq!(redis.get("p:k").await, None);
     }
     assert_eq!(recorded.sum("tower_lock_acquisitions_total", &[("outcome", "skipped")]), 4.0);
     assert!(LockError::from(AcquireError::QueueFull).is_busy() && !AcquireError::ShuttingDown.is_busy());
 
     redis.kill();
-    let error = locker.try_with_lock_scoped(&key("k"), async |_| ()).await.unwrap_err();
+    let error = locker.no_wait().with_lock_scoped(&key("k"), async |_| ()).await.unless_busy().unwrap_err();
     assert!(matches!(error, LockError::Acquire(AcquireError::Store(_))) && !error.is_busy(), "{error:?}");
 }
 
@@ -41,7 +45,7 @@ async fn leadership_changed_reports_each_gain_and_loss_of_leadership() {
     let changed = async |was| within("a change", secs(30), locker.leadership_changed(&k, was)).await;
     let guard = locker.acquire(&k).await.unwrap();
     let own = locker.with_name("relay");
-    let leader = Running::start(own.run_as_leader(&key("k"), |_| pending::<std::io::Result<()>>()));
+    let leader = Running::start(own.run_as_leader(&key("k"), |_| pending::<std::io::Result<_>>()));
     assert!(!locker.is_leader(&k), "an ordinary holder does not lead");
 
     drop(guard);

@@ -14,6 +14,7 @@ use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::running::Running;
 use test_support::stalls::Stalls;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::store::custom::{Change, ChangeSink, LockStore, Owned, Ownership};
 use tower_redis_lock::store::{OwnerToken, StoreError, StoreErrorKind};
 use tower_redis_lock::{AcquireError, LockError, LockGuard, Locker, LostReason, RedisStore};
@@ -191,7 +192,7 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
     let cluster = Cluster::with_replicas(&[]).await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)));
     let store = RedisStore::new(&cluster.url()).unwrap();
-    store.probe("").await.unwrap();
+    store.check(Check::new(b"")).await.unwrap();
     let before = store.reconnects();
     let end = Instant::now() + secs(4);
     let loads: Vec<_> = KEYS.iter().flat_map(|name| (0..10).map(|_| load(&locker, name, end))).collect();
@@ -208,7 +209,7 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
         assert!(moved.unwrap_or(0) < 200, "redirects: {info}");
     }
     eventually("a reconnect for each new master", secs(10), async || {
-        store.probe("").await.is_ok() && store.reconnects() >= before + 3
+        store.check(Check::new(b"")).await.is_ok() && store.reconnects() >= before + 3
     })
     .await;
 
@@ -216,7 +217,7 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
     let _: redis::Value = reset_node.command(&["CLUSTER", "RESET", "SOFT"]).await;
     let url = format!("redis-cluster://{},{}", reset_node.addr(), cluster.nodes[1].addr());
     for _ in 0..5 {
-        RedisStore::new(&url).unwrap().probe("").await.unwrap();
+        RedisStore::new(&url).unwrap().check(Check::new(b"")).await.unwrap();
     }
 }
 
@@ -440,13 +441,14 @@ async fn cluster_is_rediscovered_from_the_seed_url_after_all_nodes_are_replaced(
     let entry = Proxy::to(old.nodes[0].addr()).await;
     let store = RedisStore::new(&format!("redis-cluster://127.0.0.1:1,{}", entry.addr())).unwrap();
     entry.refuse();
-    let error = within("the refusal", secs(30), store.probe("")).await.unwrap_err();
+    let error = within("the refusal", secs(30), store.check(Check::new(b""))).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Connect, "no node in the URL is up: {error}");
     entry.accept_again();
-    store.probe("").await.expect("one of the nodes in the URL is down");
+    store.check(Check::new(b"")).await.expect("one of the nodes in the URL is down");
     entry.repoint(new.nodes[0].addr());
     drop(old);
-    eventually_some("the new nodes to be found", secs(60), async || store.probe("").await.ok()).await;
+    eventually_some("the new nodes to be found", secs(60), async || store.check(Check::new(b"")).await.ok())
+        .await;
 }
 
 async fn until_all_nodes_are_known(cluster: &Cluster) {
@@ -565,9 +567,9 @@ async fn startup_check_fails_if_the_acl_forbids_the_asking_command() {
     for node in &cluster.nodes {
         let () = node.command(&["ACL", "SETUSER", "app", "on", ">secret", "~*", "&*", "+@all"]).await;
     }
-    store.probe("").await.unwrap();
+    store.check(Check::new(b"")).await.unwrap();
     let () = cluster.nodes[2].command(&["ACL", "SETUSER", "app", "-asking"]).await;
-    let error = store.probe("").await.unwrap_err();
+    let error = store.check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::NoPermission, "{error}");
     assert!(error.to_string().contains("asking"), "{error}");
 }
@@ -576,7 +578,7 @@ async fn startup_check_fails_if_the_acl_forbids_the_asking_command() {
 #[tokio::test]
 async fn startup_check_passes_on_a_cluster_without_the_asking_command() {
     let cluster = Cluster::start(3, &["--rename-command", "ASKING", "HIDDEN"]).await;
-    RedisStore::new(&cluster.url()).unwrap().probe("").await.unwrap();
+    RedisStore::new(&cluster.url()).unwrap().check(Check::new(b"")).await.unwrap();
 }
 
 /// Acquires and releases a new lock in the slot of `name`. The error, and whether the lock was acquired.

@@ -15,6 +15,8 @@ use test_support::sentinels::Sentinels;
 use test_support::tls::trusting;
 use test_support::tunnel::distant;
 use tokio::time::sleep;
+use tower_redis_lock::store::LockStore;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::{AcquireError, LockGuard, LockSettings, Locker, RedisStore};
 
 const ROUND_TRIP: Duration = ms(300);
@@ -130,7 +132,7 @@ async fn cluster_startup_check_passes_with_a_slow_credentials_provider() {
         sleep(ms(300)).await;
         Ok(("default".to_owned(), "any".to_owned()))
     });
-    store.build().unwrap().probe("p:").await.unwrap();
+    store.build().unwrap().check(Check::new(b"p:")).await.unwrap();
 }
 
 #[tokio::test]

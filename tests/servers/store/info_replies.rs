@@ -11,6 +11,8 @@ use test_support::front::{Verdict, front};
 use test_support::lockers::{default_locker, tolerant_locker};
 use test_support::redis_server::RedisServer;
 use test_support::twemproxy::Twemproxy;
+use tower_redis_lock::store::LockStore;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::{AcquireError, Locker, RedisStore};
 
 use super::without_check::{EVICTING, locker_on, refusal_of};
@@ -108,7 +110,13 @@ async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_stor
         let error = checked.check().await.unwrap_err();
         assert!(!error.allows_two_holders() && error.to_string().contains("INFO"), "{error}");
         // With both risks accepted, the answer could change nothing.
-        RedisStore::new(&url).unwrap().allow_eviction().allow_writable_replica().probe("p:").await.unwrap();
+        RedisStore::new(&url)
+            .unwrap()
+            .allow_eviction()
+            .allow_writable_replica()
+            .check(Check::new(b"p:"))
+            .await
+            .unwrap();
         eventually("a lock", secs(30), async || locker.acquire(&key("k")).await.is_ok()).await;
 
         works.store(true, Ordering::Relaxed);

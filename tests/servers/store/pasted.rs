@@ -6,6 +6,7 @@ use test_support::eventually::ms;
 use test_support::front::{Verdict, front};
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::{LockStore, Locker, MemoryStore, RedisStore};
 
 #[tokio::test]
@@ -64,7 +65,10 @@ async fn sentinel_auth_error_mentions_sentinel_password_and_percent_encoding() {
     let redis = RedisServer::start().await;
     let sentinel = Sentinel::start(redis.addr(), &["requirepass a+b="]).await;
     let check = async |option| {
-        RedisStore::new(&format!("redis+sentinel://{}/m{option}", sentinel.addr())).unwrap().probe("p:").await
+        RedisStore::new(&format!("redis+sentinel://{}/m{option}", sentinel.addr()))
+            .unwrap()
+            .check(Check::new(b"p:"))
+            .await
     };
     for option in ["", "?sentinel_password=a+b="] {
         let error = check(option).await.unwrap_err().to_string();

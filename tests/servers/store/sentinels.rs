@@ -12,6 +12,7 @@ use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
 use test_support::sentinels::{Sentinel, Sentinels};
 use tokio::net::TcpListener;
+use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::store::custom::{Acquire, Attempt, Owned, Unanswered};
 use tower_redis_lock::store::{LockStore, OwnerToken, Release, StoreError, StoreErrorKind, contract};
 use tower_redis_lock::{LostReason, RedisStore};
@@ -25,7 +26,7 @@ async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
     check_in_one_of_four_rounds(async || {
         let start = Instant::now();
-        RedisStore::new(&url).unwrap().probe("").await.unwrap();
+        RedisStore::new(&url).unwrap().check(Check::new(b"")).await.unwrap();
         if start.elapsed() < secs(1) {
             Ok(())
         } else {
@@ -42,7 +43,8 @@ async fn locking_succeeds_even_if_the_first_sentinel_never_replies() {
     contract::an_isolated_store_sees_the_same_locks(&store).await;
     contract::a_watch_returns_the_owner_and_reports_the_next_change(&store).await;
 
-    let error = RedisStore::new(&url.replace("/m", "/nosuch")).unwrap().probe("").await.unwrap_err();
+    let error =
+        RedisStore::new(&url.replace("/m", "/nosuch")).unwrap().check(Check::new(b"")).await.unwrap_err();
     assert!(error.to_string().contains(r#"in the URL; the known names are ["m"]"#), "{error}");
 }
 
@@ -291,7 +293,7 @@ async fn sentinel_and_master_each_authenticate_with_their_own_password() {
     );
     let probe = async |user: &str, sentinel: &Sentinel, options: &str| {
         let url = format!("redis+sentinel://{user}{}/m{options}", sentinel.addr());
-        RedisStore::new(&url).unwrap().probe("shop:").await
+        RedisStore::new(&url).unwrap().check(Check::new(b"shop:")).await
     };
     let of_limited = "?sentinel_username=watcher&sentinel_password=guard";
     for user in ["", "app:right@"] {
@@ -331,7 +333,7 @@ async fn unreachable_master_address_is_named_in_the_error_and_map_address_fixes_
     let redis = RedisServer::start().await;
     let sentinel = Sentinel::start("127.0.0.1:1".parse().unwrap(), &[]).await;
     let url = format!("redis+sentinel://{}/m", sentinel.addr());
-    let error = RedisStore::new(&url).unwrap().probe("").await.unwrap_err();
+    let error = RedisStore::new(&url).unwrap().check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Connect, "{error}");
     let text = error.to_string();
     assert!(text.contains("127.0.0.1:1 ") && text.contains("map_address"), "{text}");
@@ -341,7 +343,7 @@ async fn unreachable_master_address_is_named_in_the_error_and_map_address_fixes_
         assert_eq!((host, announced), ("127.0.0.1", 1));
         ("localhost".to_owned(), port)
     };
-    RedisStore::builder(&url).map_address(reachable).build().unwrap().probe("").await.unwrap();
+    RedisStore::builder(&url).map_address(reachable).build().unwrap().check(Check::new(b"")).await.unwrap();
 }
 
 #[tokio::test]
@@ -358,7 +360,7 @@ async fn master_named_by_most_sentinels_is_used_and_the_dissenting_sentinel_is_l
     let lines = || logged.lines_with("a different master");
     let start = Instant::now();
     eventually("the line, and two seconds without another one", secs(20), async || {
-        store.probe("").await.unwrap();
+        store.check(Check::new(b"")).await.unwrap();
         lines().len() > 1 || (lines().len() == 1 && start.elapsed() > secs(6))
     })
     .await;
@@ -401,7 +403,7 @@ async fn store_does_not_flap_between_two_addresses_of_one_master_if_sentinels_di
     let sentinels = Disagreeing::about(redis.addr(), other_address.addr()).await;
     let store = RedisStore::new(&sentinels.url).unwrap();
     for round in 0..4 {
-        store.probe("").await.unwrap();
+        store.check(Check::new(b"")).await.unwrap();
         sentinels.delay(round % 2);
         tokio::time::sleep(ms(1100)).await; // the next command asks the sentinels
     }
@@ -416,7 +418,7 @@ async fn store_stays_on_one_master_until_it_dies_if_the_sentinel_vote_is_tied() 
     let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
     let store = RedisStore::new(&sentinels.url).unwrap();
     for round in 0..4 {
-        store.probe("").await.unwrap();
+        store.check(Check::new(b"")).await.unwrap();
         sentinels.delay(round % 2);
         tokio::time::sleep(ms(1100)).await;
     }
@@ -424,7 +426,7 @@ async fn store_stays_on_one_master_until_it_dies_if_the_sentinel_vote_is_tied() 
     let (mut used, other) = if is_first { (first, second) } else { (second, first) };
     assert_eq!(locks_of(&other).await, 0);
     used.kill();
-    store.probe("").await.unwrap();
+    store.check(Check::new(b"")).await.unwrap();
     assert!(locks_of(&other).await > 0);
 }
 
@@ -435,7 +437,7 @@ async fn store_leaves_a_hung_or_demoted_master_if_the_sentinel_vote_is_tied() {
         let sentinels = Disagreeing::about(first.addr(), second.addr()).await;
         let store = RedisStore::new(&sentinels.url).unwrap();
         // On a busy machine, a sentinel may answer too late.
-        eventually("a master", secs(30), async || store.probe("").await.is_ok()).await;
+        eventually("a master", secs(30), async || store.check(Check::new(b"")).await.is_ok()).await;
         let is_first = locks_of(&first).await > 0;
         let (mut used, other) = if is_first { (first, second) } else { (second, first) };
         if hangs {
@@ -444,7 +446,7 @@ async fn store_leaves_a_hung_or_demoted_master_if_the_sentinel_vote_is_tied() {
             let port = other.addr().port().to_string();
             let () = used.command(&["REPLICAOF", "127.0.0.1", &port]).await;
         }
-        eventually("the other master", secs(60), async || store.probe("").await.is_ok()).await;
+        eventually("the other master", secs(60), async || store.check(Check::new(b"")).await.is_ok()).await;
         assert!(locks_of(&other).await > 0);
     }
 }
@@ -457,7 +459,7 @@ async fn new_processes_mostly_pick_the_same_master_if_the_sentinel_vote_is_tied(
     for round in 0..10 {
         sentinels.delay(round % 2);
         // On a busy machine, a sentinel may answer too late.
-        let _late = RedisStore::new(&sentinels.url).unwrap().probe("").await;
+        let _late = RedisStore::new(&sentinels.url).unwrap().check(Check::new(b"")).await;
     }
     let (first, second) = (locks_of(&first).await, locks_of(&second).await);
     assert!(first.min(second) * 4 < first.max(second), "{first} and {second}");
@@ -471,7 +473,7 @@ async fn startup_check_passes_with_a_sentinel_that_replies_after_200_ms() {
     let distant = Proxy::to(sentinel.addr()).await;
     distant.delay_replies(ms(200));
     let store = RedisStore::new(&format!("redis+sentinel://{}/m", distant.addr())).unwrap();
-    store.probe("").await.unwrap();
+    store.check(Check::new(b"")).await.unwrap();
 }
 
 #[tokio::test]
@@ -485,11 +487,11 @@ async fn outdated_sentinel_is_not_followed_while_the_others_are_slow() {
     let slow = [Proxy::to(second.addr()).await, Proxy::to(third.addr()).await];
     let url = format!("redis+sentinel://{},{},{}/m", outdated.addr(), slow[0].addr(), slow[1].addr());
     let store = RedisStore::new(&url).unwrap();
-    store.probe("").await.unwrap();
+    store.check(Check::new(b"")).await.unwrap();
     slow.iter().for_each(|proxy| proxy.delay_replies(secs(1)));
     for _ in 0..4 {
         tokio::time::sleep(ms(1100)).await;
-        store.probe("").await.unwrap();
+        store.check(Check::new(b"")).await.unwrap();
     }
     assert_eq!(wrong.calls().await.get("set"), None);
 }

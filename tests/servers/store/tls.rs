@@ -12,7 +12,8 @@ use test_support::tls::Certificates;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 use tower_redis_lock::bb8_redis::redis::{Client, TlsCertificates};
-use tower_redis_lock::store::StoreErrorKind;
+use tower_redis_lock::store::custom::Check;
+use tower_redis_lock::store::{LockStore, StoreErrorKind};
 use tower_redis_lock::{LockSettings, Locker, RedisStore, store};
 
 async fn make_store() -> (RedisStore, RedisServer) {
@@ -40,15 +41,15 @@ async fn tls_connection_uses_the_certificates_and_server_name_set_on_the_builder
     };
     let identified =
         || builder().client_certificate(certificates.read("client.pem"), certificates.read("client.key"));
-    identified().server_name("localhost").build().unwrap().probe("").await.unwrap();
+    identified().server_name("localhost").build().unwrap().check(Check::new(b"")).await.unwrap();
 
-    let error = identified().build().unwrap().probe("").await.unwrap_err();
+    let error = identified().build().unwrap().check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Tls, "another name: {error}");
-    let error = builder().server_name("localhost").build().unwrap().probe("").await.unwrap_err();
+    let error = builder().server_name("localhost").build().unwrap().check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Tls, "no client certificate: {error}");
     let expired =
         builder().client_certificate(certificates.read("expired.pem"), certificates.read("expired.key"));
-    let error = expired.server_name("localhost").build().unwrap().probe("").await.unwrap_err();
+    let error = expired.server_name("localhost").build().unwrap().check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Tls, "expired client certificate: {error}");
     let error = builder().client_certificate("no", "PEM").build().unwrap_err();
     assert_eq!(error.field(), "Redis certificates");
@@ -64,7 +65,7 @@ async fn connection_closed_during_the_tls_handshake_is_not_reported_as_a_certifi
             let _greeting = stream.read(&mut [0; 4096]).await;
         }
     });
-    let error = RedisStore::new(&url).unwrap().probe("").await.unwrap_err();
+    let error = RedisStore::new(&url).unwrap().check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Connect, "{error}");
 }
 
@@ -108,7 +109,7 @@ async fn cluster_nodes_are_discovered_over_tls() {
     let builder = RedisStore::builder(&format!("rediss-cluster://127.0.0.1:{port}"));
     let store =
         builder.ca_certificates(certificates.read("ca.pem")).server_name("localhost").build().unwrap();
-    eventually("the cluster to be up", secs(60), async || store.probe("").await.is_ok()).await;
+    eventually("the cluster to be up", secs(60), async || store.check(Check::new(b"")).await.is_ok()).await;
 }
 
 #[tokio::test]
@@ -149,11 +150,11 @@ async fn master_is_found_by_a_sentinel_over_tls() {
             .ca_certificates(certificates.read("ca.pem"))
             .client_certificate(certificates.read("client.pem"), certificates.read("client.key"))
     };
-    builder().server_name("localhost").build().unwrap().probe("").await.unwrap();
+    builder().server_name("localhost").build().unwrap().check(Check::new(b"")).await.unwrap();
 
-    builder().build().unwrap().probe("").await.unwrap();
+    builder().build().unwrap().check(Check::new(b"")).await.unwrap();
     let renamed = builder().server_name("other.example");
-    let error = renamed.build().unwrap().probe("").await.unwrap_err();
+    let error = renamed.build().unwrap().check(Check::new(b"")).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Tls, "{error}");
     let text = error.to_string();
     for word in ["other.example", "localhost", "server_name"] {
@@ -228,5 +229,5 @@ async fn credentials_are_asked_for_again_if_the_server_refuses_them() {
         async move { Ok(("app".to_owned(), password)) }
     };
     let store = RedisStore::builder(&redis.url()).credentials(get).build().unwrap();
-    store.probe("").await.unwrap();
+    store.check(Check::new(b"")).await.unwrap();
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use test_support::attempts::lock_once;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::{Tune, key};
 use test_support::eventually::{eventually, ms, secs};
@@ -101,7 +102,8 @@ async fn acquire_command_that_reaches_redis_after_the_alert_leaves_no_lock() {
         if !can_reconnect {
             proxy.refuse();
         }
-        let ran = locker.try_with_lock_scoped(&key("k"), async |_| sleep(ms(5)).await).await;
+        let ran =
+            locker.no_wait().with_lock_scoped(&key("k"), async |_| sleep(ms(5)).await).await.unless_busy();
         assert_eq!(ran.is_ok(), can_reconnect, "{ran:?}");
         proxy.accept_again();
         check_late_token_is_removed(&redis, &proxy).await;

@@ -6,14 +6,15 @@ use test_support::doubles::logged::Logged;
 use test_support::redis_server::{RedisServer, free_port};
 use test_support::tls::{Certificates, trusting};
 use tower_redis_lock::RedisStore;
-use tower_redis_lock::store::StoreErrorKind;
+use tower_redis_lock::store::custom::Check;
+use tower_redis_lock::store::{LockStore, StoreErrorKind};
 
 /// The nodes are announced by IP address, and their certificate has only the host of the URL.
 #[tokio::test]
 async fn startup_check_through_one_cluster_node_fails_if_another_master_is_out_of_memory() {
     let cluster = Cluster::start_over(true, 3, &[]).await;
     let url = format!("rediss://localhost:{}", cluster.nodes[0].announced().port());
-    let check = async || trusting(&url).build().unwrap().probe("p:").await;
+    let check = async || trusting(&url).build().unwrap().check(Check::new(b"p:")).await;
     check().await.unwrap();
     cluster.nodes[2].config_set("maxmemory", "1").await;
     for _ in 0..8 {
@@ -24,7 +25,11 @@ async fn startup_check_through_one_cluster_node_fails_if_another_master_is_out_o
 #[tokio::test]
 async fn insecure_url_connects_with_one_warning() {
     let (redis, logged) = (RedisServer::start_over(true, &[]).await, Logged::start());
-    RedisStore::new(&format!("rediss://{}/#insecure", redis.announced())).unwrap().probe("p:").await.unwrap();
+    RedisStore::new(&format!("rediss://{}/#insecure", redis.announced()))
+        .unwrap()
+        .check(Check::new(b"p:"))
+        .await
+        .unwrap();
     assert_eq!(logged.lines_with("#insecure").len(), 1, "{}", logged.text());
     assert_eq!(logged.lines_with("watch"), [""; 0]);
 }
@@ -38,7 +43,7 @@ async fn tls_handshake_error_names_the_likely_cause() {
         (format!("redis://localhost:{tls}"), "write rediss://"),
         (format!("rediss://localhost:{plain}"), "write redis://"),
     ] {
-        let error = RedisStore::new(&url).unwrap().probe("p:").await.unwrap_err().to_string();
+        let error = RedisStore::new(&url).unwrap().check(Check::new(b"p:")).await.unwrap_err().to_string();
         assert!(error.contains(advice) && !error.contains("server_name"), "{url}: {error}");
     }
 }
@@ -69,7 +74,7 @@ async fn self_signed_certificate_is_trusted_only_if_it_is_given_and_valid() {
         for (given, is_trusted) in [(certificate, is_valid), (self_signed(name, until_year).0, false)] {
             let store =
                 RedisStore::builder(&format!("rediss://localhost:{port}")).ca_certificates(given).build();
-            let result = store.unwrap().probe("p:").await;
+            let result = store.unwrap().check(Check::new(b"p:")).await;
             let expected = (!is_trusted).then_some(StoreErrorKind::Tls);
             assert_eq!(result.as_ref().err().map(|error| error.kind()), expected, "{name:?}: {result:?}");
         }
@@ -100,7 +105,7 @@ async fn tls_error_says_whether_the_server_or_the_client_certificate_is_invalid(
         (with_client(VERSION_1.into()), "the `client_certificate` must be X.509 v3"),
         (with_client(files.read("expired.pem")), "the key does not belong to the `client_certificate`"),
     ] {
-        let error = builder.build().unwrap().probe("p:").await.unwrap_err().to_string();
+        let error = builder.build().unwrap().check(Check::new(b"p:")).await.unwrap_err().to_string();
         assert!(error.contains(advice), "{error}");
     }
 }

@@ -12,7 +12,8 @@ use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 use tower_redis_lock::RedisStore;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
-use tower_redis_lock::store::StoreErrorKind;
+use tower_redis_lock::store::custom::Check;
+use tower_redis_lock::store::{LockStore, StoreErrorKind};
 
 use super::lock_once;
 use super::setups::haproxy;
@@ -33,7 +34,7 @@ async fn writable_replica_named_by_sentinel_is_refused_until_it_is_promoted() {
     let sentinel = Sentinel::start(server.addr(), &[]).await;
     let url = format!("redis+sentinel://{}/m", sentinel.addr());
     let connected = RedisStore::new(&url).unwrap();
-    connected.probe("p:").await.unwrap();
+    connected.check(Check::new(b"p:")).await.unwrap();
     demote(&server).await;
 
     let report = RedisStore::new(&url).unwrap().diagnose("p:").await;
@@ -59,7 +60,7 @@ async fn direct_url_of_a_writable_replica_is_refused_unless_the_risk_is_accepted
     let stores = urls.map(|url| RedisStore::new(&url).unwrap());
     let check_all_pass = async || {
         for store in &stores {
-            store.probe("p:").await.unwrap();
+            store.check(Check::new(b"p:")).await.unwrap();
         }
     };
     check_all_pass().await;
@@ -67,14 +68,14 @@ async fn direct_url_of_a_writable_replica_is_refused_unless_the_risk_is_accepted
 
     demote(&server).await;
     for store in &stores {
-        let error = store.clone().allow_eviction().probe("p:").await.unwrap_err();
+        let error = store.clone().allow_eviction().check(Check::new(b"p:")).await.unwrap_err();
         assert!(error.allows_two_holders(), "{error}");
         let error = error.to_string();
         assert!(
             error.contains("replica-read-only yes") && error.contains("allow_writable_replica"),
             "{error}"
         );
-        store.clone().allow_writable_replica().probe("p:").await.unwrap();
+        store.clone().allow_writable_replica().check(Check::new(b"p:")).await.unwrap();
     }
     let lines = logged.lines_with("replica");
     assert!(lines.len() == stores.len() && lines.iter().all(|line| line.contains("WARN")), "{lines:?}");
@@ -106,8 +107,13 @@ async fn check_fails_only_for_an_evicting_policy_with_a_memory_limit_that_the_se
         server.config_set("maxmemory-policy", policy).await;
         server.config_set("maxmemory", limit).await;
         for store in &stores {
-            let error =
-                store.clone().allow_writable_replica().probe("p:").await.err().map(|error| error.to_string());
+            let error = store
+                .clone()
+                .allow_writable_replica()
+                .check(Check::new(b"p:"))
+                .await
+                .err()
+                .map(|error| error.to_string());
             let names_both =
                 |error: &str| error.contains("maxmemory-policy") && error.contains("allow_eviction");
             assert_eq!(
@@ -117,8 +123,8 @@ async fn check_fails_only_for_an_evicting_policy_with_a_memory_limit_that_the_se
             );
         }
     }
-    store_of("app").allow_eviction().probe("p:").await.unwrap();
-    store_of("blind").probe("p:").await.unwrap();
+    store_of("app").allow_eviction().check(Check::new(b"p:")).await.unwrap();
+    store_of("blind").check(Check::new(b"p:")).await.unwrap();
 }
 
 #[tokio::test]
@@ -130,7 +136,7 @@ async fn check_fails_if_any_master_of_a_cluster_evicts() {
         for (policy, evicts) in [("allkeys-lru", true), ("noeviction", false)] {
             node.config_set("maxmemory-policy", policy).await;
             for store in &stores {
-                let result = store.probe("p:").await;
+                let result = store.check(Check::new(b"p:")).await;
                 assert_eq!(result.as_ref().is_err_and(|error| error.to_string().contains(policy)), evicts);
                 assert_eq!(result.is_err(), evicts, "{result:?}");
             }

@@ -101,7 +101,7 @@ async fn store_up_stays_1_with_a_dead_redis_until_the_next_acquisition() {
 async fn leader_counts_no_failed_acquisition_in_an_outage_and_its_gauges_recover() {
     let (mut redis, recorded) = (RedisServer::start().await, Recorded::start());
     let locker = locker(&redis.url());
-    let lead = locker.run_as_leader(&key("k"), |_| std::future::pending::<std::io::Result<()>>());
+    let lead = locker.run_as_leader(&key("k"), |_| std::future::pending::<std::io::Result<_>>());
     let _leader = Running::start(lead);
     until_gauge_is(&recorded, WATCH_UP, 1.0).await;
     redis.kill();

@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{
-    Clock, KeeperMode, LockKey, LockSettings, LockSettingsBuilder, Locker, LockerBuilder, OwnerLabel, Tuning,
+    Clock, KeeperMode, LockError, LockKey, LockSettings, LockSettingsBuilder, Locker, LockerBuilder,
+    OwnerLabel, Tuning,
 };
 
 use tracing::Subscriber;
@@ -90,6 +91,20 @@ pub trait Tune: Sized {
 impl Tune for LockSettingsBuilder {
     fn tuned(self, change: impl FnOnce(&mut Tuning)) -> Self {
         self.tune(change)
+    }
+}
+
+/// For a call that skips its work if the lock is busy.
+pub trait UnlessBusy<T> {
+    fn unless_busy(self) -> Result<Option<T>, LockError>;
+}
+
+impl<T> UnlessBusy<T> for Result<T, LockError> {
+    fn unless_busy(self) -> Result<Option<T>, LockError> {
+        match self {
+            Err(error) if error.is_busy() => Ok(None),
+            result => result.map(Some),
+        }
     }
 }
 

@@ -80,7 +80,13 @@ impl Postgres {
         static TURN: Mutex<()> = Mutex::new(());
         let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let script = r#"echo "url=postgres://$PGUSER:$PGPASSWORD@$PGHOST:$PGPORT/$PGDATABASE"; cat"#;
-        let mut environment = Process::start(Command::new("pg_virtualenv").args(["sh", "-c", script]));
+        let mut environment = Process::start(Command::new("pg_virtualenv").args([
+            "-o",
+            "max_connections=400",
+            "sh",
+            "-c",
+            script,
+        ]));
         let url = environment.find_line("url=");
         Self { environment, url, _turn }
     }

@@ -160,7 +160,7 @@ impl Several<'_> {
     /// busy key is not yet a failure, because the call can wait for it later. The metrics then
     /// count the attempt as skipped instead of contended.
     fn try_only(&self) -> AcquireOptions {
-        let if_held = if self.has_time() { IfHeld::Skip } else { IfHeld::Wait };
+        let if_held = if self.has_time() { IfHeld::Skip } else { self.options.if_held };
         AcquireOptions { if_held, ..self.options.without_time() }
     }
 
@@ -174,7 +174,7 @@ impl Several<'_> {
         for _ in 0..2 {
             self.wait_for(awaited).await?;
             let options = self.try_only();
-            let has_time = options.if_held == IfHeld::Skip;
+            let has_time = options.if_held != self.options.if_held;
             match self.acquire_each(&self.missing(|_| true), options).await {
                 Err(Refused { index, error }) if has_time && may_pass(&error) => awaited = index,
                 result => return result,

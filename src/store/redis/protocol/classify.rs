@@ -39,6 +39,9 @@ const OUT_OF_FILES: &[i32] = if cfg!(windows) { &[10024] } else { &[23, 24] };
 /// If a lack of file descriptors caused `error`, returns the operating system's code for that. The
 /// message is of no use, because it depends on the C library and the locale.
 pub(crate) fn out_of_files(error: &(dyn Error + 'static)) -> Option<i32> {
+    if let Some(error) = error.downcast_ref::<StoreError>() {
+        return out_of_files(error.origin()?);
+    }
     // `RedisError` returns its cause inside an `Arc`. The `source` of an `Arc` or an `io::Error`
     // skips the error that it wraps, so both are unwrapped here.
     if let Some(shared) = error.downcast_ref::<Arc<dyn Error + Send + Sync>>() {
@@ -59,13 +62,13 @@ pub(crate) fn refusal(reply: &Value) -> Option<StoreError> {
 /// If `error` is a cluster redirect, returns the node that it names, and `true` if the slot has
 /// moved there permanently (`MOVED`) instead of for this command only (`ASK`).
 pub(crate) fn redirect(error: &StoreError) -> Option<(Address, bool)> {
-    topology::redirect(error.source()?.downcast_ref()?)
+    topology::redirect(error.origin()?.downcast_ref()?)
 }
 
 /// Whether the error is `TRYAGAIN`, which means that a slot migration has temporarily split the
 /// command's keys across two nodes.
 pub(crate) fn is_split(error: &StoreError) -> bool {
-    let error = error.source().and_then(|source| source.downcast_ref::<RedisError>());
+    let error = error.origin().and_then(|source| source.downcast_ref::<RedisError>());
     error.is_some_and(|error| error.code() == Some("TRYAGAIN"))
 }
 

@@ -174,7 +174,7 @@ async fn full_queue_failed_store_and_shutdown_are_logged_without_the_key() {
     futures_util::future::join_all((0..3).map(|_| send(&service, post(PATH)))).await;
     down(&store);
     send(&service, post("/secret")).await;
-    let _ = locker.shutdown(secs(1)).await;
+    let _ = locker.drain(secs(1)).await;
     send(&service, post(PATH)).await;
     for event in ["lock queue full", "refused: lock store cannot be used", "refused: locker is shutting down"]
     {

@@ -30,7 +30,7 @@ async fn response_does_not_wait_for_the_background_release_but_shutdown_does() {
     let store = ScriptedStore::distant(ms(10));
     let (locker, start) = (locker(store.clone(), quick()), Instant::now());
     assert_eq!((send(&locker, &key("k")).await, start.elapsed()), (StatusCode::OK, ms(20)));
-    assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(1)).await.unfinished(), 0);
     assert!(store.memory().is_empty());
     assert_eq!(store.calls(Op::Release).iter().map(|call| call.by_keeper).collect::<Vec<_>>(), [false]);
 }
@@ -62,7 +62,7 @@ async fn failed_background_release_is_counted_in_metrics_and_retried() {
     for _ in 0..2 {
         assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
     }
-    assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(1)).await.unfinished(), 0);
     assert!(store.memory().is_empty());
     assert_eq!(recorded.sum(RELEASES, &[("outcome", "error")]), 1.0);
     assert_eq!(recorded.sum(CONTENTION, &[]), 0.0);
@@ -221,7 +221,7 @@ async fn request_waiting_for_the_previous_release_gets_503_when_shutdown_begins(
     let next = async { (send(&locker, &key).await, start.elapsed()) };
     let shutdown = async {
         tokio::time::sleep(ms(10)).await;
-        locker.shutdown(secs(1)).await.unfinished()
+        locker.drain(secs(1)).await.unfinished()
     };
     assert_eq!(tokio::join!(next, shutdown), ((StatusCode::SERVICE_UNAVAILABLE, ms(10)), 0));
     assert!(store.memory().is_empty());
@@ -249,7 +249,7 @@ async fn store_that_panics_in_one_release_leaves_no_lock_behind() {
     for name in ["a", "b", "c", "a", "b", "c"] {
         assert_eq!(send(&locker, &key(name)).await, StatusCode::OK, "{name}");
     }
-    assert_eq!(locker.shutdown(secs(5)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(5)).await.unfinished(), 0);
     assert!(store.memory().is_empty());
 }
 

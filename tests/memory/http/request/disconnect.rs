@@ -165,9 +165,9 @@ async fn shutdown_reports_one_unfinished_lock_for_a_handler_still_running_after_
 async fn shutdown_waits_for_the_handler(locker: &Locker, gate: &Gate, ends: &AtomicUsize) {
     // The runtime drops the request.
     sleep(ms(1)).await;
-    assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 1);
+    assert_eq!(locker.drain(secs(1)).await.unfinished(), 1);
     gate.open_for(1);
-    assert_eq!(locker.shutdown(secs(5)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(5)).await.unfinished(), 0);
     assert_eq!(ends.load(Ordering::Relaxed), 1);
 }
 

@@ -60,7 +60,7 @@ impl Process {
     /// Ends the runtime, and returns how many locks are left once no release is pending.
     fn exit(self) -> usize {
         drop(self.runtime);
-        assert_eq!(one_thread().block_on(self.locker.shutdown(secs(10))).unfinished(), 0);
+        assert_eq!(one_thread().block_on(self.locker.drain(secs(10))).unfinished(), 0);
         assert!(self.locker.inspect().held().is_empty());
         self.store.len()
     }

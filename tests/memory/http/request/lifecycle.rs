@@ -526,7 +526,7 @@ async fn request_during_shutdown_gets_503() {
     let locker = locker(store.clone(), quick());
     let service =
         LockLayer::new(locker.clone(), by_path).layer(service_fn(|_: Request<TestBody>| async { done() }));
-    locker.shutdown(secs(1)).await;
+    locker.drain(secs(1)).await;
     let answer = send(&service, post("/k")).await;
     assert_eq!(answer.status, StatusCode::SERVICE_UNAVAILABLE);
     assert!(matches!(answer.rejection, Some(Rejection::ShuttingDown)));

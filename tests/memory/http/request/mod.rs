@@ -13,3 +13,4 @@ mod random;
 mod release_with_limit;
 mod work_after_loss;
 mod after_the_response;
+mod response_head;

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU8;
 
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::key;
 use tower_redis_lock::lock_key;
 use tower_redis_lock::telemetry::names::JOB_LAST_SUCCESS;
@@ -71,9 +72,12 @@ async fn manual_run_is_skipped_while_the_job_runs_but_allowed_between_retries() 
     });
     let (locker, key) = (service.locker(), LockKey::of_job("bills"));
     sleep(secs(1)).await;
-    assert_eq!(locker.try_with_lock(&key, async |_| ()).await.unwrap(), None);
+    assert_eq!(locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap(), None);
     sleep(MINUTE).await;
-    assert_eq!(locker.try_with_lock(&key, |_| sleep(6 * MINUTE)).await.unwrap(), Some(()));
+    assert_eq!(
+        locker.no_wait().with_lock(&key, |_| sleep(6 * MINUTE)).await.unless_busy().unwrap(),
+        Some(())
+    );
     assert_eq!(service.ticks().len(), 1, "no run begins beside the run by hand");
     sleep(secs(1)).await;
     assert_eq!(service.ticks().len(), 2);

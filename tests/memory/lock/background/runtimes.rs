@@ -91,7 +91,7 @@ fn shutdown_releases_a_lock_dropped_after_its_runtime_ended_without_a_background
     let guard = acquire_long(&locker, &runtime);
     drop(runtime);
     drop(guard);
-    let report = one_thread().block_on(locker.shutdown(secs(5)));
+    let report = one_thread().block_on(locker.drain(secs(5)));
     assert_eq!((report.unfinished(), store.len()), (0, 0));
 }
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::gate::Gate;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
@@ -54,7 +55,7 @@ async fn work_of_a_dropped_with_lock_keeps_its_lock_and_span_and_delays_a_drain(
         };
         let call = async {
             match is_try {
-                true => drop(locker.try_with_lock(&key("k"), work).await),
+                true => drop(locker.no_wait().with_lock(&key("k"), work).await),
                 false => drop(locker.with_lock(&key("k"), work).await),
             }
         };
@@ -89,11 +90,11 @@ async fn cut_work_leaves_its_lock_to_expire_with_one_warning_and_a_skipped_relea
         let mut cause = "its future was dropped";
         match way {
             "scoped" => drop_soon(locker.with_lock_scoped(&k, hang)).await,
-            "try scoped" => drop_soon(locker.try_with_lock_scoped(&k, hang)).await,
+            "try scoped" => drop_soon(locker.no_wait().with_lock_scoped(&k, hang)).await,
             "run_once" => drop_soon(locker.run_once_scoped(&k, secs(3600), hang)).await,
             "run" => drop_soon(locker.acquire(&k).await.unwrap().held().run(hang(()))).await,
             "several" => drop_soon(locker.with_locks_scoped(&k.places(), hang)).await,
-            "leader" => drop_soon(locker.run_as_leader(&k, hang)).await,
+            "leader" => drop_soon(locker.run_as_leader(&k, |_| pending::<Result<_, String>>())).await,
             "max_hold" => {
                 assert!(matches!(
                     locker.with_lock(&k, hang).await,
@@ -255,8 +256,11 @@ async fn with_lock_and_its_variants_stop_work_after_an_hour_unless_max_hold_is_c
             let work = |_| sleep(time);
             assert_eq!(locker.with_lock(&k, work).await.is_err(), is_stopped);
             assert_eq!(locker.with_lock_scoped(&k, work).await.is_err(), is_stopped);
-            assert_eq!(locker.try_with_lock(&key("a"), work).await.is_err(), is_stopped);
-            assert_eq!(locker.try_with_lock_scoped(&key("b"), work).await.is_err(), is_stopped);
+            assert_eq!(locker.no_wait().with_lock(&key("a"), work).await.unless_busy().is_err(), is_stopped);
+            assert_eq!(
+                locker.no_wait().with_lock_scoped(&key("b"), work).await.unless_busy().is_err(),
+                is_stopped
+            );
         }
     }
 }

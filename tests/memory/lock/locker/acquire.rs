@@ -359,7 +359,6 @@ async fn with_lock_does_not_start_work_without_the_lock() {
     let result: Result<(), _> = locker.with_lock(&key("k"), |_| async { panic!("must not run") }).await;
     let error = result.unwrap_err();
     assert!(matches!(&error, LockError::Acquire(error) if contended(error)), "{error:?}");
-    assert!(error.source().is_some());
 }
 
 #[tokio::test(start_paused = true)]

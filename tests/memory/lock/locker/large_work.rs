@@ -6,6 +6,7 @@ use std::hint::black_box;
 use std::io;
 
 use futures_util::FutureExt;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{secs, within};
 use tokio::sync::mpsc::unbounded_channel;
@@ -40,13 +41,16 @@ async fn check<F: Future<Output = bool> + Send + 'static>(call: impl Fn(Locker) 
 #[tokio::test(flavor = "multi_thread")]
 async fn methods_that_acquire_a_lock_run_work_of_64_kib() {
     check(async |locker| locker.with_lock(&key("k"), |_| large(())).await.is_ok()).await;
-    check(async |locker| locker.try_with_lock(&key("k"), |_| large(())).await.unwrap().is_some()).await;
+    check(async |locker| {
+        locker.no_wait().with_lock(&key("k"), |_| large(())).await.unless_busy().unwrap().is_some()
+    })
+    .await;
     check(async |locker| locker.run_once(&key("k"), secs(60), |_| large(())).await.unwrap().unwrap()).await;
     check(async |locker| {
         let (sender, mut terms) = unbounded_channel();
-        let lead = locker.run_as_leader(&key("k"), move |_| {
+        let lead = locker.run_as_leader(&key("k"), move |leader| {
             let sender = sender.clone();
-            large_around(move || ready(sender.send(())))
+            large_around(move || ready(sender.send(()).map(|()| leader.stand_by())))
         });
         tokio::select! { () = lead => false, term = terms.recv() => term.is_some() }
     })
@@ -79,8 +83,9 @@ async fn nested(locker: &Locker) -> io::Result<()> {
     let fill =
         || locker.single_flight_scoped(&d, || large(None), async |held| held.run(large(())).await.unwrap());
     let once = || locker.run_once_scoped(&c, secs(0), |_| large_around(fill).map(Result::unwrap));
-    let tried = || locker.try_with_lock_scoped(&b, |_| large_around(once));
-    locker.with_lock_scoped(&a, |_| large_around(tried)).await.unwrap().unwrap().unwrap().unwrap().map(drop)
+    let no_wait = locker.no_wait();
+    let tried = || no_wait.with_lock_scoped(&b, |_| large_around(once));
+    locker.with_lock_scoped(&a, |_| large_around(tried)).await.unwrap().unwrap().unwrap().map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,6 +32,6 @@ async fn lock_calls_yield_to_the_runtime_on_contention_outage_and_shutdown() {
     sleep(secs(2)).await;
     check_all_yield(&locker);
 
-    locker.shutdown(secs(1)).await;
+    locker.drain(secs(1)).await;
     check_all_yield(&locker);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
@@ -23,7 +24,9 @@ fn with_timeout(locker: &Locker, command_timeout: Duration) -> Locker {
 /// Returns whether the work ran.
 fn start_call(locker: &Locker, work: Duration) -> Running<Result<bool, LockError>> {
     let locker = locker.clone();
-    Running::start(async move { Ok(locker.try_with_lock(&key("k"), |_| sleep(work)).await?.is_some()) })
+    Running::start(async move {
+        Ok(locker.no_wait().with_lock(&key("k"), |_| sleep(work)).await.unless_busy()?.is_some())
+    })
 }
 
 /// Starts a call every 2 ms, and checks that a call sends at most one attempt.
@@ -41,7 +44,7 @@ async fn check_one_attempt_for_each_call(store: &ScriptedStore, call: impl Fn() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_with_lock_on_a_hot_key_sends_at_most_one_attempt_for_each_call() {
+async fn no_wait_on_a_hot_key_sends_at_most_one_attempt_for_each_call() {
     for one_way in [ms(2), ms(10)] {
         let store = ScriptedStore::distant(one_way);
         let locker = locker(store.clone(), LockSettings::builder());

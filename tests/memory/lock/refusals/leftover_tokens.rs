@@ -1,6 +1,7 @@
 //! A token that this process is still removing is no evidence of a holder.
 
 use futures_util::FutureExt;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
@@ -50,7 +51,10 @@ async fn call_gets_a_store_error_while_the_removal_of_an_own_token_is_slow() {
     for key in [key("k"), key("k").at_most(2.try_into().unwrap())] {
         let work = |_| async { Ok::<(), ()>(()) };
         after_each_cause(&key, async |locker, cause| {
-            check_is_store_error_but_no_outage(locker.try_with_lock(&key, work).await.err(), cause);
+            check_is_store_error_but_no_outage(
+                locker.no_wait().with_lock(&key, work).await.unless_busy().err(),
+                cause,
+            );
         })
         .await;
         after_each_cause(&key, async |locker, cause| {
@@ -76,24 +80,25 @@ async fn run_once_runs_if_its_max_wait_outlasts_the_removal_of_an_own_token() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_with_lock_runs_after_a_late_attempt_has_stored_an_own_token_again() {
+async fn no_wait_runs_after_a_late_attempt_has_stored_an_own_token_again() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
     locker.try_acquire(&key("k")).await.unwrap_err();
     sleep(ms(2100)).await;
     store.deliver_held_back().unwrap();
-    assert_eq!(locker.try_with_lock(&key("k"), async |_| ()).await.unwrap(), Some(()));
+    assert_eq!(locker.no_wait().with_lock(&key("k"), async |_| ()).await.unless_busy().unwrap(), Some(()));
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_with_lock_runs_if_the_attempt_that_won_the_race_is_cancelled() {
+async fn no_wait_runs_if_the_attempt_that_won_the_race_is_cancelled() {
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::LateReply(ms(10)));
     let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
+    let no_wait = locker.no_wait();
     let (_, second) =
-        tokio::join!(timeout(ms(5), locker.acquire(&key)), locker.try_with_lock(&key, async |_| ()));
-    assert_eq!(second.unwrap(), Some(()));
+        tokio::join!(timeout(ms(5), locker.acquire(&key)), no_wait.with_lock(&key, async |_| ()));
+    assert_eq!(second.unless_busy().unwrap(), Some(()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -114,7 +119,7 @@ async fn call_is_busy_if_a_rival_holds_the_key_while_an_own_cleanup_hangs() {
     store.always(Op::CleanUp, Act::Hang);
     store.always(Op::Release, Act::Slow(secs(4)));
     timeout(ms(5), locker.acquire(&key)).await.unwrap_err();
-    assert_eq!(locker.try_with_lock(&key, async |_| ()).await.unwrap(), None);
+    assert_eq!(locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,12 +134,12 @@ async fn call_sends_two_attempts_if_a_late_attempt_has_stored_an_own_token_in_an
     sleep(ms(2100)).await;
     store.deliver_held_back().unwrap();
     let earlier = store.count(Op::Acquire);
-    assert_eq!(locker.try_with_lock(&key("k"), async |_| ()).await.unwrap(), Some(()));
+    assert_eq!(locker.no_wait().with_lock(&key("k"), async |_| ()).await.unless_busy().unwrap(), Some(()));
     assert_eq!(store.count(Op::Acquire) - earlier, 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_with_lock_gets_no_store_error_from_a_full_semaphore_whose_releases_never_pause() {
+async fn no_wait_gets_no_store_error_from_a_full_semaphore_whose_releases_never_pause() {
     let locker = locker(ScriptedStore::distant(ms(15)), LockSettings::builder().max_wait(secs(0)));
     let key = key("k").at_most(10.try_into().unwrap());
     let mut clients = Vec::new();
@@ -151,7 +156,7 @@ async fn try_with_lock_gets_no_store_error_from_a_full_semaphore_whose_releases_
     let locker = locker.with_settings(LockSettings::builder().command_timeout(ms(40)).build().unwrap());
     let mut results = Vec::new();
     for _ in 0..10 {
-        results.push(locker.try_with_lock(&key, async |_| ()).await.unwrap());
+        results.push(locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap());
     }
     assert!(results.contains(&None));
 }
@@ -173,8 +178,9 @@ async fn call_fails_within_four_timeouts_if_each_of_its_attempts_meets_a_new_lef
         }
     };
     let started = Instant::now();
+    let no_wait = locker.no_wait();
     let result = tokio::select! {
-        result = locker.try_with_lock(&key, async |_| ()) => result,
+        result = no_wait.with_lock(&key, async |_| ()) => result,
         () = impatient_clients => unreachable!(),
     };
     check_is_store_error_but_no_outage(result.err(), Cause::CancelledAttempt);
@@ -197,13 +203,14 @@ async fn call_is_busy_if_a_failover_brings_back_an_own_token_that_was_removed() 
         store.always(Op::Acquire, Act::Distant(ms(1)));
     };
     let started = Instant::now();
-    let (result, ()) = tokio::join!(locker.try_with_lock(&key, async |_| ()), failover);
-    assert_eq!(result.unwrap(), None);
+    let no_wait = locker.no_wait();
+    let (result, ()) = tokio::join!(no_wait.with_lock(&key, async |_| ()), failover);
+    assert!(result.unwrap_err().is_busy());
     assert!(started.elapsed() < ms(200), "{:?}", started.elapsed());
 }
 
 #[tokio::test(start_paused = true)]
-async fn try_with_lock_is_busy_if_a_full_semaphore_names_a_place_that_is_being_released() {
+async fn no_wait_is_busy_if_a_full_semaphore_names_a_place_that_is_being_released() {
     let store = ScriptedStore::new();
     let key = key("k").at_most(2.try_into().unwrap());
     // The local place expires first, so the store names its token.
@@ -212,6 +219,7 @@ async fn try_with_lock_is_busy_if_a_full_semaphore_names_a_place_that_is_being_r
     let (own, _other) = (locker.acquire(&key).await.unwrap(), rival.acquire(&key).await.unwrap());
     store.always(Op::Release, Act::Slow(ms(300)));
     let locker = locker.with_settings(LockSettings::builder().command_timeout(ms(40)).build().unwrap());
-    let call = sleep(ms(1)).then(|()| locker.try_with_lock(&key, async |_| ()));
-    assert_eq!(tokio::join!(own.release(), call).1.unwrap(), None);
+    let no_wait = locker.no_wait();
+    let call = sleep(ms(1)).then(|()| no_wait.with_lock(&key, async |_| ()));
+    assert!(tokio::join!(own.release(), call).1.unwrap_err().is_busy());
 }

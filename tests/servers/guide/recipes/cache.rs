@@ -6,7 +6,7 @@ use redis::aio::{ConnectionManager, ConnectionManagerConfig};
 use redis::{Client, Cmd, FromRedisValue};
 use test_support::endpoint::Endpoint;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::lockers::{default_locker, tolerant_locker};
+use test_support::lockers::default_locker;
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};

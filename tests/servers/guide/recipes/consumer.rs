@@ -11,7 +11,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::sleep;
-use tower_redis_lock::{KeyError, Leadership, Locker, lock_key};
+use tower_redis_lock::{KeyError, Leadership, Locker, TermEnd, lock_key};
 
 /// The broker's URL.
 type Database = Arc<str>;
@@ -23,12 +23,12 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     Ok(())
 }
 
-async fn relay(broker: Database, leader: Leadership) -> redis::RedisResult<()> {
+async fn relay(broker: Database, leader: Leadership) -> redis::RedisResult<TermEnd> {
     let mut connection = redis::Client::open(&*broker)?.get_async_pubsub().await?;
     connection.subscribe("orders").await?;
     let mut messages = Box::pin(connection.into_on_message().take_until(leader.shutting_down()));
     while let Some(_message) = messages.next().await {}
-    Ok(())
+    Ok(leader.stand_by())
 }
 
 struct Setup {

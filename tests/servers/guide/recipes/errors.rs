@@ -1,5 +1,6 @@
 //! What `{error}` and `?` make of the errors of a lock.
 
+use std::collections::HashSet;
 use std::error::Error;
 
 use axum::response::IntoResponse;
@@ -19,10 +20,18 @@ async fn error_message_distinguishes_a_held_lock_from_a_store_outage() {
 
     redis.kill();
     let outage = locker.with_lock(&key, |_| async {}).await.unwrap_err();
-    let acquire: &AcquireError = outage.source().unwrap().downcast_ref().unwrap();
-    let store: &StoreError = acquire.source().unwrap().downcast_ref().unwrap();
+    let store: &StoreError = outage.source().unwrap().downcast_ref().unwrap();
     let kind = store.kind().as_str();
     assert_eq!(outage.to_string(), format!("lock was not acquired: lock store cannot be used ({kind})"));
+    check_names_each_cause_once(busy);
+    check_names_each_cause_once(outage);
+    check_names_each_cause_once(locker.check().await.unwrap_err());
+}
+
+fn check_names_each_cause_once(error: impl Error + Send + Sync + 'static) {
+    let chain = format!("{:#}", anyhow::Error::new(error));
+    let causes: Vec<_> = chain.split(": ").collect();
+    assert_eq!(causes.iter().collect::<HashSet<_>>().len(), causes.len(), "{chain}");
 }
 
 #[test]
@@ -38,7 +47,7 @@ fn error_messages_include_the_cause_but_not_the_redis_address() {
         ),
     ] {
         assert_eq!(error.to_string(), message);
-        assert!(error.source().is_some(), "{error}");
+        check_names_each_cause_once(error);
     }
 }
 

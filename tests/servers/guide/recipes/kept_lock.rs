@@ -14,7 +14,7 @@ use test_support::running::Running;
 use test_support::service::{self, send};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tower_redis_lock::{HeldLock, KeyError, Leadership, LockLayer, Locker, RouteKey, lock_key};
+use tower_redis_lock::{HeldLock, KeyError, Leadership, LockLayer, Locker, RouteKey, TermEnd, lock_key};
 
 use super::{FastForward, MINUTE, at};
 
@@ -25,12 +25,12 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
 }
 
 /// The guide's relay, except that its batch gets the lock.
-async fn relay(db: Database, leader: Leadership) -> std::io::Result<()> {
+async fn relay(db: Database, leader: Leadership) -> std::io::Result<TermEnd> {
     loop {
         timeout(Duration::from_secs(30), send_next_batch(&db, leader.held().clone())).await??;
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => {}
-            () = leader.shutting_down() => return Ok(()),
+            () = leader.shutting_down() => return Ok(leader.stand_by()),
         }
     }
 }
@@ -155,6 +155,7 @@ async fn leaders_thread_that_also_checks_for_a_shutdown_lets_the_drain_end_befor
             while leader.held().is_held() && !leader.is_shutting_down() {
                 std::thread::sleep(ms(200));
             }
+            leader.stand_by()
         })
     };
     let drain = async {

@@ -9,7 +9,7 @@ use test_support::http::{HttpClient, Version};
 use test_support::process::output_of_this_test;
 use test_support::running::Running;
 use tokio::net::TcpListener;
-use tower_redis_lock::telemetry::prometheus::install_all;
+use tower_redis_lock::telemetry::prometheus::install;
 use tower_redis_lock::{LockLayer, Locker, MemoryStore, ShutdownReport};
 
 use super::{Server, Work};
@@ -26,7 +26,7 @@ async fn lock_loss_caused_by_a_drain_can_still_be_scraped_after_the_server_stops
     if let Some(output) = output_of_this_test() {
         return assert!(output.contains("ok. 1 passed"), "{output}");
     }
-    let metrics = Server::start(Router::new().route_service("/metrics", install_all().unwrap())).await;
+    let metrics = Server::start(Router::new().route_service("/metrics", install().unwrap())).await;
     let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
     let locks = LockLayer::new(locker.with_name("orders"), key("order"));
     let app = Router::new().route("/", post(async || Work::run().await.unwrap()).route_layer(locks));

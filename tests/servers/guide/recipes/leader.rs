@@ -8,7 +8,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::{sleep, timeout};
-use tower_redis_lock::{KeyError, Leadership, Locker, lock_key};
+use tower_redis_lock::{KeyError, Leadership, Locker, TermEnd, lock_key};
 
 use super::{End, FastForward, Work, at};
 
@@ -18,12 +18,12 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     Ok(())
 }
 
-async fn relay(db: Database, leader: Leadership) -> std::io::Result<()> {
+async fn relay(db: Database, leader: Leadership) -> std::io::Result<TermEnd> {
     loop {
         timeout(Duration::from_secs(30), send_next_batch(&db)).await??;
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => {}
-            () = leader.shutting_down() => return Ok(()),
+            () = leader.shutting_down() => return Ok(leader.stand_by()),
         }
     }
 }

@@ -9,9 +9,9 @@ use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
 
 async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
     let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
-    match locker.try_with_lock(&key, |_held| send_bills()).await? {
-        Some(sent) => Ok(format!("{} bills sent", sent?)),
-        None => Err("the job is busy: try again later".into()),
+    match locker.no_wait().with_lock(&key, |_held| send_bills()).await {
+        Err(error) if error.is_busy() => Err("the job is busy: try again later".into()),
+        sent => Ok(format!("{} bills sent", sent??)),
     }
 }
 

@@ -13,11 +13,11 @@ use tower_redis_lock::{KeyError, Locker, lock_key};
 
 use super::{End, Service, Work, at, other_process};
 
-const AT_LEAST: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
+const SKIP_FOR: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
 
 async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let key = lock_key!("nightly", "invoices", day)?;
-    locker.run_once(&key, AT_LEAST, |_held| send_invoices(day.to_owned())).await??;
+    locker.run_once(&key, SKIP_FOR, |_held| send_invoices(day.to_owned())).await??;
     Ok(())
 }
 

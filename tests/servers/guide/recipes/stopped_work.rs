@@ -18,7 +18,7 @@ use tokio::process::Command;
 use tokio::sync::oneshot;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
-use tower_redis_lock::{HeldLock, LockError, Locker, LostReason, Run, Schedule};
+use tower_redis_lock::{HeldLock, Leadership, LockError, Locker, LostReason, Run, Schedule};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Remedy {
@@ -180,7 +180,7 @@ async fn leaders_spawned_task_survives_each_redis_restart_unless_it_is_in_a_join
     for (remedy, expected) in [(Remedy::NotUsed, 3), (Remedy::Used, 1)] {
         let (mut redis, workers) = (RedisServer::start().await, Arc::<Workers>::default());
         let (locker, shared) = (tolerant_locker(&redis.url(), ""), Arc::clone(&workers));
-        let lead = move |_leader| {
+        let lead = move |leader: Leadership| {
             let workers = Arc::clone(&shared);
             async move {
                 let worker = async move {
@@ -188,12 +188,12 @@ async fn leaders_spawned_task_survives_each_redis_restart_unless_it_is_in_a_join
                     pending::<()>().await;
                 };
                 if remedy == Remedy::NotUsed {
-                    return tokio::spawn(worker).await;
+                    return tokio::spawn(worker).await.map(|()| leader.stand_by());
                 }
                 let mut tasks = JoinSet::new();
                 tasks.spawn(worker);
                 tasks.join_all().await;
-                Ok(())
+                Ok(leader.stand_by())
             }
         };
         let _leader = Running::start(locker.run_as_leader(&key("k"), lead));

@@ -53,7 +53,7 @@ async fn last_of_waiters(redis: &RedisServer, count: usize) -> String {
 }
 
 async fn until_cleaned_up(locker: &Locker) {
-    assert_eq!(locker.shutdown(secs(60)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(60)).await.unfinished(), 0);
 }
 
 async fn scripts(redis: &RedisServer) -> u64 {

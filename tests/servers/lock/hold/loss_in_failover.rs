@@ -155,7 +155,8 @@ async fn no_work_starts_after_redis_data_loss_until_the_old_holder_has_noticed()
     }));
     let work = |_held| ready(Ok::<_, Infallible>(overlaps()));
     let (sender, mut terms) = tokio::sync::mpsc::unbounded_channel();
-    let lead = lockers[2].run_as_leader(&keys[2], |_leadership| ready(sender.send(overlaps())));
+    let lead = lockers[2]
+        .run_as_leader(&keys[2], |leader| ready(sender.send(overlaps()).map(|()| leader.stand_by())));
     let (request, job, leader, fill) = tokio::join!(
         send(&service, post("/request")),
         lockers[1].run_once(&keys[1], secs(60), |_held| ready(if overlaps() { Err(()) } else { Ok(()) })),

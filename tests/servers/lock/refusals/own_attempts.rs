@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use test_support::cluster::Cluster;
+use test_support::doubles::UnlessBusy;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::{redis_locker, tolerant, tolerant_locker};
@@ -27,7 +28,7 @@ async fn warm_locker(url: &str, settings: LockSettingsBuilder) -> Locker {
 
 #[derive(Clone, Copy, Debug)]
 enum Method {
-    TryWithLock,
+    NoWait,
     TryAcquire,
     RunOnce,
     AcquireAll,
@@ -37,7 +38,9 @@ enum Method {
 async fn has_run(locker: Locker, method: Method) -> bool {
     let key = key("k");
     match method {
-        Method::TryWithLock => locker.try_with_lock(&key, async |_| ()).await.unwrap().is_some(),
+        Method::NoWait => {
+            locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap().is_some()
+        }
         Method::TryAcquire => locker.try_acquire(&key).await.is_ok(),
         Method::RunOnce => locker.run_once(&key, secs(60), async |_| Ok::<_, ()>(())).await.unwrap().unwrap(),
         Method::AcquireAll => locker.acquire_all(&[key]).await.is_ok(),
@@ -64,7 +67,7 @@ async fn check_call_after_the_release_runs(method: Method) {
 #[tokio::test]
 async fn call_runs_if_the_key_was_released_while_two_older_refusals_are_on_their_way() {
     use Method::*;
-    join_all([TryWithLock, TryAcquire, RunOnce, AcquireAll, WithLock].map(check_call_after_the_release_runs))
+    join_all([NoWait, TryAcquire, RunOnce, AcquireAll, WithLock].map(check_call_after_the_release_runs))
         .await;
 }
 
@@ -92,7 +95,7 @@ async fn calls_whose_timeout_outlasts_a_stall_of_600_ms_get_no_store_error() {
     let mut redis = RedisServer::start().await;
     let locker = warm_locker(&redis.url(), LockSettings::builder()).await;
     redis.pause().await;
-    let call = async || locker.try_with_lock(&key("k"), |_| sleep(ms(300))).await;
+    let call = async || locker.no_wait().with_lock(&key("k"), |_| sleep(ms(300))).await.unless_busy();
     let recovery = async {
         sleep(ms(600)).await;
         redis.resume();

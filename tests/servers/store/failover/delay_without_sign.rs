@@ -141,7 +141,7 @@ async fn replaced_under_standbys(
     let mut instances = vec![start(holder.clone(), starts.clone())];
     eventually("the first work", secs(60), async || !starts.lock().is_empty()).await;
     // The holder's work continues, but it takes no other lock, so a standby gets the lost one.
-    holder.shutdown(Duration::ZERO).await;
+    holder.drain(Duration::ZERO).await;
     for _ in 0..3 {
         instances.push(start(tolerant_locker(&endpoint.url(), "p:"), starts.clone()));
         sleep(ms(random.u64(..400))).await;
@@ -158,7 +158,7 @@ async fn replaced_under_standbys(
     check_first_start(&starts, switched, switched).await
 }
 
-async fn note_and_continue(starts: Starts) -> Result<(), String> {
+async fn note_and_continue<T>(starts: Starts) -> Result<T, String> {
     starts.lock().push((Instant::now(), Instant::now()));
     std::future::pending().await
 }

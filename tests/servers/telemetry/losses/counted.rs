@@ -198,7 +198,10 @@ async fn loss_under_a_scheduled_run_counts_once() {
 async fn loss_under_a_leader_that_resigns_counts_once() {
     check(async |locker, work, _| {
         let has_run = Notify::new();
-        let lead = |leader: Leadership| work.run(leader.held().clone()).inspect(|_| has_run.notify_one());
+        let lead = |leader: Leadership| {
+            let term = work.run(leader.held().clone()).inspect(|_| has_run.notify_one());
+            term.map(move |ended| ended.map(|()| leader.stand_by()))
+        };
         let drain = has_run.notified().then(|()| locker.drain(secs(60)));
         tokio::join!(locker.run_as_leader(&key("k"), lead), drain);
     })

@@ -32,7 +32,7 @@ impl Stage {
     /// Returns the stage that the connection attempt had reached, if `error` occurred while a
     /// command was still waiting to connect.
     pub(crate) fn of(error: &StoreError) -> Option<Self> {
-        error.source()?.downcast_ref().copied()
+        error.origin()?.downcast_ref().copied()
     }
 
     /// Returns a hint, but only one that explains `error`.

@@ -15,7 +15,7 @@ async fn acquisition_after_shutdown_fails_without_a_command() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     let start = Instant::now();
-    let report = locker.shutdown(secs(10)).await;
+    let report = locker.drain(secs(10)).await;
     assert_eq!((report.unfinished(), start.elapsed()), (0, ms(0)), "nothing to wait for");
     let view = locker.with_name("view").with_settings(LockSettings::default());
     for locker in [locker.clone(), locker, view] {
@@ -39,7 +39,7 @@ async fn shutdown_refuses_waiting_acquisitions_immediately() {
         .collect();
     sleep(ms(10)).await;
     let start = Instant::now();
-    assert_eq!(locker.shutdown(secs(10)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0);
     for waiter in waiters {
         assert!(matches!(waiter.end().await, Err(AcquireError::ShuttingDown)));
     }
@@ -57,7 +57,7 @@ async fn lock_released_during_shutdown_is_not_handed_over_to_a_waiter() {
         async move { locker.acquire(&key("k")).await }
     });
     sleep(ms(10)).await;
-    let (report, released) = tokio::join!(locker.shutdown(secs(10)), guard.release());
+    let (report, released) = tokio::join!(locker.drain(secs(10)), guard.release());
     released.unwrap();
     assert!(matches!(waiter.end().await, Err(AcquireError::ShuttingDown)));
     assert_eq!(report.unfinished(), 0);
@@ -78,7 +78,7 @@ async fn shutdown_waits_for_held_locks_and_pending_releases() {
         }));
     }
     let start = Instant::now();
-    assert_eq!(locker.shutdown(secs(10)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0);
     assert!(start.elapsed() >= ms(550) && start.elapsed() <= ms(600), "{:?}", start.elapsed());
     assert!(store.memory().is_empty());
 }
@@ -93,7 +93,7 @@ async fn shutdown_returns_at_its_limit_with_the_number_of_unfinished_locks() {
     store.always(Op::CleanUp, Act::Fail(StoreErrorKind::Connect));
     drop(dropped);
     let start = Instant::now();
-    assert_eq!(locker.shutdown(secs(1)).await.unfinished(), 2);
+    assert_eq!(locker.drain(secs(1)).await.unfinished(), 2);
     assert!(start.elapsed() >= secs(1) && start.elapsed() <= ms(1002), "{:?}", start.elapsed());
     assert!(held.held().is_held(), "a held lock is still renewed");
     sleep(secs(30)).await;
@@ -101,14 +101,14 @@ async fn shutdown_returns_at_its_limit_with_the_number_of_unfinished_locks() {
 
     store.always(Op::Release, Act::Do);
     held.release().await.unwrap();
-    assert_eq!(locker.shutdown(secs(10)).await.unfinished(), 0, "a second call continues waiting");
+    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0, "a second call continues waiting");
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquisitions_are_still_refused_after_the_shutdown_future_is_dropped() {
     let locker = locker(ScriptedStore::new(), quick());
     let _held = locker.acquire(&key("k")).await.unwrap();
-    assert!(tokio::time::timeout(ms(10), locker.shutdown(secs(60))).await.is_err());
+    assert!(tokio::time::timeout(ms(10), locker.drain(secs(60))).await.is_err());
     assert!(matches!(locker.acquire(&key("other")).await, Err(AcquireError::ShuttingDown)));
 }
 
@@ -116,7 +116,7 @@ async fn acquisitions_are_still_refused_after_the_shutdown_future_is_dropped() {
 async fn acquiring_a_held_lock_during_shutdown_fails_with_shutting_down() {
     let locker = locker(ScriptedStore::new(), quick().max_wait(secs(1)).max_waiters(0));
     let _held = locker.acquire(&key("k")).await.unwrap();
-    assert_eq!(locker.shutdown(ms(10)).await.unfinished(), 1);
+    assert_eq!(locker.drain(ms(10)).await.unfinished(), 1);
     for result in [locker.acquire(&key("k")).await, locker.try_acquire(&key("k")).await] {
         assert!(matches!(result, Err(AcquireError::ShuttingDown)), "{result:?}");
     }
@@ -138,7 +138,7 @@ async fn shutdown_waits_for_a_lock_whose_acquisition_completes_during_the_shutdo
         }
     });
     sleep(ms(10)).await;
-    assert_eq!(locker.shutdown(secs(10)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0);
     match winner.end().await {
         Ok(released) => released.unwrap(),
         Err(error) => assert!(matches!(error, AcquireError::ShuttingDown), "{error:?}"),
@@ -152,7 +152,7 @@ async fn shutdown_counts_a_lock_with_a_hanging_release_as_one_unfinished_lock() 
     store.always(Op::Release, Act::Hang);
     let locker = locker(store.clone(), quick());
     drop(locker.acquire(&key("k")).await.unwrap());
-    assert_eq!(locker.shutdown(ms(100)).await.unfinished(), 1);
+    assert_eq!(locker.drain(ms(100)).await.unfinished(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -165,7 +165,7 @@ async fn shutdown_waits_for_the_release_of_a_lock_past_max_hold() {
         sleep(ms(10)).await;
         drop(guard);
     });
-    assert_eq!(locker.shutdown(secs(10)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0);
     assert!(store.is_free(&key("k")));
     work.end().await;
 }
@@ -183,7 +183,7 @@ async fn shutdown_counts_a_lock_with_a_hanging_handover_as_one_unfinished_lock()
     sleep(ms(10)).await;
     drop(guard);
     sleep(ms(10)).await;
-    assert_eq!(locker.shutdown(ms(100)).await.unfinished(), 1);
+    assert_eq!(locker.drain(ms(100)).await.unfinished(), 1);
     assert!(matches!(waiter.end().await, Err(AcquireError::ShuttingDown)));
 }
 
@@ -203,7 +203,7 @@ async fn shutdown_does_not_count_refused_acquisitions_as_unfinished_locks() {
             sleep(ms(1)).await;
             guard.release().await.unwrap();
         };
-        let (report, ()) = tokio::join!(locker.shutdown(secs(10)), release);
+        let (report, ()) = tokio::join!(locker.drain(secs(10)), release);
         assert_eq!(report.unfinished(), 0, "in round {round}");
     }
 }

@@ -99,7 +99,7 @@ async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders(
     });
     eventually("the job to wait", secs(10), async || locker.inspect().held().len() == 1).await;
     let drain = start_drain(&locker, 60).await;
-    assert_eq!(locker.shutdown(secs(30)).await.unfinished(), 0);
+    assert_eq!(locker.drain(secs(30)).await.unfinished(), 0);
     assert!(matches!(job.end().await, Ok(Err(AcquireError::ShuttingDown))));
     assert_eq!(drain.end().await, (0, 0));
 }
@@ -108,7 +108,7 @@ async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders(
 async fn drain_timeout_stops_a_leader_and_a_job_and_leaves_their_locks_to_expire() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());
-    let leader = Running::start(locker.run_as_leader(&key("leader"), |_| pending::<std::io::Result<()>>()));
+    let leader = Running::start(locker.run_as_leader(&key("leader"), |_| pending::<std::io::Result<_>>()));
     let own = locker.clone();
     let job = Running::start(async move { own.with_lock_scoped(&key("job"), |_| pending::<()>()).await });
     eventually("both locks", secs(10), async || locker.inspect().held().len() == 2).await;

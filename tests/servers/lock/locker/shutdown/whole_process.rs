@@ -74,7 +74,7 @@ async fn bill_again_and_again(locker: Locker) {
 async fn lead(locker: Locker) {
     let lead = async |leader: Leadership| {
         work(leader.held(), leader.shutting_down()).await;
-        Ok::<_, LockError>(())
+        Ok::<_, LockError>(leader.stand_by())
     };
     locker.run_as_leader(&lock_key!("leader").unwrap(), lead).await;
 }

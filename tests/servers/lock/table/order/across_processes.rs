@@ -130,7 +130,7 @@ async fn cancelled_waiter_leaves_the_queue() {
     let (guard, waiting) =
         (patient_locker(&redis.url()).acquire(&key("k")).await.unwrap(), patient_locker(&redis.url()));
     drop(start_waiter(&waiting, &[key("k")], async {}).await);
-    assert_eq!(waiting.shutdown(secs(10)).await.unfinished(), 0);
+    assert_eq!(waiting.drain(secs(10)).await.unfinished(), 0);
     guard.release().await.unwrap();
     assert_eq!(redis.keys("*").await, []);
 }

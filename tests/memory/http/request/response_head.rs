@@ -1,0 +1,116 @@
+//! What the status and the extensions of a response mean for its locks.
+
+use std::convert::Infallible;
+use std::future::pending;
+
+use axum::body::Body;
+use axum::extract::Request;
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, any};
+use axum::{Extension, Router};
+use futures_util::stream::{self, repeat};
+use http::{Method, StatusCode};
+use test_support::doubles::key;
+use test_support::doubles::logged::Logged;
+use test_support::eventually::{ms, secs};
+use tokio::time::{sleep, timeout};
+use tower::ServiceExt;
+use tower_http::timeout::TimeoutLayer;
+use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, LockSettings, OnDisconnect, Rejection};
+
+use crate::lock::hold::cut::{expires, setup};
+
+async fn call(route: MethodRouter, method: Method) -> Response {
+    let request = Request::builder().method(method).body(Body::empty()).unwrap();
+    Router::new().route("/", route).oneshot(request).await.unwrap()
+}
+
+#[tokio::test(start_paused = true)]
+async fn answer_of_a_timeout_leaves_the_lock_to_expire_if_the_handler_may_write() {
+    let answers =
+        [(408, "0", true), (504, "0", true), (200, "4", true), (200, "14", false), (500, "0", false)];
+    for (status, grpc, is_timeout) in answers {
+        for way in ["default", "GET", "Stop", "at_most", "client left"] {
+            let (_, locker) = setup(LockSettings::builder());
+            let k = if way == "at_most" { key("k").at_most(1.try_into().unwrap()) } else { key("k") };
+            let mode = if way == "Stop" { OnDisconnect::Stop } else { OnDisconnect::RunToEnd };
+            let handler = async move || {
+                sleep(secs(2)).await;
+                (
+                    StatusCode::from_u16(status).unwrap(),
+                    [("content-type", "application/grpc"), ("grpc-status", grpc)],
+                )
+            };
+            let route = any(handler).layer(LockLayer::new(locker.clone(), k.clone()).on_disconnect(mode));
+            let response = call(route, if way == "GET" { Method::GET } else { Method::POST });
+            if way == "client left" {
+                timeout(secs(1), response).await.unwrap_err();
+                sleep(secs(2)).await;
+            } else {
+                assert_eq!(response.await.status(), status);
+            }
+            let is_cut = is_timeout && ["default", "client left"].contains(&way);
+            assert_eq!(expires(&locker, &k).await, is_cut, "{status} {grpc} {way}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_layer_inside_the_lock_is_a_cut_but_a_rejection_of_the_crate_is_not() {
+    let (log, (_, locker)) = (Logged::start(), setup(LockSettings::builder()));
+    let locks = LockLayer::new(locker.clone(), key("k"));
+    let limit = TimeoutLayer::with_status_code(StatusCode::REQUEST_TIMEOUT, secs(1));
+    assert_eq!(
+        call(any(pending::<()>).layer::<_, Infallible>(limit).layer(locks.clone()), Method::POST)
+            .await
+            .status(),
+        408
+    );
+    assert!(expires(&locker, &key("k")).await);
+    assert_eq!(log.lines_with("its outcome is unknown").len(), 1, "{}", log.text());
+
+    assert_eq!(call(any(async || Rejection::BodyTimeout).layer(locks), Method::POST).await.status(), 408);
+    assert!(!expires(&locker, &key("k")).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn handles_in_the_extensions_of_a_response_keep_no_lock() {
+    let copy = async |request: Request, next: Next| {
+        let extensions = request.extensions().clone();
+        (extensions, next.run(request).await).into_response()
+    };
+    let routes = [
+        any(async || ()).layer(from_fn(copy)),
+        any(async |lock: HeldLock| Extension(lock)),
+        any(async |locks: HeldLocks| Extension(locks)),
+    ];
+    for route in routes {
+        let (store, locker) = setup(LockSettings::builder());
+        let inner = LockLayer::from_fn(locker.clone(), async || [key("a"), key("b")]);
+        let route = route.layer::<_, Infallible>(inner).layer(LockLayer::new(locker, key("outer")));
+        let _response = call(route, Method::POST).await;
+        assert_eq!(store.held_keys(), []);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_in_the_extensions_of_a_response_frees_the_lock_of_that_stream() {
+    let (store, locker) = setup(LockSettings::builder());
+    let chat = async || {
+        (Extension(OnDisconnect::Stop), Body::from_stream(stream::pending::<Result<String, Infallible>>()))
+    };
+    let layer = |name| LockLayer::new(locker.clone(), key(name));
+    drop(call(any(chat).layer::<_, Infallible>(layer("a")).layer(layer("b")), Method::POST).await);
+    sleep(ms(1)).await;
+    assert_eq!(store.held_keys(), []);
+}
+
+#[tokio::test]
+async fn stream_that_never_waits_does_not_block_its_thread_after_its_client_has_left() {
+    let (store, locker) = setup(LockSettings::builder());
+    let endless = async || Body::from_stream(repeat(Ok::<_, Infallible>("item")));
+    drop(call(any(endless).layer(LockLayer::new(locker, key("k"))), Method::POST).await);
+    sleep(ms(20)).await;
+    assert_eq!(store.held_keys(), [key("k")]);
+}
