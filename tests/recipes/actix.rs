@@ -137,7 +137,7 @@ fn serve(
     let server = server.workers(2).bind("127.0.0.1:0").unwrap();
     let server = server.shutdown_signal(async move {
         shutdown.await; // SIGTERM or Ctrl-C
-        locker.drain(Duration::from_secs(30)).await; // as long as actix's own timeout
+        locker.drain(std::time::Duration::from_secs(30)).await; // as long as actix's own timeout
     });
     (server.addrs()[0], actix_web::rt::spawn(server.run()))
 }

@@ -5,6 +5,7 @@
 
 mod actix;
 mod cut_work;
+mod grpc_streams;
 #[allow(dead_code, reason = "the tests of the shop use the rest")]
 #[path = "../../examples/shop/tests/servers/mod.rs"]
 mod servers;

@@ -3,7 +3,7 @@
 
 # The release that must run beside this code, as in a rolling upgrade.
 # shellcheck disable=SC2034 # for outside.sh
-last_release=eff4cccd2976328e177537f64f857ec50be16cc0 # 0.1.26
+last_release=6734a55cf4cd7e56e802bda2f88e90a6a8b6482c # 0.2.0
 # The linters skip the files of this commit, which are older than the step `scripts`.
 first_commit=e6190f87965b3fe5e49b5125cddcdc1686648f3e
 # Most tests wait most of the time, so more of them run at once than there are cores.

@@ -53,15 +53,15 @@ async fn request_gets_503_while_redis_is_down_and_the_log_says_why() {
 }
 
 #[tokio::test]
-async fn carrier_that_never_answers_gives_504_and_frees_the_order() {
+async fn carrier_that_never_answers_gives_504_and_leaves_the_lock_to_expire() {
     let (database, redis) = (new_sqlite("carrier"), RedisServer::start().await);
     let variables = [("DATABASE_URL", &*database), ("REDIS_URL", &redis.url()), ("CARRIER_MS", "3600000")];
     let (shop, client) = start(&variables).await;
     let answer = client.post(SHIP).await;
     assert_eq!((answer.status.as_u16(), answer.header("retry-after")), (504, None));
     assert!(answer.text().contains("carrier"), "{answer:?}");
-    shop.stderr.until("carrier").await;
-    redis.until_no_key(KEY, secs(10)).await;
+    shop.stderr.until("lock left to expire").await;
+    assert!(redis.get(KEY).await.is_some());
 }
 
 #[tokio::test]
@@ -80,15 +80,16 @@ async fn statement_that_waits_for_a_row_lock_is_cancelled_in_postgresql_and_free
 
 /// `statement_timeout` does not cover a commit.
 #[tokio::test]
-async fn commit_that_hangs_gives_504_and_frees_the_order_and_a_retry_does_not_ship_it_again() {
+async fn commit_that_hangs_gives_504_and_keeps_the_order_locked_and_a_retry_does_not_ship_it_again() {
     let (database, redis) = (Postgres::start(), RedisServer::start().await);
     let (_shop, client) = start(&[("DATABASE_URL", &database.url), ("REDIS_URL", &redis.url())]).await;
     let commits = SlowCommits::after("UPDATE OF parcel ON orders", &database).await;
     let answer = client.post(SHIP).await;
     assert_eq!((answer.status.as_u16(), answer.header("retry-after")), (504, None));
-    redis.until_no_key(KEY, secs(10)).await;
+    assert_eq!(client.post(SHIP).await.status, 409);
 
     drop(commits);
+    redis.until_no_key(KEY, secs(40)).await;
     assert!(client.post(SHIP).await.text().starts_with("order 1 was shipped before"));
 }
 

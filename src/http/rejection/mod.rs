@@ -322,7 +322,7 @@ impl Rejection {
     /// ```rs
     /// let server = server.shutdown_signal(async move {
     ///     shutdown.await; // SIGTERM or Ctrl-C
-    ///     locker.drain(Duration::from_secs(30)).await; // as long as actix's own timeout
+    ///     locker.drain(std::time::Duration::from_secs(30)).await; // as long as actix's own timeout
     /// });
     /// ```
     ///

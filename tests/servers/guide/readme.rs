@@ -1,6 +1,7 @@
 //! The README's lock outside a request.
 
 use axum::{Router, routing::post};
+use futures_util::future::try_join;
 use test_support::redis_server::RedisServer;
 use test_support::service::{self, send};
 use tower_redis_lock::{LockLayer, RouteKey, lock_key};
@@ -8,6 +9,7 @@ use tower_redis_lock::{LockLayer, RouteKey, lock_key};
 use super::advice::locker;
 
 #[tokio::test]
+#[rustfmt::skip] // keeps the lines as the README has them
 async fn request_for_an_order_gets_409_while_a_job_holds_its_lock() -> Result<(), Box<dyn std::error::Error>>
 {
     let redis = RedisServer::start().await;
@@ -25,8 +27,11 @@ async fn request_for_an_order_gets_409_while_a_job_holds_its_lock() -> Result<()
         }
     };
 
-    let (locker, id) = (locker(&redis.url()), 42);
+    let merge = |from, to| try_join(archive(from), archive(to));
+
+    let (locker, id, from, to) = (locker(&redis.url()), 42, 42, 7);
     locker.with_lock(&lock_key!("order", id)?, |_held| archive(id)).await??;
+    locker.with_locks(&[lock_key!("order", from)?, lock_key!("order", to)?], |_held| merge(from, to)).await??;
     assert_eq!(ship(id).await, 200);
     Ok(())
 }

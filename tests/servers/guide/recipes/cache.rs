@@ -22,8 +22,7 @@ const FILL_LIMIT: Duration = Duration::from_secs(10);
 
 // Call this once, at startup.
 async fn for_prices(locker: &Locker, url: &str) -> Result<(Locker, Cache), Error> {
-    let ttl = 6 * locker.settings().command_timeout(); // 3 s by default
-    let settings = LockSettings::builder().ttl(ttl).max_hold(FILL_LIMIT).build()?;
+    let settings = LockSettings::builder().max_hold(FILL_LIMIT).build()?;
     let client = Client::open(url)?;
     let manager = client.get_connection_manager_with_config(one_retry()).await?;
     let manager = Arc::new(Mutex::new((manager, Instant::now())));
@@ -90,16 +89,6 @@ async fn instance_at(url: &str) -> (Locker, Cache) {
 fn request(instance: &(Locker, Cache)) -> Running<Result<String, Error>> {
     let (locker, cache) = instance.clone();
     Running::start(async move { prices(&locker, &cache).await })
-}
-
-#[tokio::test]
-async fn cache_recipe_uses_a_3_s_ttl_unless_the_command_timeout_needs_more() {
-    let redis = RedisServer::start().await;
-    let (locker, _) = for_prices(&default_locker(&redis.url(), "shop:"), &redis.url()).await.unwrap();
-    assert_eq!(locker.settings().ttl(), secs(3));
-    let distant = LockSettings::builder().command_timeout(secs(2)).build().unwrap();
-    let (locker, _) = for_prices(&locker.with_settings(distant), &redis.url()).await.unwrap();
-    assert_eq!(locker.settings().command_timeout(), secs(2));
 }
 
 /// Whether a request succeeds. It is the only request, so its lock is never busy.

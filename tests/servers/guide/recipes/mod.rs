@@ -20,6 +20,7 @@ mod kept_lock;
 mod key_function;
 mod last_scrape;
 mod leader;
+mod migration;
 mod nightly;
 mod other_process;
 mod partial_upload;

@@ -79,7 +79,7 @@ async fn instance(redis: &RedisServer) -> (Locker, Server) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn hanging_payment_call_times_out_and_releases_the_lock_even_after_a_disconnect() {
+async fn hanging_payment_call_times_out_and_leaves_the_lock_to_expire_even_after_a_disconnect() {
     let locks = payments(Service::starting_at(at(0, 0)).instance()).unwrap();
     let app = Router::new().route("/orders/{id}/pay", post(charge).route_layer(locks));
     let status_within = async |patience| {
@@ -87,9 +87,12 @@ async fn hanging_payment_call_times_out_and_releases_the_lock_even_after_a_disco
         Some(tokio::time::timeout(patience, request).await.ok()?.unwrap().status().as_u16())
     };
     assert_eq!(status_within(secs(11)).await, Some(504));
-    assert_eq!(status_within(secs(1)).await, None);
     assert_eq!(status_within(secs(5)).await, Some(409));
-    tokio::time::sleep(secs(10)).await;
+    tokio::time::sleep(secs(30)).await;
+    assert_eq!(status_within(secs(1)).await, None);
+    tokio::time::sleep(secs(15)).await;
+    assert_eq!(status_within(secs(5)).await, Some(409));
+    tokio::time::sleep(secs(30)).await;
     Work::end(End::Success);
     assert_eq!(status_within(secs(5)).await, Some(200));
 }
@@ -106,6 +109,7 @@ async fn retry_after_the_504_of_a_slow_provider_charges_once_even_on_another_ins
     Work::until_started(1).await;
     service.skip(secs(15)).await;
     assert_eq!(first.end().await, 504);
+    assert_eq!(service.redis.command::<u8>(&["DEL", "shop:order:42"]).await, 1, "in place of its expiry");
     for path in [PAY, "/orders/042/pay", "/orders/43/pay"] {
         Work::end(End::Success);
         assert_eq!(pay(path).end().await, 200);
