@@ -43,7 +43,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/layers.md", "post(deposit)", "tests/recipes/transactions.rs"),
     ("guide/layers.md", "fn serve", "tests/servers/guide/schedule.rs"),
     ("guide/layers.md", "fn serve", "tests/servers/lock/locker/shutdown/whole_process.rs"),
-    ("guide/metrics.md", "install()", "examples/metrics/src/first_metrics.rs"),
+    ("guide/metrics.md", "route_service(\"/metrics\", install()", "examples/metrics/src/first_metrics.rs"),
     ("guide/metrics.md", "add_global_label", "examples/metrics/src/own_builder.rs"),
     ("guide/metrics.md", "use axum_prometheus", "examples/metrics/src/beside_axum_prometheus.rs"),
     ("guide/metrics.md", "metrics_prometheus::", "examples/metrics/src/prometheus_crate.rs"),

@@ -2,12 +2,24 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::Poll;
 
 use http::Extensions;
 
 use super::locks::locks_of;
 use crate::http::rejection::Rejection;
+use crate::lock::Scope;
+
+/// The scope of an outer layer's handler that runs without a lock, because the store is down. Such a
+/// layer has no lock on which to note a disconnect.
+#[derive(Clone)]
+pub(super) struct UnguardedHandler(pub(super) Arc<Scope>);
+
+fn has_client_left(extensions: &Extensions) -> bool {
+    locks_of(extensions).any(|held| held.hold().has_client_left())
+        || extensions.get().is_some_and(|UnguardedHandler(scope)| scope.is_detached())
+}
 
 /// Awaits `work`, a step before the handler starts, and fails if an outer layer, whose locks are in
 /// `extensions`, has seen the client disconnect. If `extensions` is `None`, disconnects are ignored.
@@ -19,8 +31,7 @@ pub(crate) fn while_connected<F: Future + Unpin>(
     mut work: F,
 ) -> impl Future<Output = Result<F::Output, Rejection>> {
     poll_fn(move |cx| {
-        if extensions.is_some_and(|extensions| locks_of(extensions).any(|held| held.hold().has_client_left()))
-        {
+        if extensions.is_some_and(has_client_left) {
             return Poll::Ready(Err(Rejection::Disconnected));
         }
         Pin::new(&mut work).poll(cx).map(Ok)

@@ -11,7 +11,7 @@ use tower::Service;
 
 use super::acquire::Unguarded;
 use super::cancelled::Cancellable;
-use super::disconnect::while_connected;
+use super::disconnect::{UnguardedHandler, while_connected};
 use super::locks::RequestLocks;
 use super::running::Running;
 use crate::http::body::open_body::{BodyAccess, DiscardWhen, OpenBody};
@@ -53,7 +53,8 @@ pub(super) async fn until_ready<S: Service<Request<B>>, B>(
     });
     // Stop on a disconnect only if this layer acquired a lock itself. A layer that only reuses
     // outer locks is part of the outer handler's work, which `RunToEnd` must let finish.
-    let client = (locks.is_own && locks.is_nested).then_some(&head.extensions);
+    let is_inner = locks.is_nested || head.extensions.get::<UnguardedHandler>().is_some();
+    let client = (locks.is_own && is_inner).then_some(&head.extensions);
     while_connected(client, ready).await?
 }
 
@@ -91,7 +92,7 @@ where
 pub(super) async fn call_without_lock<S, B: 'static, R>(
     layer_state: &LayerState,
     inner: &mut S,
-    head: Parts,
+    mut head: Parts,
     mut body: B,
     access: BodyAccess,
 ) -> Result<Response<R>, Failure<S::Error>>
@@ -109,6 +110,7 @@ where
     let result = match layer_state.on_disconnect {
         OnDisconnect::RunToEnd if is_unguarded => {
             let scope = layer_state.scope_of(&[], Some(&head.extensions));
+            head.extensions.get_or_insert_with(|| UnguardedHandler(Arc::clone(&scope)));
             Running::call(inner, head, body, scope, OnDisconnect::RunToEnd)
                 .await
                 .map_err(Rejection::LockLost)?

@@ -7,78 +7,16 @@
 //! [`Work`](super::Work) decides when work is cut, and this file marks its locks. The mark takes effect
 //! when a lock's last reference is dropped.
 
-use std::fmt;
 use std::future::pending;
 
 use tokio::runtime::Handle;
 
+use super::cause::Cause;
 use super::scope::{Scope, cause_of_current_cut};
 use super::{Hold, end_after};
 use crate::clock::{Moment, OptionalMoment};
-use crate::error::LostReason;
 use crate::lock::claim::End;
 use crate::telemetry::{Details, Event, ReleaseOutcome};
-
-/// Why work was cut.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cause {
-    /// One of the work's locks was lost.
-    Lost(LostReason),
-    Dropped,
-    RuntimeEnded,
-    /// A response stream did not end within one TTL after its client had left.
-    EndlessStream,
-    /// The handler's response says that a part of its work timed out.
-    TimedOut,
-    /// The lock's guard was dropped while `HeldLock::run` was running work elsewhere.
-    GuardDropped,
-    /// The lock belongs to a guard, whose task called the work that was cut.
-    CalledUnderGuard,
-}
-
-impl Cause {
-    /// Whether an explicit release of a guard frees its lock despite this cut.
-    pub(super) fn yields_to_release(self) -> bool {
-        matches!(self, Self::Dropped | Self::CalledUnderGuard)
-    }
-}
-
-/// Ends each cause that the end of the runtime can have.
-const AT_EXIT: &str = "shut down with Locker::serve_until or Locker::drain";
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Lost(LostReason::MaxHold) => f.write_str("the work exceeded max_hold"),
-            Self::Lost(LostReason::Drained) => f.write_str("the work outlasted the timeout of the drain"),
-            Self::Lost(reason) => write!(f, "a lock of the work was lost: {reason}"),
-            Self::Dropped => write!(
-                f,
-                "its future was dropped, as by a timeout, an abort or the end of the runtime. If the process \
-                 is exiting, {AT_EXIT}"
-            ),
-            Self::RuntimeEnded => write!(f, "the runtime ended: {AT_EXIT}"),
-            Self::EndlessStream => f.write_str(
-                "a response stream did not end within one TTL after its client had left: choose \
-                 OnDisconnect::Stop for a stream that writes nothing",
-            ),
-            Self::TimedOut => f.write_str(
-                "the handler answered 408, 504 or DEADLINE_EXCEEDED, so its outcome is unknown. If no write \
-                 can be in flight, answer with another status",
-            ),
-            Self::GuardDropped => write!(
-                f,
-                "the lock's owner ended while HeldLock::run was still running work. If the process is \
-                 exiting, {AT_EXIT}"
-            ),
-            Self::CalledUnderGuard => write!(
-                f,
-                "the guard's task called work under another lock, and that work was cut. If the process is \
-                 exiting, {AT_EXIT}"
-            ),
-        }
-    }
-}
 
 /// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
 /// timeout. A semaphore's places are spared, because a few timeouts would use them all up.

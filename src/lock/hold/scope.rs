@@ -10,7 +10,7 @@ use tokio::task;
 use tracing::Span;
 
 use super::Hold;
-use super::cut::Cause;
+use super::cause::Cause;
 use super::lease::LeaseState;
 use super::task_guards::Caller;
 use crate::error::LostReason;

@@ -72,15 +72,20 @@ impl StoreMetrics {
         });
     }
 
-    /// Reports whether the store can be used, and logs when it has recovered.
-    pub(crate) fn set_store_up(&self, up: bool) {
-        self.register();
-        let Shared { store, store_up, is_down, restored, failures, .. } = &*self.0;
-        store_up.set(Some(up.into()));
-        let was_down = is_down.swap(!up, Ordering::Relaxed);
-        if was_down && up {
+    /// Reports that the store cannot be used, in an outage that `began` then.
+    pub(crate) fn store_is_down(&self, began: Moment) {
+        if self.set_store_up(false) {
+            // The line of one earlier failure must not silence the outage.
+            self.0.failures.iter().for_each(|throttle| throttle.restart_if_before(began));
+        }
+    }
+
+    /// Reports that the store can be used, and logs if it has recovered.
+    pub(crate) fn store_is_up(&self) {
+        let Shared { store, restored, failures, .. } = &*self.0;
+        if self.set_store_up(true) {
             restored.log(|suppressed| {
-                // Reset the throttles, so that the next outage is logged even within
+                // Reset the throttles, so that the next failure is logged even within
                 // `ERROR_LOG_INTERVAL`.
                 failures.iter().for_each(Throttle::restart);
                 let store = *store;
@@ -89,6 +94,13 @@ impl StoreMetrics {
                 );
             });
         }
+    }
+
+    /// Returns whether this is a change.
+    fn set_store_up(&self, up: bool) -> bool {
+        self.register();
+        self.0.store_up.set(Some(up.into()));
+        self.0.is_down.swap(!up, Ordering::Relaxed) == up
     }
 
     /// Reports whether the store is delivering key change notifications. `None` means that no key

@@ -47,6 +47,14 @@ impl Throttle {
         self.window.lock().end = Moment::ORIGIN;
     }
 
+    /// Like [`restart`](Self::restart), if the current period began before `moment`.
+    pub(crate) fn restart_if_before(&self, moment: Moment) {
+        let mut window = self.window.lock();
+        if window.end < moment + self.period {
+            window.end = Moment::ORIGIN;
+        }
+    }
+
     fn admit(&self) -> Option<u64> {
         let now = self.clock.now();
         let mut window = self.window.lock();

@@ -18,12 +18,12 @@ use tower_redis_lock::{AcquireError, Locker, LostReason};
 const HOUR: Duration = secs(3600);
 
 /// Runs a job of 20 ms. Returns `false` if another call has run it.
-async fn runs(locker: &Locker, at_least: Duration) -> bool {
+async fn runs(locker: &Locker, skip_for: Duration) -> bool {
     let work = async |_held| {
         sleep(ms(20)).await;
         Ok::<_, Infallible>(())
     };
-    locker.run_once(&key("k"), at_least, work).await.unwrap().unwrap()
+    locker.run_once(&key("k"), skip_for, work).await.unwrap().unwrap()
 }
 
 #[tokio::test(start_paused = true)]
@@ -72,13 +72,13 @@ async fn monthly_job_that_is_tried_every_day_runs_once() {
 async fn job_that_outlasts_its_minimum_interval_releases_its_lock_and_logs_the_overrun() {
     let (store, logged) = (ScriptedStore::new(), Logged::start());
     let locker = locker(store.clone(), quick());
-    for (run, at_least) in [ms(20), ms(0)].into_iter().enumerate() {
-        assert!(runs(&locker, at_least).await);
+    for (run, skip_for) in [ms(20), ms(0)].into_iter().enumerate() {
+        assert!(runs(&locker, skip_for).await);
         assert!(store.is_free(&key("k")));
-        assert_eq!(logged.lines_with("job took longer than at_least").len(), run + 1);
+        assert_eq!(logged.lines_with("job took longer than skip_for").len(), run + 1);
     }
     assert!(runs(&locker, ms(21)).await);
-    assert_eq!(logged.lines_with("job took longer than at_least").len(), 2);
+    assert_eq!(logged.lines_with("job took longer than skip_for").len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -315,7 +315,7 @@ async fn setting_a_minimum_hold_time_does_not_recreate_a_deleted_lock() {
 }
 
 /// Three instances whose clocks differ by up to 30 ms start a job every second. Returns how many seconds had no run.
-async fn skipped_periods(at_least: Duration) -> usize {
+async fn skipped_periods(skip_for: Duration) -> usize {
     const PERIODS: u64 = 200;
     let store = ScriptedStore::new();
     let start = Instant::now() + secs(1);
@@ -325,7 +325,7 @@ async fn skipped_periods(at_least: Duration) -> usize {
             let mut ran = Vec::new();
             for period in 0..PERIODS {
                 sleep_until(start + secs(period) + ms(fastrand::u64(..60))).await;
-                if runs(&locker, at_least).await {
+                if runs(&locker, skip_for).await {
                     ran.push(period);
                 }
             }

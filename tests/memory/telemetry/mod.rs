@@ -8,3 +8,4 @@ mod metrics;
 mod panicking_recorder;
 mod panicking_subscriber;
 mod traces;
+mod outages;

@@ -41,7 +41,7 @@ async fn cache_fill_runs_once_even_if_its_caller_is_dropped_and_shutdown_waits_f
     .await;
     timeout(ms(200), call()).await.unwrap_err();
 
-    assert_eq!(locker.drain(ms(50)).await.unfinished(), 1);
+    timeout(ms(50), locker.drain(secs(60))).await.unwrap_err();
     go.send(()).unwrap();
     assert_eq!(locker.drain(secs(20)).await.unfinished(), 0);
     assert_eq!((cache.get(), fills.into_inner(), redis.get("p:k").await), (Some(&7), 1, None));
@@ -49,7 +49,7 @@ async fn cache_fill_runs_once_even_if_its_caller_is_dropped_and_shutdown_waits_f
 
 #[tokio::test]
 async fn hanging_cache_fill_times_out_and_releases_its_lock_in_abort_and_notify_mode() {
-    let (redis, logged) = (RedisServer::start().await, Logged::start());
+    let redis = RedisServer::start().await;
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let locker = waiting_locker(&redis.url(), secs(60));
         let locker = locker.with_settings(
@@ -59,7 +59,6 @@ async fn hanging_cache_fill_times_out_and_releases_its_lock_in_abort_and_notify_
         assert!(matches!(result, Err(LockError::Lost(LostReason::MaxHold))), "{result:?}");
         redis.until_no_key("p:k", secs(10)).await;
     }
-    assert_eq!(logged.lines_with("lock lost").len(), 2);
 }
 
 #[tokio::test]

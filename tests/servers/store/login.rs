@@ -118,6 +118,8 @@ async fn hellos_of_a_reconnect(refused_logins: &'static [usize], on_hello: Verdi
         _ => Verdict::Pass,
     });
     let store = RedisStore::new(&url.replace("//", "//default:777777@")).unwrap();
+    // The question about the server's settings would add a login.
+    let store = store.allow_eviction().allow_writable_replica();
     lock_once(&store, &key("first")).await.unwrap();
     let before = hellos.load(Ordering::SeqCst);
     let _killed: u32 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;

@@ -225,7 +225,7 @@ async fn credentials_are_asked_for_again_if_the_server_refuses_them() {
     let () = redis.command(&["ACL", "SETUSER", "app", "on", ">2", "~*", "&*", "+@all"]).await;
     let asked = AtomicUsize::new(0);
     let get = move || {
-        let password = (asked.fetch_add(1, Ordering::SeqCst) + 1).to_string();
+        let password = (asked.fetch_add(1, Ordering::SeqCst) + 1).min(2).to_string();
         async move { Ok(("app".to_owned(), password)) }
     };
     let store = RedisStore::builder(&redis.url()).credentials(get).build().unwrap();

@@ -71,8 +71,13 @@ impl State {
 }
 
 impl Verdict {
+    /// If both risks are accepted, no answer could refuse the server, so the store does not ask.
     pub(super) fn accepting(accepted: Accepted) -> Self {
-        Self { accepted, ..Self::default() }
+        Self {
+            accepted,
+            has_passed: AtomicBool::new(accepted.eviction && accepted.writable_replica),
+            ..Self::default()
+        }
     }
 
     pub(super) fn passed() -> Self {

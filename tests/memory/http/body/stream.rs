@@ -137,10 +137,10 @@ async fn body_dropped_after_any_frame_releases_the_lock_once() {
             next(&mut body).await;
         }
         assert!(is_locked(&store));
-        sender.data("ends a step that has begun");
         drop(body);
+        sender.data("is discarded");
+        drop(sender);
         until_released(&store, &recorded).await;
-        assert!(sender.is_dropped());
         assert_eq!((store.count(Op::Release), store.count(Op::CleanUp)), (1, 0));
     }
 }

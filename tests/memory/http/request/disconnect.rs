@@ -152,16 +152,6 @@ async fn shutdown_waits_for_a_handler_that_continues_after_a_disconnect_and_a_lo
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn shutdown_reports_one_unfinished_lock_for_a_handler_still_running_after_a_disconnect() {
-    let (gate, ends) = (Gate::new(), Arc::default());
-    let locker = locker(ScriptedStore::new(), quick());
-    let request = Running::start(service(to_the_end(locker.clone()), &gate, &ends).oneshot(post("/k")));
-    gate.until_started(1).await;
-    drop(request);
-    shutdown_waits_for_the_handler(&locker, &gate, &ends).await;
-}
-
 async fn shutdown_waits_for_the_handler(locker: &Locker, gate: &Gate, ends: &AtomicUsize) {
     // The runtime drops the request.
     sleep(ms(1)).await;

@@ -19,7 +19,7 @@ fn start(
     let locks = Arc::<Mutex<Vec<_>>>::default();
     let shared = Arc::clone(&locks);
     let job = locker.run_on_schedule("bills", schedule, move |run: Run| {
-        shared.lock().push(run.held().clone());
+        shared.lock().push(run.held().watch());
         async move {
             sleep(time).await;
             Ok::<_, BoxError>(())

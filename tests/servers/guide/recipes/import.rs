@@ -7,7 +7,7 @@ use test_support::eventually::{eventually, ms, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tower_redis_lock::{KeyError, LockKey, LockLayer, LockSettings, Locker, LostReason, lock_key};
+use tower_redis_lock::{KeyError, LockError, LockKey, LockLayer, LockSettings, Locker, LostReason, lock_key};
 
 use super::{End, FastForward, MINUTE, Server, Work, at};
 
@@ -127,7 +127,10 @@ async fn import_keeps_its_semaphore_on_disconnect_and_frees_it_on_success_or_pan
     let job = start_job(&locker);
     Work::until_started(3).await;
     locker.drain(ms(100)).await;
-    assert_eq!(job.end().await.unwrap_err().downcast_ref(), Some(&LostReason::Drained));
+    assert!(matches!(
+        job.end().await.unwrap_err().downcast_ref(),
+        Some(LockError::Lost(LostReason::Drained))
+    ));
     assert_eq!(redis.keys("*tenant:7*").await.len(), usize::from(BOOKINGS.get()));
 }
 
@@ -138,7 +141,7 @@ async fn redis_restart_stops_the_import_job_and_new_bookings_succeed() {
     let job = start_job(&locker);
     Work::until_started(1).await;
     redis.restart().await;
-    assert!(job.end().await.unwrap_err().is::<LostReason>());
+    assert!(matches!(job.end().await.unwrap_err().downcast_ref(), Some(LockError::Lost(_))));
     Work::end(End::Success);
     assert_eq!(server.retry("/7/seats/1").await.status, 200);
 }
@@ -149,5 +152,8 @@ async fn import_job_that_hangs_is_stopped_after_five_minutes() {
     let job = start_job(&service.instance());
     Work::until_started(1).await;
     service.check_stopped_after(5 * MINUTE, "shop:tenant:7").await;
-    assert_eq!(job.end().await.unwrap_err().downcast_ref(), Some(&LostReason::MaxHold));
+    assert!(matches!(
+        job.end().await.unwrap_err().downcast_ref(),
+        Some(LockError::Lost(LostReason::MaxHold))
+    ));
 }

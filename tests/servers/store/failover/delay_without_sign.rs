@@ -137,11 +137,9 @@ async fn replaced_under_standbys(
     let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
     new.use_connection_ids(200).await;
     let (endpoint, starts) = (Proxy::to(old.addr()).await, Starts::default());
-    let holder = tolerant_locker(&endpoint.url(), "p:");
-    let mut instances = vec![start(holder.clone(), starts.clone())];
+    // The holder stays with the old server, so a standby gets the lock on the new one.
+    let mut instances = vec![start(tolerant_locker(&old.url(), "p:"), starts.clone())];
     eventually("the first work", secs(60), async || !starts.lock().is_empty()).await;
-    // The holder's work continues, but it takes no other lock, so a standby gets the lost one.
-    holder.drain(Duration::ZERO).await;
     for _ in 0..3 {
         instances.push(start(tolerant_locker(&endpoint.url(), "p:"), starts.clone()));
         sleep(ms(random.u64(..400))).await;

@@ -45,7 +45,9 @@ impl Started {
         let settings = ttl_and_wait(secs(300), secs(60)).command_timeout(secs(60));
         // A watch would open another connection if a busy machine delays the release.
         let settings = settings.tune(|tuning| tuning.watch_after = secs(60));
-        let builder = builder_on(store.build().unwrap(), "p:", settings);
+        // So would the question about the server's settings.
+        let store = store.build().unwrap().allow_eviction().allow_writable_replica();
+        let builder = builder_on(store, "p:", settings);
         let locker = builder.keeper(KeeperMode::Task).build().unwrap();
         take_turn(&locker, &key("k")).await;
         assert_eq!(endpoint.counts().accepted, 1);

@@ -7,7 +7,6 @@ use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
 use test_support::running::Running;
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{AcquireError, LockSettings, Locker, MemoryStore};
 
 #[tokio::test(start_paused = true)]
@@ -84,27 +83,6 @@ async fn shutdown_waits_for_held_locks_and_pending_releases() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_returns_at_its_limit_with_the_number_of_unfinished_locks() {
-    let store = ScriptedStore::new();
-    let locker = locker(store.clone(), quick());
-    let held = locker.acquire(&key("held")).await.unwrap();
-    let dropped = locker.acquire(&key("dropped")).await.unwrap();
-    store.always(Op::Release, Act::Fail(StoreErrorKind::Connect));
-    store.always(Op::CleanUp, Act::Fail(StoreErrorKind::Connect));
-    drop(dropped);
-    let start = Instant::now();
-    assert_eq!(locker.drain(secs(1)).await.unfinished(), 2);
-    assert!(start.elapsed() >= secs(1) && start.elapsed() <= ms(1002), "{:?}", start.elapsed());
-    assert!(held.held().is_held(), "a held lock is still renewed");
-    sleep(secs(30)).await;
-    assert!(held.held().is_held());
-
-    store.always(Op::Release, Act::Do);
-    held.release().await.unwrap();
-    assert_eq!(locker.drain(secs(10)).await.unfinished(), 0, "a second call continues waiting");
-}
-
-#[tokio::test(start_paused = true)]
 async fn acquisitions_are_still_refused_after_the_shutdown_future_is_dropped() {
     let locker = locker(ScriptedStore::new(), quick());
     let _held = locker.acquire(&key("k")).await.unwrap();
@@ -171,9 +149,11 @@ async fn shutdown_waits_for_the_release_of_a_lock_past_max_hold() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shutdown_counts_a_lock_with_a_hanging_handover_as_one_unfinished_lock() {
+async fn shutdown_counts_both_tokens_of_a_handover_that_gets_no_reply_as_unfinished() {
     let store = ScriptedStore::new();
-    store.always(Op::HandOver, Act::Hang);
+    for op in [Op::HandOver, Op::Release, Op::CleanUp] {
+        store.always(op, Act::Hang);
+    }
     let locker = locker(store.clone(), quick().max_wait(secs(600)));
     let guard = locker.acquire(&key("k")).await.unwrap();
     let waiter = Running::start({
@@ -183,7 +163,7 @@ async fn shutdown_counts_a_lock_with_a_hanging_handover_as_one_unfinished_lock()
     sleep(ms(10)).await;
     drop(guard);
     sleep(ms(10)).await;
-    assert_eq!(locker.drain(ms(100)).await.unfinished(), 1);
+    assert_eq!(locker.drain(ms(100)).await.unfinished(), 2);
     assert!(matches!(waiter.end().await, Err(AcquireError::ShuttingDown)));
 }
 

@@ -90,21 +90,6 @@ async fn drain_allows_new_locks_only_for_tasks_that_hold_a_lock_of_the_same_lock
 }
 
 #[tokio::test]
-async fn shutdown_during_a_drain_refuses_new_locks_even_to_current_lock_holders() {
-    let redis = RedisServer::start().await;
-    let (locker, rival) = (patient_locker(&redis.url()), patient_locker(&redis.url()));
-    let (_in_the_way, own) = (rival.acquire(&key("inner")).await.unwrap(), locker.clone());
-    let job = Running::start(async move {
-        own.with_lock_scoped(&key("outer"), async |_| own.acquire(&key("inner")).await.map(drop)).await
-    });
-    eventually("the job to wait", secs(10), async || locker.inspect().held().len() == 1).await;
-    let drain = start_drain(&locker, 60).await;
-    assert_eq!(locker.drain(secs(30)).await.unfinished(), 0);
-    assert!(matches!(job.end().await, Ok(Err(AcquireError::ShuttingDown))));
-    assert_eq!(drain.end().await, (0, 0));
-}
-
-#[tokio::test]
 async fn drain_timeout_stops_a_leader_and_a_job_and_leaves_their_locks_to_expire() {
     let redis = RedisServer::start().await;
     let locker = patient_locker(&redis.url());

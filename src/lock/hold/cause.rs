@@ -1,0 +1,66 @@
+//! Why work was [cut](super::cut), and what the log says about it.
+
+use std::fmt;
+
+use crate::error::LostReason;
+
+/// Why work was cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// One of the work's locks was lost.
+    Lost(LostReason),
+    Dropped,
+    RuntimeEnded,
+    /// A response stream did not end within one TTL after its client had left.
+    EndlessStream,
+    /// The handler's response says that a part of its work timed out.
+    TimedOut,
+    /// The lock's guard was dropped while `HeldLock::run` was running work elsewhere.
+    GuardDropped,
+    /// The lock belongs to a guard, whose task called the work that was cut.
+    CalledUnderGuard,
+}
+
+impl Cause {
+    /// Whether an explicit release of a guard frees its lock despite this cut.
+    pub(super) fn yields_to_release(self) -> bool {
+        matches!(self, Self::Dropped | Self::CalledUnderGuard)
+    }
+}
+
+/// Ends each cause that the end of the runtime can have.
+const AT_EXIT: &str = "shut down with Locker::serve_until or Locker::drain";
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Lost(LostReason::MaxHold) => f.write_str("the work exceeded max_hold"),
+            Self::Lost(LostReason::Drained) => f.write_str("the work outlasted the timeout of the drain"),
+            Self::Lost(reason) => write!(f, "a lock of the work was lost: {reason}"),
+            Self::Dropped => write!(
+                f,
+                "its future was dropped, as by a timeout, an abort or the end of the runtime. If the process \
+                 is exiting, {AT_EXIT}"
+            ),
+            Self::RuntimeEnded => write!(f, "the runtime ended: {AT_EXIT}"),
+            Self::EndlessStream => f.write_str(
+                "a response stream did not end within one TTL after its client had left: choose \
+                 OnDisconnect::Stop for a stream that writes nothing",
+            ),
+            Self::TimedOut => f.write_str(
+                "the handler answered 408, 504 or DEADLINE_EXCEEDED, so its outcome is unknown. If no write \
+                 can be in flight, answer with another status",
+            ),
+            Self::GuardDropped => write!(
+                f,
+                "the lock's owner ended while HeldLock::run was still running work. If the process is \
+                 exiting, {AT_EXIT}"
+            ),
+            Self::CalledUnderGuard => write!(
+                f,
+                "the guard's task called work under another lock, and that work was cut. If the process is \
+                 exiting, {AT_EXIT}"
+            ),
+        }
+    }
+}
