@@ -74,7 +74,8 @@ macro_rules! lock_key {
     ($only:expr $(,)?) => {
         ::std::compile_error!(
             "a key of one part must be a literal, because a colon inside a part is escaped: write \
-             lock_key!(\"order\", id). If the whole text is one part, write LockKey::from_parts([text])"
+             lock_key!(\"order\", id), with each part separately. Only if the whole text is a single id, as in \
+             the route's key \"{id}\", write LockKey::from_parts([text])"
         )
     };
 }
@@ -107,13 +108,14 @@ impl LockKey {
     pub const fn __check_source(source: &str) {
         assert!(
             !is_literal_with_colon_or_brace(source.as_bytes()),
-            "the parts of lock_key! must not contain colons or braces: write lock_key!(\"order\", id)"
+            "a literal part of lock_key! must not contain colons or braces: write lock_key!(\"order\", id). If \
+             they belong to one id, such as \"ACME:42\", do not split it, but put the text in a variable"
         );
         assert!(
             !is_format_with_colon(source.as_bytes()),
             "a part of lock_key! must not be a format! with a colon in its text, because the colon would \
-             be escaped: write lock_key!(tenant, \"order\", id). If the colon belongs to the id, or to keep \
-             the keys of running instances, put the text in a variable"
+             be escaped: write lock_key!(tenant, \"order\", id), with each part separately. Only if the colon \
+             belongs to one id, or to keep the keys of running instances, put the text in a variable"
         );
     }
 

@@ -84,9 +84,10 @@ const MISTAKES: &[Mistake] = &[
             r##"lock_key!(r#"a:b"#, id)?;"##,
         ],
         message: &[
-            r#"the parts of lock_key! must not contain colons or braces: write lock_key!("order", id)"#,
+            r#"a literal part of lock_key! must not contain colons or braces: write lock_key!("order", id)"#,
+            "put the text in a variable",
         ],
-        right: r#"lock_key!(r"order", id)?;"#,
+        right: r#"lock_key!(r"order", id)?; let sku = "ACME:42"; lock_key!("stock", sku)?;"#,
     },
     Mistake {
         wrong: &[
