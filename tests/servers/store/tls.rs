@@ -125,6 +125,8 @@ async fn credentials_closure_is_called_for_each_connection() {
         }
     };
     let store = RedisStore::builder(&redis.url()).credentials(get).build().unwrap();
+    // Reading the server's settings would take one more connection.
+    let store = store.allow_eviction().allow_writable_replica();
     for number in 0..3 {
         let token = format!(">token{number}");
         let () = redis.command(&["ACL", "SETUSER", "app", "reset", "on", &token, "~*", "&*", "+@all"]).await;

@@ -84,7 +84,7 @@ async fn check_order_of_all_kinds(url: &str) {
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn requests_run_in_order_with_the_documented_permissions_and_leave_no_key() {
     let redis = RedisServer::start().await;
-    let user = "ACL SETUSER locks on >pw resetkeys ~p:* -@all +set +get +del +pexpire +pttl +eval +evalsha +client|tracking";
+    let user = "ACL SETUSER locks on >pw resetkeys ~p:* -@all +set +get +del +pexpire +pttl +eval +evalsha +client|tracking +info";
     let () = redis.command(&user.split(' ').collect::<Vec<_>>()).await;
     check_order_of_all_kinds(&format!("redis://locks:pw@{}", redis.addr())).await;
     assert_eq!(redis.command::<Vec<redis::Value>>(&["ACL", "LOG"]).await, []);
