@@ -98,11 +98,11 @@ impl Job {
         let may_run =
             self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held();
         let status = if may_run {
-            let stop_if_late = self.stop_if_late(&followed.tick, key.held());
-            tokio::select! {
-                biased;
-                never = stop_if_late => never,
-                status = self.run_work(followed, number, [key.held(), mark.held()], work) => status,
+            let late_retry = self.late_retry(&followed.tick, key.held());
+            let run = self.run_work(followed, number, [key.held(), mark.held()], work);
+            match late_retry {
+                Some(retry) => retry.limit(run).await,
+                None => run.await,
             }
         } else {
             followed.later()

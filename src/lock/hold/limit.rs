@@ -149,9 +149,12 @@ impl Hold {
         }
     }
 
-    /// Lets `max_hold` end after `time`, whatever the settings say.
+    /// Lets `max_hold` end within `time`, whatever the settings say. No step extends it afterwards.
     pub(crate) fn limit_to(self: &Arc<Self>, time: Duration) {
-        self.max_hold_ends.store((self.now() + time).0, Ordering::Relaxed);
+        if let limit @ Limit::Default(_) = &mut self.state.lock().limit {
+            *limit = Limit::None;
+        }
+        self.max_hold_ends.fetch_min((self.now() + time).0, Ordering::Relaxed);
         self.background().schedule(self);
     }
 

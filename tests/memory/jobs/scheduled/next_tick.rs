@@ -103,6 +103,28 @@ async fn retry_that_hangs_is_cut_so_that_its_lock_has_expired_by_the_next_tick()
 }
 
 #[tokio::test(start_paused = true)]
+async fn step_that_a_retry_leaves_behind_is_cut_before_the_next_tick() {
+    let job = (&LockSettings::builder(), &every(2 * HOUR));
+    let (service, _) = after_stopped_run(Duration::ZERO, job).await;
+    service.until(2 * HOUR - 4 * MINUTE).await;
+    let builder = locker_builder(service.memory.clone(), LockSettings::builder());
+    let locker = builder.clock(service.clock.clone()).build().unwrap();
+    let step = locker.with_settings(LockSettings::builder().max_hold(2 * HOUR).build().unwrap());
+    let _instance = Running::start(locker.run_on_schedule("bills", job.1.clone(), move |_| {
+        let step = step.clone();
+        async move {
+            let key = LockKey::new("step").unwrap();
+            tokio::time::timeout(secs(30), step.with_lock(&key, |_| sleep(DAY))).await.map(drop)
+        }
+    }));
+    let is_busy = async || service.locker().holder(&LockKey::of_job("bills")).await.unwrap().is_some();
+    service.until(2 * HOUR - MINUTE).await;
+    assert!(is_busy().await);
+    service.until(2 * HOUR - ms(1)).await;
+    assert!(!is_busy().await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn short_retry_runs_until_one_ttl_before_the_next_tick_and_does_not_start_after_that() {
     for (before, retries) in [(11 * HOUR, true), (MINUTE, true), (secs(29), false)] {
         let job = (&LockSettings::builder(), &nightly());
