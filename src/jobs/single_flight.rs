@@ -16,7 +16,7 @@ use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
 use crate::lock::{
     AcquireOptions, Caller, Effect, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind,
-    boxed_work, until_vacant,
+    boxed_work, runs_under, until_vacant,
 };
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
@@ -75,7 +75,8 @@ impl Locker {
     /// The other callers wait while a fill runs. If `fill` fails, panics or is stopped, a warning is
     /// logged, and one of them takes over immediately. If the process running `fill` is killed, the
     /// takeover happens when the lock expires. The wait ends after twice the fill's limit plus the TTL,
-    /// which outlasts one crash. For a quicker error, choose a
+    /// which outlasts one crash. If every fill fails, the callers take over one after the other, so their
+    /// waits add up. For a quicker error, choose a
     /// [`max_wait`](crate::LockSettingsBuilder::max_wait).
     ///
     /// Code that deletes or changes the cached value should take the same lock. Otherwise a `fill`
@@ -102,12 +103,17 @@ impl Locker {
     /// provider rejects. The new token is also lost if the process is killed before `fill` has stored it,
     /// or if `max_hold` ends, which stops a fill even with `Notify`.
     ///
+    /// **In a locked handler or job, spawn this call, and await its `JoinHandle`.** Otherwise the fill is
+    /// cut with that work, as when a restart of Redis loses both locks.
+    ///
     /// # Errors
     ///
     /// The inner error comes from this caller's own `look_up` or `fill`. The outer one is:
     ///
     /// - [`AcquireError::Contended`] if there is no value when the wait ends, or immediately if the
-    ///   caller itself holds `key`. A guard that `main` holds is not recognized,
+    ///   caller runs under a lock on `key`. If the caller's task has acquired a guard for `key`, which
+    ///   another future or task may be about to drop, the wait ends after `max_wait`. A guard that `main`
+    ///   holds is not recognized,
     /// - [`AcquireError::QueueFull`] if 10,000 callers in this process are already waiting for the
     ///   key, or 50,000 are waiting across all keys; `max_waiters` does not apply,
     /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
@@ -222,7 +228,7 @@ impl Locker {
         let engine = &self.context.engine;
         let key = &self.context.prefixed(key);
         let (began, max_wait) = (engine.clock.now(), self.settings().max_wait());
-        let longest_wait = if called_by.holds(key) { Duration::ZERO } else { self.longest_wait_for_fill() };
+        let longest_wait = self.longest_wait_for_fill(key, called_by);
         let Some(caller) = engine.jobs.flights.join(key.clone()) else {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull);
             return Err(AcquireError::QueueFull.into());
@@ -317,9 +323,13 @@ impl Locker {
     }
 
     /// The chosen `max_wait`, or else the time for a fill that crashes, its lock's expiry, and another fill.
-    fn longest_wait_for_fill(&self) -> Duration {
+    /// A caller that may hold `key` itself does not get that long.
+    fn longest_wait_for_fill(&self, key: &LockKey, caller: Caller) -> Duration {
         let settings = self.settings();
-        if settings.is_max_wait_chosen() {
+        if runs_under(|hold| hold.is_held_for(key)) {
+            return Duration::ZERO;
+        }
+        if settings.is_max_wait_chosen() || caller.may_have_guard(key) {
             return settings.max_wait();
         }
         WorkKind::Call.limit(settings).saturating_mul(2).saturating_add(settings.ttl())

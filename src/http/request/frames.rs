@@ -3,37 +3,28 @@
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
-use http::Version;
 use http_body::{Body, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 use tower::BoxError;
 
-use crate::http::{NextFrame, data_length};
+use super::streaming::{Source, TIME_TO_END};
+use crate::http::NextFrame;
 use crate::lock::Work;
-
-/// How long the last frame of an HTTP/1 response waits for the end of a body that may write, such as
-/// the read that finds the end of a file. A stream can also stay open after its last byte, so the body
-/// then counts as ended.
-const TIME_TO_END: Duration = Duration::from_millis(100);
 
 /// Reads the inner body and detects when the response is complete.
 pub(super) struct Frames<B> {
     /// The inner body, or `None` once the response is complete. The body may use the locked
     /// resource, so it is dropped before the lock is released.
-    pub(super) inner: Option<Work<Pin<Box<B>>>>,
+    pub(super) inner: Option<Work<Source<B>>>,
     /// The inner body's original size hint, minus the bytes already passed to the server.
     ///
     /// Do not make the hint exact, even if reading ahead reveals the length. The server would use
     /// that length instead of the `content-length` header, and would omit trailers over HTTP/1.
     pub(super) size: SizeHint,
-    /// How many bytes are still to be read from the inner body, if its length is known.
+    /// A copy of [`Source::unread`], which outlasts the inner body.
     pub(super) unread: Option<u64>,
-    /// Whether the server stops polling a body of known length after its last byte. HTTP/1 servers
-    /// do, whereas HTTP/2 servers poll until the stream ends.
-    ends_with_last_byte: bool,
     /// Ends [`TIME_TO_END`]. Set once the last frame has had to wait.
     time_to_end: Option<Pin<Box<Sleep>>>,
     /// Frames that were read and not returned yet.
@@ -45,14 +36,9 @@ where
     B: Body<Data = Bytes>,
     B::Error: Into<BoxError>,
 {
-    pub(super) fn new(
-        inner: Work<Pin<Box<B>>>,
-        size: SizeHint,
-        unread: Option<u64>,
-        version: Version,
-    ) -> Self {
-        let ends_with_last_byte = version < Version::HTTP_2;
-        Self { inner: Some(inner), size, unread, ends_with_last_byte, time_to_end: None, ahead: [None, None] }
+    pub(super) fn new(inner: Work<Source<B>>, size: SizeHint) -> Self {
+        let unread = inner.get().and_then(|source| source.unread);
+        Self { inner: Some(inner), size, unread, time_to_end: None, ahead: [None, None] }
     }
 
     /// Buffers up to `frames` frames in `ahead`, and returns whether the response is complete.
@@ -68,13 +54,13 @@ where
             if slot.is_some() || !is_wanted {
                 continue;
             }
-            let mut is_last = all_bytes_read && self.ends_with_last_byte;
-            match inner.enter(|body| body.as_mut().poll_frame(cx)).unwrap_or(Poll::Ready(None)) {
+            let mut is_last = inner.get().is_some_and(Source::is_past_last_byte);
+            match inner.enter(|source| source.poll_frame(cx)).unwrap_or(Poll::Ready(None)) {
                 Poll::Ready(Some(Ok(frame))) => {
-                    let length = data_length(&frame);
-                    self.unread = self.unread.map(|unread| unread.saturating_sub(length));
+                    self.unread = inner.get().and_then(|source| source.unread);
                     // Nothing follows trailers, so servers end the response with them.
-                    is_last |= frame.is_trailers() || inner.get().is_none_or(Body::is_end_stream);
+                    is_last |=
+                        frame.is_trailers() || inner.get().is_none_or(|source| source.body.is_end_stream());
                     *slot = Some(Ok(frame));
                 }
                 Poll::Ready(end) => {

@@ -6,52 +6,98 @@
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use http_body::Body;
+use http::Version;
+use http_body::{Body, Frame};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::locks::RequestLocks;
+use crate::http::data_length;
 use crate::lock::{Cause, Effect, Work};
+
+/// How long a body that may write gets to end after the last byte of an HTTP/1 response, as for the read
+/// that finds the end of a file. A stream can also stay open after its last byte, so the body then counts
+/// as ended.
+pub(super) const TIME_TO_END: Duration = Duration::from_millis(100);
 
 pub(super) struct Streaming<B> {
     pub(super) body: B,
     pub(super) may_write: bool,
 }
 
-impl<B: Body + Send + 'static> Streaming<B> {
-    /// The body is boxed, because it is moved after it has been pinned and polled.
-    pub(super) fn under(self, locks: &RequestLocks) -> Work<Pin<Box<B>>> {
+/// A body, and how far it has been read.
+pub(super) struct Source<B> {
+    /// Boxed, because the body is moved after it has been pinned and polled.
+    pub(super) body: Pin<Box<B>>,
+    /// How many bytes are still to be read, if the length is known.
+    pub(super) unread: Option<u64>,
+    /// Whether the server stops polling a body of known length after its last byte. HTTP/1 servers
+    /// do, whereas HTTP/2 servers poll until the stream ends.
+    ends_with_last_byte: bool,
+}
+
+impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
+    pub(super) fn under(
+        self,
+        locks: &RequestLocks,
+        length: Option<u64>,
+        version: Version,
+    ) -> Work<Source<B>> {
         let (scope, body) = (Arc::clone(&locks.scope), Box::pin(self.body));
+        let source = Source { body, unread: length, ends_with_last_byte: version < Version::HTTP_2 };
         if self.may_write {
-            Work::new(scope, Effect::MayWrite, body).or_finish(finish)
+            Work::new(scope, Effect::MayWrite, source).or_finish(finish)
         } else {
-            Work::new(scope, Effect::Harmless, body)
+            Work::new(scope, Effect::Harmless, source)
         }
     }
 }
 
-fn finish<B: Body + Send + 'static>(mut stream: Work<Pin<Box<B>>>) -> BoxFuture<'static, ()> {
+impl<B: Body<Data = Bytes>> Source<B> {
+    pub(super) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let frame = ready!(self.body.as_mut().poll_frame(cx));
+        if let (Some(Ok(frame)), Some(unread)) = (&frame, &mut self.unread) {
+            *unread = unread.saturating_sub(data_length(frame));
+        }
+        Poll::Ready(frame)
+    }
+
+    /// Whether the response is complete for the server, even if the body stays open.
+    pub(super) fn is_past_last_byte(&self) -> bool {
+        self.unread == Some(0) && self.ends_with_last_byte
+    }
+
+    /// Discards the next frame, and returns whether the body has more.
+    fn skip_frame(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let is_data = self.poll_frame(cx).map(|frame| matches!(frame, Some(Ok(frame)) if frame.is_data()));
+        is_data.map(|is_data| is_data && !self.body.is_end_stream())
+    }
+}
+
+fn finish<B: Body<Data = Bytes> + Send + 'static>(mut stream: Work<Source<B>>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         // A stream that only waits for events would keep its locks until `max_hold`.
         let limit = stream.scope().context().settings.ttl();
         let discard = async {
-            while poll_fn(|cx| stream.poll_with(cx, has_more)).await == Ok(true) {
+            while !stream.get().is_some_and(Source::is_past_last_byte) {
+                if poll_fn(|cx| stream.poll_with(cx, Source::skip_frame)).await != Ok(true) {
+                    return;
+                }
                 yield_now().await; // a stream that never waits would block its thread
             }
+            let _ = timeout(TIME_TO_END, poll_fn(|cx| stream.poll_with(cx, Source::skip_frame))).await;
         };
         match timeout(limit, discard).await {
             Ok(()) => stream.end(),
             Err(_) => stream.cut(Cause::EndlessStream),
         }
     })
-}
-
-/// Discards the next frame, and returns whether a server would poll the body again.
-fn has_more<B: Body>(body: &mut Pin<Box<B>>, cx: &mut Context<'_>) -> Poll<bool> {
-    let is_data =
-        body.as_mut().poll_frame(cx).map(|frame| matches!(frame, Some(Ok(frame)) if frame.is_data()));
-    is_data.map(|is_data| is_data && !body.is_end_stream())
 }

@@ -21,13 +21,6 @@ pub(crate) enum Cause {
     CalledUnderGuard,
 }
 
-impl Cause {
-    /// Whether an explicit release of a guard frees its lock despite this cut.
-    pub(super) fn yields_to_release(self) -> bool {
-        matches!(self, Self::Dropped | Self::CalledUnderGuard)
-    }
-}
-
 /// Ends each cause that the end of the runtime can have.
 const AT_EXIT: &str = "shut down with Locker::serve_until or Locker::drain";
 

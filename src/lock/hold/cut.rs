@@ -49,7 +49,9 @@ impl Hold {
     pub(super) fn mark_cut(&self, cause: Cause) {
         let now = self.now();
         let mut state = self.state.lock();
-        (state.cut_by, state.cut_at) = (Some(cause), OptionalMoment::of(now));
+        // The guard's mark can be taken back, so it must not replace one that cannot.
+        let earlier = state.cut_by.filter(|_| cause == Cause::CalledUnderGuard);
+        (state.cut_by, state.cut_at) = (earlier.or(Some(cause)), OptionalMoment::of(now));
     }
 
     /// Called when a guard, or a handle that keeps the lock, is dropped. If cut work owned it, the lock

@@ -3,6 +3,9 @@
 //! A `current_thread` runtime runs its tasks only inside `block_on`. In a blocking client, the task of
 //! detached work may never be polled again, while the background thread would renew its locks until
 //! `max_hold`. Each such renewal therefore waits for a sign that the runtime still runs.
+//!
+//! Another task that blocks the thread looks the same. A server's runtime does not stand still, so its
+//! requests are exempt, and keep their locks while the thread is blocked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,6 +15,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::timeout;
 
 use super::Hold;
+use super::scope::Scope;
 use crate::telemetry::Event;
 
 /// How often a waiting renewal looks whether the lock has ended, or its work blocks the runtime.
@@ -25,13 +29,13 @@ pub(super) struct OneThread {
 }
 
 impl OneThread {
-    /// Registers the work with its `holds`. Returns `None` for a runtime with worker threads.
-    pub(super) fn of<'a>(runtime: &Handle, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Option<Arc<Self>> {
-        if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+    /// Registers the work with its locks. Returns `None` for a runtime that never stands still.
+    pub(super) fn of(runtime: &Handle, scope: &Scope, guards: &[Arc<Hold>]) -> Option<Arc<Self>> {
+        if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread || scope.is_in_server() {
             return None;
         }
         let this = Arc::new(Self { runtime: runtime.clone(), is_polled: AtomicBool::new(false) });
-        for hold in holds {
+        for hold in scope.all_holds().chain(guards) {
             let works = &mut hold.state.lock().on_one_thread;
             works.retain(|work| work.strong_count() > 0);
             works.push(Arc::downgrade(&this));

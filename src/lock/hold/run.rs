@@ -65,7 +65,7 @@ impl HeldLock {
         let scope = Scope::new(&hold.claim.context, [hold], Caller::current()).always_stopping();
         // Inside the lock's own work, this call is as harmless as that work.
         let has_lock = |outer: &&Scope| outer.holds.iter().any(|known| Arc::ptr_eq(known, hold));
-        let is_harmless = scope.outer.as_deref().filter(has_lock).is_some_and(Scope::is_harmless);
+        let is_harmless = scope.chain().skip(1).find(has_lock).is_some_and(Scope::is_harmless);
         Work::new(Arc::new(scope), if is_harmless { Effect::Harmless } else { Effect::MayWrite }, work)
     }
 }

@@ -1,5 +1,6 @@
 //! Tracks which locks the running code is under, in a task-local variable.
 
+use std::future::ready;
 use std::iter::successors;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -32,6 +33,7 @@ pub(crate) struct Scope {
     caller: Caller,
     /// Whether a loss stops the work even with `OnLost::Notify`.
     always_stops: bool,
+    is_request: bool,
     /// Whether the work counts as writing nothing, so that stopping it frees its locks.
     is_harmless: AtomicBool,
     /// Where the work runs on. A destructor can lack both, so they are noted when the work first waits.
@@ -59,6 +61,7 @@ impl Scope {
             outer: Self::current(),
             caller,
             always_stops: false,
+            is_request: false,
             is_harmless: AtomicBool::new(false),
             origin: OnceLock::new(),
             kept_guards: OnceLock::new(),
@@ -68,6 +71,15 @@ impl Scope {
 
     pub(super) fn always_stopping(self) -> Self {
         Self { always_stops: true, ..self }
+    }
+
+    pub(crate) fn of_request(self) -> Self {
+        Self { is_request: true, ..self }
+    }
+
+    /// Whether the work is part of a request that a server's task runs.
+    pub(super) fn is_in_server(&self) -> bool {
+        self.chain().any(|scope| scope.is_request && scope.caller.task().is_some())
     }
 
     /// Adds `holds` to the enclosing locks. A request carries the locks of outer layers even into a
@@ -85,6 +97,12 @@ impl Scope {
     /// Calls `work` with this scope as the current one.
     pub(super) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         CURRENT.sync_scope(Arc::clone(self), work)
+    }
+
+    /// Drops `work` with this scope as the current one. Unlike [`enter`](Self::enter), this does not panic
+    /// while the thread ends, as when a runtime in a thread-local variable drops its tasks.
+    pub(super) fn drop_inside<T>(self: &Arc<Self>, work: T) {
+        drop(CURRENT.scope(Arc::clone(self), ready(work)));
     }
 
     pub(crate) fn context(&self) -> &LockContext {
@@ -157,10 +175,16 @@ impl Caller {
         Self::of(current_task())
     }
 
-    /// Whether the caller runs under a lock on `key`, or holds its guard.
-    pub(crate) fn holds(self, key: &LockKey) -> bool {
-        let is_it = |hold: &Hold| hold.key().whole() == key && !hold.is_released();
-        runs_under(is_it) || self.guards().iter().any(|hold| is_it(hold))
+    /// Whether the caller's task has acquired a guard for `key`. That guard may belong to another future
+    /// of the task, or may have moved to another task.
+    pub(crate) fn may_have_guard(self, key: &LockKey) -> bool {
+        self.guards().iter().any(|hold| hold.is_held_for(key))
+    }
+}
+
+impl Hold {
+    pub(crate) fn is_held_for(&self, key: &LockKey) -> bool {
+        self.key().whole() == key && !self.is_released()
     }
 }
 

@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use tokio::task;
 
 use super::Hold;
+use super::cause::Cause;
 use super::held_lock::Keeper;
+use super::scope::current_task;
 
 /// The application's guards, by task and in order of acquisition. All lockers share this list, because
 /// a guard also protects work that another locker runs.
@@ -54,22 +56,25 @@ impl Listed {
 
 impl Drop for Listed {
     fn drop(&mut self) {
-        let _dropped_after_unlocking = GUARDS.lock().remove(&self.0);
+        let hold = GUARDS.lock().remove(&self.0);
+        // A move is invisible until now. A task that has handed its guard to a worker did not run its
+        // later calls under that guard.
+        if let Some(hold) = hold.filter(|_| current_task() != Some(self.0.0)) {
+            hold.forget_calls();
+        }
     }
 }
 
-/// Keeps the lock of a caller's guard for detached work, unless the guard is released explicitly. All
-/// values for one lock share one reference, which such a release takes away.
+/// Keeps the lock of a caller's guard for detached work. All values for one lock share one reference,
+/// which [`Hold::forget_calls`] takes away.
 pub(super) struct KeptGuard(Arc<Hold>);
 
 impl KeptGuard {
     pub(super) fn new(hold: &Arc<Hold>) -> Option<Self> {
         let mut state = hold.state.lock();
-        if state.reference_count == 0 || state.is_freed_on_purpose {
-            return None;
-        }
-        state.reference_count += u32::from(state.kept_guards == 0);
-        state.kept_guards += 1;
+        let others = state.kept_guards.filter(|_| state.reference_count > 0)?;
+        state.reference_count += u32::from(others == 0);
+        state.kept_guards = Some(others + 1);
         Some(Self(Arc::clone(hold)))
     }
 }
@@ -77,11 +82,8 @@ impl KeptGuard {
 impl Drop for KeptGuard {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        if state.is_freed_on_purpose {
-            return;
-        }
-        state.kept_guards -= 1;
-        if state.kept_guards == 0 {
+        state.kept_guards = state.kept_guards.map(|count| count - 1);
+        if state.kept_guards == Some(0) {
             drop(state);
             self.0.release_in_background(Keeper::Handle);
         }
@@ -89,13 +91,21 @@ impl Drop for KeptGuard {
 }
 
 impl Hold {
-    /// Called for an explicit release, while the guard still has its reference. The application frees
-    /// the lock even if it has dropped the lock's work, or left work running. A loss still counts,
-    /// because `run` and then `release` is the usual code for work that is not meant to be cut.
+    /// Makes the lock independent of the calls of the task that acquired its guard, whether they still
+    /// run or were cut. The guard must still have its reference.
+    fn forget_calls(&self) {
+        let mut state = self.state.lock();
+        state.reference_count -= u32::from(state.kept_guards.take().is_some_and(|count| count > 0));
+        state.cut_by.take_if(|cause| *cause == Cause::CalledUnderGuard);
+    }
+
+    /// Called for an explicit release. The application frees the lock even if it has dropped the lock's
+    /// work, or left work running. A loss still counts, because `run` and then `release` is the usual code
+    /// for work that is not meant to be cut.
     pub(super) fn free_on_purpose(&self) {
+        self.forget_calls();
         let mut state = self.state.lock();
         state.is_freed_on_purpose = true;
-        state.reference_count -= u32::from(std::mem::take(&mut state.kept_guards) > 0);
-        state.cut_by.take_if(|cause| cause.yields_to_release());
+        state.cut_by.take_if(|cause| *cause == Cause::Dropped);
     }
 }

@@ -46,8 +46,8 @@ impl Locker {
     /// The work that may acquire more locks is a handler behind a lock layer (including its
     /// response body), or a future run by [`with_lock`](Self::with_lock),
     /// [`HeldLock::run`](crate::HeldLock::run) or a similar method. A spawned task that acquired a
-    /// guard itself also qualifies. Owning a guard is not enough for code that runs directly in
-    /// `main`, or for a child task of the holder: wrap such code in `HeldLock::run`.
+    /// guard itself also qualifies. Owning a guard or a moved `HeldLock` is not enough for code that runs
+    /// directly in `main`, or for a child task of the holder: wrap such code in `HeldLock::run`.
     ///
     /// Step 3 cannot stop work that uses [`OnLost::Notify`](crate::OnLost::Notify), merely owns a
     /// guard, or blocks its thread. The locks held by such work are logged, reported as

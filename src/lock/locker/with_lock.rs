@@ -31,7 +31,8 @@ impl Locker {
     /// If the lock is lost, `work` is cancelled at its current await point, unless
     /// [`OnLost::Notify`](crate::OnLost::Notify) is set. Work that
     /// [hangs](crate::guide::jobs#work-that-hangs) loses its lock after an hour, unless you choose
-    /// another [`max_hold`](crate::LockSettingsBuilder::max_hold).
+    /// another [`max_hold`](crate::LockSettingsBuilder::max_hold). Inside other locked work, `work` is
+    /// also cut if that work is cut, as when a `_scoped` call around it is dropped.
     ///
     /// The [`HeldLock`] that `work` is given keeps the lock, even in a task that outlives `work`.
     ///
@@ -47,7 +48,7 @@ impl Locker {
     ///   the requirement`. Add `#![recursion_limit = "256"]` to your crate.
     /// - A `current_thread` runtime runs only inside `block_on`. If the caller has left, and that runtime
     ///   stands still or another task blocks it, the lock is not renewed. It expires within one TTL, and
-    ///   `work` is cut.
+    ///   `work` is cut. This does not apply inside a server's locked handler.
     ///
     /// # Errors
     ///

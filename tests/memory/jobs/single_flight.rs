@@ -236,3 +236,18 @@ async fn default_wait_ends_after_two_limits_and_a_ttl_or_immediately_for_the_hol
     store.rival_takes(&k);
     assert_eq!(wait(&b).await, 50);
 }
+
+#[tokio::test(start_paused = true)]
+async fn caller_whose_task_has_a_guard_for_the_key_waits_for_max_wait() {
+    for (held_for, is_served) in [(ms(50), true), (secs(60), false)] {
+        let locker = locker(ScriptedStore::new(), LockSettings::builder());
+        let task = tokio::spawn(async move {
+            let (k, began) = (key("k"), Instant::now());
+            let guard = locker.acquire(&k).await.unwrap();
+            let invalidate = sleep(held_for).map(|()| drop(guard));
+            let read = locker.single_flight(&k, async || Ok(None), async |_| Ok::<_, ()>(7));
+            join!(invalidate, read.map(|read| (read.is_ok(), began.elapsed() < secs(2)))).1
+        });
+        assert_eq!(task.await.unwrap(), (is_served, true));
+    }
+}

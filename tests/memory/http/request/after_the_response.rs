@@ -131,6 +131,32 @@ async fn body_that_stays_open_after_its_last_byte_has_ended() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn body_whose_client_left_early_ends_with_its_last_byte() {
+    let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
+    let step = gate.clone();
+    let handler = async move || {
+        let last = once(async move { step.pass().map(|()| Ok::<_, Infallible>("done")).await });
+        ([("content-length", "4")], Body::from_stream(last.chain(once(pending()))))
+    };
+    drop(call(any(handler).layer(LockLayer::new(locker, key("k"))), Method::POST).await);
+    sleep(secs(1)).await;
+    assert!(!store.is_free(&key("k")));
+    gate.open_for(1);
+    sleep(secs(1)).await;
+    assert!(store.is_free(&key("k")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_frees_both_keys_of_a_handler_that_nests_their_runs() {
+    let (store, locker) = setup(LockSettings::builder());
+    let locks = LockLayer::from_fn(locker, async || [key("a"), key("b")]).on_disconnect(OnDisconnect::Stop);
+    let handler = async |held: HeldLocks| drop(held[0].run(held[1].run(pending::<()>())).await);
+    timeout(secs(1), call(any(handler).layer(locks), Method::GET)).await.unwrap_err();
+    sleep(ms(1)).await;
+    assert_eq!(store.held_keys(), []);
+}
+
+#[tokio::test(start_paused = true)]
 async fn drain_leaves_the_lock_of_a_waiting_stream_to_expire_unless_the_method_is_safe() {
     for (method, stays, reads) in
         [(Method::POST, true, true), (Method::POST, true, false), (Method::GET, false, true)]

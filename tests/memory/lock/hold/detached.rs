@@ -2,17 +2,20 @@
 
 use std::future::pending;
 
-use futures_util::future::join_all;
+use axum::Router;
+use axum::routing::post;
+use futures_util::future::{join, join_all};
 use test_support::doubles::gate::Gate;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::service::{self, send};
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{sleep, timeout};
-use tower_redis_lock::{AcquireError, LockError, LockSettings, Locker, MemoryStore};
+use tower_redis_lock::{AcquireError, LockError, LockLayer, LockSettings, Locker, MemoryStore};
 
 use super::cut::setup;
-use super::enclosing::at;
+use super::enclosing::{at, call};
 
 #[tokio::test(start_paused = true)]
 async fn calls_of_one_name_are_refused_while_1000_run_without_their_callers() {
@@ -72,4 +75,35 @@ fn call_that_is_dropped_outside_block_on_continues_on_its_runtime() {
     gate.open_for(1);
     runtime.block_on(eventually("the release", secs(15), async || store.is_empty()));
     assert_eq!(log.lines_with("left to expire"), [""; 0]);
+}
+
+#[test]
+fn handler_whose_client_left_keeps_its_lock_while_another_task_blocks_the_only_thread() {
+    let (store, gate, k) = (MemoryStore::new(), Gate::new(), key("k"));
+    let (locker, passed) = (locker_with_a_thread(&store), gate.clone());
+    let handler = post(move || at(&passed)).route_layer(LockLayer::new(locker.clone(), k.clone()));
+    let app = Router::new().route("/", handler);
+    one_thread().block_on(async {
+        let connection = tokio::spawn(async move { send(&app, service::post("/")).await });
+        eventually("the handler", secs(15), async || gate.arrived() == 1).await;
+        connection.abort();
+        sleep(ms(10)).await;
+        std::thread::sleep(secs(4));
+        assert!(locker.holder(&k).await.unwrap().is_some());
+    });
+}
+
+#[test]
+fn thread_ends_without_a_panic_while_its_thread_local_runtime_has_detached_work() {
+    thread_local!(static RUNTIME: Runtime = one_thread());
+    let (store, log) = (MemoryStore::new(), Logged::start());
+    let (locker, inner) = (locker_with_a_thread(&store), locker_with_a_thread(&store));
+    let work = |_| async move {
+        join(call("with_lock", inner.clone(), pending()), inner.with_lock(&key("b"), |_| pending::<()>()))
+            .await
+    };
+    let client = async move { timeout(ms(200), locker.with_lock(&key("a"), work)).await.is_err() };
+    // A second panic in a destructor would abort this process.
+    assert!(std::thread::spawn(|| RUNTIME.with(|runtime| runtime.block_on(client))).join().unwrap());
+    assert!(!store.is_empty(), "the locks are left to expire: {}", log.text());
 }

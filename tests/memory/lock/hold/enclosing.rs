@@ -222,3 +222,27 @@ async fn endless_loop_of_short_steps_still_reaches_the_default_limit() {
     let work = async move { while step.with_lock(&key("step"), |_| sleep(secs(50))).await.is_ok() {} };
     timeout(secs(3700), call("with_lock", locker, work)).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn guard_that_moved_to_a_worker_is_free_of_the_later_calls_of_its_first_task() {
+    for (name, is_worker_cut) in
+        [("with_lock", false), ("with_lock_scoped", false), ("with_lock_scoped", true)]
+    {
+        let (_, locker) = setup(LockSettings::builder());
+        let first = locker.clone();
+        let dispatcher = Running::start(async move {
+            let guard = first.acquire(&key("job")).await.unwrap();
+            let worker = Running::start(async move {
+                if is_worker_cut {
+                    timeout(ms(500), guard.held().run(pending::<()>())).await.unwrap_err();
+                }
+                sleep(secs(2)).await;
+                drop(guard);
+            });
+            timeout(secs(1), call(name, first, pending())).await.unwrap_err();
+            worker.end().await;
+        });
+        dispatcher.end().await;
+        assert_eq!(expires(&locker, &key("job")).await, is_worker_cut, "{name}");
+    }
+}
