@@ -13,7 +13,6 @@ use tokio::task;
 use super::Hold;
 use super::cause::Cause;
 use super::held_lock::Keeper;
-use super::scope::current_task;
 
 /// The application's guards, by task and in order of acquisition. All lockers share this list, because
 /// a guard also protects work that another locker runs.
@@ -52,16 +51,15 @@ impl Listed {
         GUARDS.lock().insert(entry, Arc::clone(hold));
         Self(entry)
     }
+
+    pub(super) fn task(&self) -> task::Id {
+        self.0.0
+    }
 }
 
 impl Drop for Listed {
     fn drop(&mut self) {
-        let hold = GUARDS.lock().remove(&self.0);
-        // A move is invisible until now. A task that has handed its guard to a worker did not run its
-        // later calls under that guard.
-        if let Some(hold) = hold.filter(|_| current_task() != Some(self.0.0)) {
-            hold.forget_calls();
-        }
+        GUARDS.lock().remove(&self.0);
     }
 }
 
@@ -93,7 +91,7 @@ impl Drop for KeptGuard {
 impl Hold {
     /// Makes the lock independent of the calls of the task that acquired its guard, whether they still
     /// run or were cut. The guard must still have its reference.
-    fn forget_calls(&self) {
+    pub(super) fn forget_calls(&self) {
         let mut state = self.state.lock();
         state.reference_count -= u32::from(state.kept_guards.take().is_some_and(|count| count > 0));
         state.cut_by.take_if(|cause| *cause == Cause::CalledUnderGuard);
