@@ -91,7 +91,7 @@ async fn send_bills(run: Run, work: Duration, fault: Option<Fault>) -> Result<()
 async fn report(State(locker): State<Locker>) -> Result<String, String> {
     let key = lock_key!("report").map_err(|error| error.to_string())?;
     let work = |_| async { Err::<(), _>("the report has no template") };
-    Ok(format!("{:?}\n", locker.with_name("report").run_once(&key, Duration::from_secs(60), work).await))
+    Ok(format!("{:?}\n", locker.with_name("report").run_once(&key, Duration::from_mins(1), work).await))
 }
 
 #[tokio::main]

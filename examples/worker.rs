@@ -29,7 +29,7 @@ const DRAIN_LIMIT: Duration = Duration::from_secs(20);
 /// What a batch needs in addition to its work: even the shortest sleep takes a timer tick.
 const BATCH_OVERHEAD: Duration = Duration::from_millis(10);
 /// The highest `max_hold` that the crate accepts.
-const LONGEST_MAX_HOLD: Duration = Duration::from_secs(7 * 24 * 3600);
+const LONGEST_MAX_HOLD: Duration = Duration::from_hours(7 * 24);
 
 /// Runs a simulated billing job once per interval, on only one of the running instances.
 #[derive(Parser)]

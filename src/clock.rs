@@ -90,7 +90,7 @@ fn uptime() -> Duration {
 #[cfg(any(not(target_os = "linux"), tower_lock_portable_clock))]
 fn uptime() -> Duration {
     static FIRST_READING: LazyLock<Instant> = LazyLock::new(Instant::now);
-    Duration::from_secs(24 * 60 * 60) + FIRST_READING.elapsed()
+    Duration::from_hours(24) + FIRST_READING.elapsed()
 }
 
 /// A wall-clock time, which can jump. Use it for display and schedules, never for deadlines.

@@ -33,7 +33,8 @@ jobs:
         with:
           fetch-depth: 0 # some steps compare with earlier commits
           persist-credentials: false
-      - run: rustup toolchain install stable --profile default && rustup default stable
+      # The `rust-version` of Cargo.toml.
+      - run: rustup toolchain install 1.100 --profile default && rustup default 1.100
       - uses: mamba-org/setup-micromamba@v3
         if: matrix.arguments != ''
         with:

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tower_redis_lock::Holder;
 
-const DAY: Duration = Duration::from_secs(86_400);
+const DAY: Duration = Duration::from_hours(24);
 
 /// The outcome of a try.
 #[derive(Clone, Copy, PartialEq, Eq)]

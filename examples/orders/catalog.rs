@@ -17,7 +17,7 @@ use tower_redis_lock::{ConfigError, LockKey, Locker, Rejection, lock_key};
 use crate::cache::Cache;
 use crate::options::Options;
 
-const LONGEST_FILL: Duration = Duration::from_secs(300);
+const LONGEST_FILL: Duration = Duration::from_mins(5);
 
 pub(crate) fn router(locker: &Locker, options: &Options) -> Result<Router, ConfigError> {
     // If the filling process is killed, one request takes over when its lock has expired.

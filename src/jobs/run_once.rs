@@ -55,7 +55,7 @@ impl Locker {
     /// use std::time::Duration;
     /// use tower_redis_lock::{Locker, lock_key};
     ///
-    /// const SKIP_FOR: Duration = Duration::from_secs(12 * 3600); // how long a repeat for a day is skipped
+    /// const SKIP_FOR: Duration = Duration::from_hours(12); // how long a repeat for a day is skipped
     ///
     /// async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     ///     let key = lock_key!("nightly", "invoices", day)?;

@@ -12,13 +12,13 @@ use crate::clock::{WallTime, from_1970, since_1970};
 use crate::store::ConfigError;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
-pub(super) const DAY: Duration = Duration::from_secs(24 * 3600);
+pub(super) const DAY: Duration = Duration::from_hours(24);
 /// The maximum period of a schedule. Long enough for a yearly job, but below the 400-day limit on
 /// the TTL of a job's stored record.
 const LONGEST_PERIOD: Duration = DAY.saturating_mul(366);
 /// How long a schedule's last tick may be retried. The job's record lasts longer.
 const LAST_RETRY_WINDOW: Duration = DAY.saturating_mul(7);
-const DEFAULT_START_WITHIN: Duration = Duration::from_secs(3600);
+const DEFAULT_START_WITHIN: Duration = Duration::from_hours(1);
 /// The minimum value of `start_within`. Timers always fire slightly late, so with a smaller value
 /// even on-time runs would count as missed.
 const SHORTEST_START_WITHIN: Duration = Duration::from_millis(100);
@@ -36,7 +36,7 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 /// use std::time::Duration;
 /// use tower_redis_lock::Schedule;
 ///
-/// const HOUR: Duration = Duration::from_secs(3600);
+/// const HOUR: Duration = Duration::from_hours(1);
 ///
 /// let often = Schedule::every(Duration::from_secs(5))?;
 /// let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
@@ -58,7 +58,7 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 ///
 /// #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// async fn main() -> Result<(), Box<dyn std::error::Error>> {
-///     let day = Duration::from_secs(24 * 3600);
+///     let day = Duration::from_hours(24);
 ///     let midnight = UNIX_EPOCH + 20_000 * day; // 4 October 2024
 ///     let clock = Clock::tokio_at(midnight - day / 2);
 ///     let store = MemoryStore::with_clock(clock.clone());
@@ -443,7 +443,7 @@ impl fmt::Debug for Schedule {
 mod tests {
     use super::*;
 
-    const HOUR: Duration = Duration::from_secs(3600);
+    const HOUR: Duration = Duration::from_hours(1);
 
     fn at(minutes: u64) -> WallTime {
         from_1970(DAY * 20_000 + Duration::from_secs(minutes * 60)).expect("a time")

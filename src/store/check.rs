@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use icu_properties::CodePointMapData;
+use icu_properties::props::{GeneralCategory, GeneralCategoryGroup};
+
 /// The parameters that [`Locker::check`](crate::Locker::check) passes to a store.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
@@ -50,8 +53,7 @@ fn stray_character(prefix: &str) -> Option<char> {
     tag.map(|_| '{')
 }
 
-/// Words in Hindi or Thai contain marks that are not alphanumeric. The standard library exposes
-/// this class only through `str::escape_debug`, which escapes a mark only at the start of a text.
+/// Words in Hindi or Thai contain marks that are not alphanumeric.
 fn is_combining_mark(c: char) -> bool {
-    c.escape_debug().len() > 1 && format!("a{c}").escape_debug().count() == 2
+    GeneralCategoryGroup::Mark.contains(CodePointMapData::<GeneralCategory>::new().get(c))
 }

@@ -10,6 +10,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let url = env::var("REDIS_URL")?;
     // Panics if two providers are compiled. Without the argument, the store has to choose one.
     if env::args().any(|argument| argument == "server-first") {
+        #[allow(deprecated, reason = "this call chooses the provider")]
         rustls::ServerConfig::builder();
     }
 

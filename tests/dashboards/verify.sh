@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Checks the files in dashboards/: their form, their names against those that the product exports, and the rules with
-# promtool. incidents/run.py checks them on services under load.
+# promtool. incidents/run.py checks them on services under load. Needs Node.js 26, which
+# `tests/run.sh dashboards` provides.
 #
 #   ./verify.sh    ORDERS=path/of/orders saves the build; the examples `leader` and `faulty_job` have to be beside it
 #   MUTANTS=yes ./verify.sh    also checks that the tests of the rules find deliberate defects, which takes minutes
@@ -55,10 +56,10 @@ print(*(x.getsockname()[1] for x in s))' "$1"
 }
 
 install_missing() {
-    "$root/tests/install.sh" promtool=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm \
+    "$root/tests/install.sh" promtool=prometheus python3=python3 jq=jq curl=curl \
         prometheus-alertmanager=prometheus-alertmanager
     if ! cmp -s "$tools/package-lock.json" "$tools/node_modules/.installed"; then
-        npm --prefix "$tools" ci --ignore-scripts --no-audit --no-fund
+        npm --prefix "$tools" ci --engine-strict --ignore-scripts --no-audit --no-fund
         cp "$tools/package-lock.json" "$tools/node_modules/.installed"
     fi
     echo "all installed"

@@ -19,7 +19,7 @@ install_programs_for() { # STEP...
       chaos | portable-clock) programs+=("${redis[@]}") ;;
       members) programs+=("${redis[@]}" pg_virtualenv=postgresql prometheus=prometheus python3=python3) ;;
       dashboards | incidents)
-        programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl node=nodejs npm=npm)
+        programs+=("${redis[@]}" prometheus=prometheus python3=python3 jq=jq curl=curl)
         [ "$step" != dashboards ] || programs+=(prometheus-alertmanager=prometheus-alertmanager)
         ;;
       package | upgrade) programs+=("${redis[@]}" git=git openssl=openssl python3=python3) ;;
@@ -32,7 +32,7 @@ install_programs_for() { # STEP...
       scripts | licences) programs+=(git=git) ;;
     esac
     case $step in
-      versions | scripts | licences | oldest-rust | other-systems) has_micromamba "the step '$step' will fail" ;;
+      dashboards | versions | scripts | licences | other-systems) has_micromamba "the step '$step' will fail" ;;
     esac
   done
   [ ${#programs[@]} -eq 0 ] || tests/install.sh "${programs[@]}"
@@ -122,39 +122,27 @@ step_fuzz_targets() {
   cargo check --no-default-features --manifest-path tests/fuzz/Cargo.toml --target-dir "$target"
 }
 
-step_oldest_rust() {
-  local version host folder
-  version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-  host=$(rustc --print host-tuple)
-  folder=$(from_conda_forge "rust=$version" "rust-std-$host=$version" --no-deps) # without a C compiler
-  export RUSTC=$folder/rustc
-  "$RUSTC" --version
-  "$folder/cargo" check --locked --all-features --target-dir "$target/oldest-rust"
-
-  echo "the quick start, without a lock file, after the commands in guide/troubleshooting.md"
-  outside=$(mktemp -d "${work:?}/outside.XXXXXX")
-  new_application oldest_rust
-  rm "${app:?}/Cargo.lock"
-  export PATH=$folder:$PATH
-  # Unlike the README's `tokio = "1"`, this requires the newest tokio, as many new projects do.
-  sed -i '/^tokio /d' "$app/Cargo.toml"
-  cargo add --quiet --manifest-path "$app/Cargo.toml" tokio --features full
-  cargo add --quiet --manifest-path "$app/Cargo.toml" --path "$PWD" --features prometheus
-  first_block guide/troubleshooting.md sh | (cd "$app" && sh -ex)
-  cargo check --manifest-path "$app/Cargo.toml" --target-dir "$target/oldest-rust"
-}
-
 # Only checks types, so it needs neither a linker nor the SDK of these systems.
+#
+# Rust 1.96 is the newest for which the step can get their standard libraries from conda-forge. It cannot
+# compile smallvec 2, so version 1 stands in for that.
 step_other_systems() {
   local version=1.96 windows=x86_64-pc-windows-msvc macos=aarch64-apple-darwin host folder ring
   host=$(rustc --print host-tuple)
   folder=$(from_conda_forge {rust,"rust-std-$host","rust-std-$windows","rust-std-$macos"}"=$version" --no-deps)
   ring=$(cargo pkgid ring | sed 's/.*@//; s/\./_/g')
+  copy_checkout_outside
+  cargo new --quiet --vcs none --lib "$work/smallvec"
+  cargo add --quiet --manifest-path "$work/smallvec/Cargo.toml" smallvec@1 --rename first --features const_generics
+  echo 'pub type SmallVec<T, const N: usize> = first::SmallVec<[T; N]>;' >"$work/smallvec/src/lib.rs"
+  sed -i "s|^smallvec = .*|smallvec.path = '$work/smallvec'|" Cargo.toml
+  unset CARGO_BUILD_BUILD_DIR
   export RUSTC=$folder/rustc RUSTFLAGS=-Dwarnings CARGO_TARGET_DIR=$target/other-systems
   "$RUSTC" --version
   check_for() { # TARGET ARGUMENT...
     # The setting replaces ring's build script, which would compile C code for the target.
-    "$folder/cargo" check --locked --keep-going --config "target.$1.ring_core_${ring}_.rustc-link-lib=[]" --target "$@"
+    "$folder/cargo" check --ignore-rust-version --keep-going \
+      --config "target.$1.ring_core_${ring}_.rustc-link-lib=[]" --target "$@"
   }
   check_for "$windows" --lib --features inspect,prometheus,store-contract,tls-rustls
   check_for "$macos" --all-targets
@@ -187,8 +175,10 @@ step_scripts() {
 }
 
 step_dashboards() {
+  local node
+  node=$(from_conda_forge nodejs=26) # Debian's is too old
   build_examples
-  tests/dashboards/verify.sh
+  PATH=$node:$PATH tests/dashboards/verify.sh
 }
 
 step_incidents() {

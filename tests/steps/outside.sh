@@ -9,6 +9,13 @@ build_outside() {
   export CARGO_INCREMENTAL=0 # they are compiled only once
 }
 
+# Continues in a copy of the checkout, whose manifest and lock file a step may change.
+copy_checkout_outside() {
+  build_outside
+  tar -c --exclude=node_modules Cargo.* README.md benches examples guide src tests dashboards | tar -x -C "$outside"
+  cd "$outside" || exit
+}
+
 first_block() { # PAGE LANGUAGE: prints the page's first block of code in that language
   awk -v start="^\`\`\`$2" 'inside && /^```/ { exit } inside; $0 ~ start { inside = 1 }' "$1"
 }

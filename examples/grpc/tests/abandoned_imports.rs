@@ -25,7 +25,7 @@ use tower_redis_lock::{LockLayer, Locker, MemoryStore, lock_key};
 
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(10);
 const SLOW_STEP: Duration = Duration::from_millis(20);
-const NEVER_REACHED: Duration = Duration::from_secs(120);
+const NEVER_REACHED: Duration = Duration::from_mins(2);
 
 #[derive(Default)]
 struct Importer {

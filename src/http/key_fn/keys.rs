@@ -57,13 +57,13 @@ enum Content {
 
 #[derive(Debug)]
 struct List {
-    keys: Result<SmallVec<[LockKey; 1]>, Refusal>,
+    keys: Result<SmallVec<LockKey, 1>, Refusal>,
     may_be_empty: bool,
     values: Extensions,
 }
 
 impl List {
-    fn of(keys: Result<SmallVec<[LockKey; 1]>, Refusal>) -> Self {
+    fn of(keys: Result<SmallVec<LockKey, 1>, Refusal>) -> Self {
         Self { keys, may_be_empty: false, values: Extensions::new() }
     }
 
@@ -91,7 +91,7 @@ impl List {
 
 /// The deduplicated keys of a request.
 pub(crate) struct DistinctKeys {
-    pub(crate) keys: SmallVec<[LockKey; 1]>,
+    pub(crate) keys: SmallVec<LockKey, 1>,
     /// Details of the list returned by a key function. `None` if the key came from an extractor.
     pub(crate) listed: Option<Box<Listed>>,
 }

@@ -67,8 +67,8 @@ mod tests {
 
     #[test]
     fn grpc_timeout_is_parsed_and_invalid_values_are_ignored() {
-        check("2H", Some(Duration::from_secs(7200)));
-        check("3M", Some(Duration::from_secs(180)));
+        check("2H", Some(Duration::from_hours(2)));
+        check("3M", Some(Duration::from_mins(3)));
         check("1S", Some(Duration::from_secs(1)));
         check("250m", Some(Duration::from_millis(250)));
         check("99999999u", Some(Duration::from_micros(99_999_999)));

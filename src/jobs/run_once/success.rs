@@ -19,7 +19,7 @@ use crate::telemetry::{Details, Event};
 
 /// The TTL of the second key. Subtracting the remaining TTL gives the age of the success by the
 /// store's clock, so all versions must agree on this value.
-const TTL: Duration = Duration::from_secs(300);
+const TTL: Duration = Duration::from_mins(5);
 /// A waiting call reads the job's key about once a second, so it sees a token that stays this long.
 const SHORTEST_NOTICE: Duration = Duration::from_secs(3);
 /// How long the job's own key stays if the second key cannot be written. This is just enough for

@@ -89,7 +89,7 @@ use crate::lock::{HeldLock, Locker, boxed_work};
 ///
 /// A job's record is ignored if it is dated more than this far in the future, because the clock of
 /// its writer must have been wrong.
-const CLOCK_DIFFERENCE: Duration = Duration::from_secs(300);
+const CLOCK_DIFFERENCE: Duration = Duration::from_mins(5);
 
 impl Locker {
     /// Runs `work` at each tick of `schedule`, on one instance. Spawn the returned future on every
@@ -99,7 +99,7 @@ impl Locker {
     /// use std::time::{Duration, SystemTime};
     /// use tower_redis_lock::{Locker, MemoryStore, Run, Schedule};
     ///
-    /// const HOUR: Duration = Duration::from_secs(3600);
+    /// const HOUR: Duration = Duration::from_hours(1);
     ///
     /// async fn send_bills(due: SystemTime) -> std::io::Result<()> {
     ///     Ok(())
@@ -206,7 +206,7 @@ impl Locker {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # let locker = Locker::new(MemoryStore::new(), "billing:prod:")?;
     /// let reports = locker.with_name("reports");
-    /// let nightly = Schedule::every(Duration::from_secs(86_400))?;
+    /// let nightly = Schedule::every(Duration::from_hours(24))?;
     /// for tenant in [7, 8] {
     ///     let key = lock_key!("report", tenant)?;
     ///     tokio::spawn(reports.run_on_schedule_for(&key, nightly.clone(), move |_run| send_report(tenant)));
@@ -264,19 +264,19 @@ impl Locker {
     ///         if let Err(error) = update_reports(&reports, &db, &mut jobs).await {
     ///             eprintln!("reports not updated: {error}");
     ///         }
-    ///         tokio::time::sleep(Duration::from_secs(60)).await;
+    ///         tokio::time::sleep(Duration::from_mins(1)).await;
     ///     }
     /// }
     ///
     /// async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
-    ///     let tenants = tokio::time::timeout(Duration::from_secs(60), load_tenants(db)).await??;
+    ///     let tenants = tokio::time::timeout(Duration::from_mins(1), load_tenants(db)).await??;
     ///     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
     ///         job.abort(); // removed or changed
     ///     }
     ///     // By default, ten reports that hang would stop all others for a day.
-    ///     let settings = LockSettings::builder().max_hold(Duration::from_secs(120)).build()?;
+    ///     let settings = LockSettings::builder().max_hold(Duration::from_mins(2)).build()?;
     ///     let reports = reports.with_settings(settings);
-    ///     let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
+    ///     let daily = Schedule::every(Duration::from_hours(24))?.max_concurrent(10);
     ///     for (id, plan) in tenants {
     ///         let Entry::Vacant(entry) = jobs.entry(id) else { continue };
     ///         let schedule = daily.clone().offset(plan.time_of_day).not_before(plan.since);

@@ -37,7 +37,7 @@ const MARK: usize = 1;
 const MIN_START_WINDOW: Duration = Duration::from_secs(1);
 /// Jobs with a period shorter than this log their successful runs at `debug` level, to avoid
 /// flooding the log.
-const MIN_PERIOD_FOR_INFO_LOG: Duration = Duration::from_secs(60);
+const MIN_PERIOD_FOR_INFO_LOG: Duration = Duration::from_mins(1);
 
 /// The time range in which a tick's work may start. The shutdown signal closes the window early.
 pub(super) struct StartWindow {

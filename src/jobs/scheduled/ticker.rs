@@ -18,7 +18,7 @@ const SET_BY: Duration = Duration::from_secs(1);
 /// Decides what a job does when the system clock is set back. After a jump of up to this size, the
 /// job waits for the clock to catch up, so that no run is repeated. After a larger jump, the job
 /// assumes that the old time was wrong, and follows its schedule from the new time.
-const LONGEST_CATCH_UP: Duration = Duration::from_secs(24 * 3600);
+const LONGEST_CATCH_UP: Duration = Duration::from_hours(24);
 /// The reason that is logged when waiting for permits to send store commands costs a tick.
 pub(super) const SLOW_STORE: &str = "the job waited behind other jobs to send its commands: the store is too slow or \
                                      too far away for this many jobs";

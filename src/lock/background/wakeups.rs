@@ -189,8 +189,7 @@ impl Observer for Place {
         if now.since(last) >= PACED_EVERY * 2 {
             return Pace::Immediate;
         }
-        match free_notifications
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1))
+        match free_notifications.try_update(Ordering::Relaxed, Ordering::Relaxed, |free| free.checked_sub(1))
         {
             Ok(_) => Pace::Immediate,
             Err(_) => Pace::Paced,

@@ -41,7 +41,7 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How long the watch connection stays open while no keys are being watched. A watch that has failed
 /// and has no observers reports its failure for the same time.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Observers that no longer need notifications are purged whenever the total number of observers
 /// has doubled since the last purge. Below this total, no purge runs.
 const MIN_SWEEP: usize = 256;

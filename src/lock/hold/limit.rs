@@ -17,9 +17,9 @@ use super::scope::Scope;
 use crate::clock::Moment;
 use crate::lock::settings::LockSettings;
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 /// The highest `max_hold` that a user can set.
-const LONGEST: Duration = Duration::from_secs(7 * 24 * 3600);
+const LONGEST: Duration = Duration::from_hours(7 * 24);
 
 /// The kinds of work that differ in their default limit.
 #[derive(Clone, Copy)]
@@ -42,7 +42,7 @@ impl WorkKind {
 
     fn default_limit(self) -> Option<Duration> {
         match self {
-            Self::Request => Some(Duration::from_secs(5 * 60)),
+            Self::Request => Some(Duration::from_mins(5)),
             Self::Call => Some(HOUR),
             Self::Job(allowed) => Some(allowed.clamp(HOUR, LONGEST)),
             Self::Guard => None,

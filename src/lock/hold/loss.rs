@@ -13,7 +13,7 @@ use crate::error::LostReason;
 /// Signals when any lock in a set is lost. Each poll checks the locks' deadlines directly instead
 /// of relying on the background task. Polling this signal before the work therefore ensures that
 /// the work never resumes after a deadline, even if the whole process was paused.
-pub(crate) struct LossSignal(SmallVec<[Observed; 1]>);
+pub(crate) struct LossSignal(SmallVec<Observed, 1>);
 
 struct Observed {
     hold: Arc<Hold>,

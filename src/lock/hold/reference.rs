@@ -10,7 +10,7 @@ use super::held_lock::{HeldLock, Keeper};
 use crate::error::LockError;
 
 /// Locks that were acquired together. A single lock is stored inline, without allocating.
-pub(crate) type Locks = SmallVec<[Reference; 1]>;
+pub(crate) type Locks = SmallVec<Reference, 1>;
 
 /// One counted reference, which keeps its lock held until it is released or dropped.
 #[derive(Debug)]

@@ -28,7 +28,7 @@ tokio::task_local! {
 /// caller's task. A scope keeps none of them.
 pub(crate) struct Scope {
     pub(super) context: Arc<LockContext>,
-    pub(super) holds: SmallVec<[Arc<Hold>; 1]>,
+    pub(super) holds: SmallVec<Arc<Hold>, 1>,
     pub(super) outer: Option<Arc<Self>>,
     caller: Caller,
     /// Whether a loss stops the work even with `OnLost::Notify`.

@@ -213,7 +213,7 @@ impl Locker {
 
     async fn lock_one(&self, key: &LockKey) -> Result<Call<'_>, AcquireError> {
         let caller = Caller::current();
-        let locks = Locks::from_buf([self.run_call(key, self.call_options()).await?.into_reference()]);
+        let locks = Locks::from([self.run_call(key, self.call_options()).await?.into_reference()]);
         Ok(Call { locker: self, locks, caller })
     }
 

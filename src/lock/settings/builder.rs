@@ -10,10 +10,10 @@ use crate::store::ConfigError;
 const MIN_TTL: Duration = Duration::from_millis(10);
 /// The maximum TTL. This limit catches milliseconds mistakenly passed as seconds, which would leave
 /// a lock held for hours after a crash.
-const MAX_TTL: Duration = Duration::from_secs(3600);
+const MAX_TTL: Duration = Duration::from_hours(1);
 /// The upper bound for `max_wait` and `max_hold`. A larger value was probably given in the wrong
 /// unit.
-const MAX_DURATION: Duration = Duration::from_secs(7 * 24 * 3600);
+const MAX_DURATION: Duration = Duration::from_hours(7 * 24);
 /// The shortest `command_timeout`, which is the resolution of tokio's timers.
 const MIN_COMMAND_TIMEOUT: Duration = Duration::from_millis(1);
 /// The upper bound for `max_waiters`. It keeps a single key from using up the waiter limit that all
@@ -167,7 +167,7 @@ mod tests {
             Duration::from_nanos(1),
             Duration::from_micros(999),
             ms(9),
-            Duration::from_secs(30_000), // 30 s in milliseconds
+            Duration::from_mins(500), // 30 s in milliseconds
             Duration::MAX,
         ] {
             check_refused("ttl", |b| b.ttl(ttl));

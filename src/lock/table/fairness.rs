@@ -26,7 +26,7 @@ const PREFER_LOCAL_FOR: Duration = Duration::from_millis(10);
 /// A fake waiting time that keeps the lock in this process. The store gives a released lock to the
 /// longest waiter, so reporting this value makes the next local request win. A real wait is always
 /// shorter, because `max_wait` is at most 7 days.
-const UNBEATABLE_WAIT: Duration = Duration::from_secs(8 * 24 * 3600);
+const UNBEATABLE_WAIT: Duration = Duration::from_hours(8 * 24);
 /// The size of the cache that keeps usage history for recently released keys. Without the cache, a
 /// key's history would be lost between back-to-back requests, and this process would never pause to
 /// let other processes acquire the lock.

@@ -15,7 +15,7 @@ use crate::store::{
 };
 
 /// A TTL that is longer than any test runs, for locks that must not expire.
-pub(super) const LONG_TTL: Duration = Duration::from_secs(60);
+pub(super) const LONG_TTL: Duration = Duration::from_mins(1);
 /// A TTL that is short enough for a test to wait until the lock expires.
 pub(super) const SHORT_TTL: Duration = Duration::from_millis(300);
 /// Timeout for each operation, so that a test cannot hang.

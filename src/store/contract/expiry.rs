@@ -8,7 +8,7 @@ use crate::store::{Acquire, LockStore, Release, Renewal};
 
 /// A lock always has an expiry.
 pub async fn every_lock_has_an_expiry_from_its_first_moment<S: LockStore>(store: &S) {
-    for ttl in [Duration::from_millis(2500), LONG_TTL, Duration::from_secs(400 * 24 * 3600)] {
+    for ttl in [Duration::from_millis(2500), LONG_TTL, Duration::from_hours(400 * 24)] {
         let holder = Claim::on(store, "expiry");
         let rival = holder.rival();
         let (acquired, remaining) = (holder.acquire(ttl).await, rival.refused().await);

@@ -17,7 +17,7 @@ use crate::store::{
 
 /// How long `look` keeps retrying timeouts while its connection is still being opened. Giving up
 /// would discard that connection, and the slow handshake would have to start over.
-const MAX_CONNECT_WAIT: Duration = Duration::from_secs(60);
+const MAX_CONNECT_WAIT: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 pub(super) struct RedisWatch {

@@ -23,7 +23,7 @@ const SIZE: usize = 128;
 const MOST: usize = 32;
 /// The length of one counting window. Matches the time range in the alert rules, so that the key
 /// that triggered an alert is still listed when an operator investigates.
-const COUNTING_WINDOW: Duration = Duration::from_secs(5 * 60);
+const COUNTING_WINDOW: Duration = Duration::from_mins(5);
 
 type Sketch = FrequentItemsSketch<LockKey>;
 
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn hot_key_counts_expire_after_five_to_ten_minutes() {
-        let minutes = |number: u64| Moment::ORIGIN + Duration::from_secs(60) * number as u32;
+        let minutes = |number: u64| Moment::ORIGIN + Duration::from_mins(1) * number as u32;
         let hot_keys = HotKeys::default();
         hot_keys.contended("orders", &key(1), minutes(0));
         hot_keys.contended("orders", &key(2), minutes(4));

@@ -39,7 +39,7 @@ struct Shared {
 }
 
 /// Each kind of error is logged at most once in this period, because an outage can last for hours.
-const ERROR_LOG_INTERVAL: Duration = Duration::from_secs(60);
+const ERROR_LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// The maximum number of "lock store restored" lines in one [`BURST_PERIOD`]. A store can fail and
 /// recover again and again, and five lines are enough to show that.
 const BURST: u32 = 5;

@@ -36,7 +36,7 @@ impl Rate {
     pub(crate) fn period(self) -> Duration {
         match self {
             Self::FiveIn10s | Self::OneIn10s | Self::Unlimited => Duration::from_secs(10),
-            Self::FiveInAMinute | Self::OneInAMinute => Duration::from_secs(60),
+            Self::FiveInAMinute | Self::OneInAMinute => Duration::from_mins(1),
         }
     }
 }

@@ -15,7 +15,7 @@ ORDERS=path/of/orders, with `leader` and `faulty_job` beside it, and RECIPES=pat
 save the builds; KEEP=folder keeps logs and the data of Prometheus.
 
 With all or the quick causes, whole_run.py then checks the panels and metrics; VICTORIA=1 also runs the panels on victoria-metrics.
-`PICTURES=1 run.py bad_day job_panics` draws the pictures of the dashboards (needs Chromium and 420 MB from npm).
+`PICTURES=1 run.py bad_day job_panics` draws the pictures of the dashboards (needs Node.js 26, Chromium and 420 MB from npm).
 """
 import itertools
 import json

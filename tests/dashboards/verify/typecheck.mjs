@@ -3,7 +3,6 @@
 import { spawnSync } from 'node:child_process';
 import fs from 'node:fs';
 import path from 'node:path';
-import { fileURLToPath } from 'node:url';
 
 const panelTypes = {
   timeseries: 'TimeSeries', stat: 'Stat', heatmap: 'Heatmap', table: 'Table',
@@ -56,7 +55,7 @@ const boards = process.argv.slice(2).map((file, i) => {
   return `// ${path.basename(file)}\nconst board${i} = ${JSON.stringify(board, null, 1)} satisfies Json<Strict>;\n`;
 });
 // The compiler finds @grafana/schema only from a file beside node_modules.
-const here = path.dirname(fileURLToPath(import.meta.url));
+const here = import.meta.dirname;
 const generated = path.join(here, `node_modules/.dashboards-${process.pid}.ts`);
 fs.writeFileSync(generated, `${source}${boards.join('')}export {};\n`);
 const { status, stdout } = spawnSync(path.join(here, 'node_modules/.bin/tsc'), [

@@ -27,7 +27,7 @@ async fn refusals(redis: &RedisServer) -> u64 {
 fn client(orders: &RunningOrders, name: usize) -> Running<()> {
     let http = HttpClient::new(orders.addr, Version::H1);
     Running::start(async move {
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             http.post(&ship_path(&format!("{name}x{number}"), 20)).await;
             tokio::time::sleep(ms(50)).await;
         }

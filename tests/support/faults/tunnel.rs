@@ -106,9 +106,12 @@ where
     let server = SocketAddr::from(([127, 0, 0, 1], url.port().unwrap()));
     let certificate = CertificateDer::from_pem_slice(&Certificates::shared().read("server.pem")).unwrap();
     let key = PrivateKeyDer::from_pem_slice(&Certificates::shared().read("server.key")).unwrap();
-    let _installed_already = rustls::crypto::ring::default_provider().install_default();
-    let config =
-        rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certificate], key);
+    #[allow(deprecated, reason = "aws-lc is slow to build")]
+    let provider = rustls::crypto::ring::default_provider();
+    let _installed_already = provider.clone().install_default();
+    let builder = rustls::ServerConfig::builder_with_provider(provider.into());
+    let builder = builder.with_safe_default_protocol_versions().unwrap();
+    let config = builder.with_no_client_auth().with_single_cert(vec![certificate], key);
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let port = listen(move |client| {
         let accepting = acceptor.accept(client);

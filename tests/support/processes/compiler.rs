@@ -8,6 +8,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 use std::{env, fs};
 
+use super::examples::build_folder;
 use super::process::output_of;
 
 /// The crates that the checked code can name. Cargo's folder can contain several builds of each,
@@ -44,26 +45,32 @@ fn check_with(library: &Path, statements: &str) -> Result<(), String> {
     let mut rustc = Command::new(env::var_os("RUSTC").unwrap_or_else(|| "rustc".into()));
     rustc.args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "--color=never", "--out-dir"]);
     rustc.arg(&folder).arg(folder.join("lib.rs"));
-    rustc.arg(format!("-Ldependency={}", library.parent().unwrap().display()));
-    rustc.arg(format!("--extern=test_support={}", library.display()));
+    let outputs = entries(build_folder().join("build")).flat_map(outputs_of);
+    rustc.args(outputs.map(|folder| format!("-Ldependency={}", folder.display())));
+    rustc.arg(format!("--extern=test_support={}", library.with_extension("rmeta").display()));
     let output = output_of(&mut rustc);
     fs::remove_dir_all(folder).unwrap();
     if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }
 }
 
+fn entries(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path())
+}
+
+/// Cargo gives each build of a package its own folder.
+fn outputs_of(package: PathBuf) -> impl Iterator<Item = PathBuf> {
+    entries(package).map(|build| build.join("out"))
+}
+
 /// Finds the newest build of this library that is from this checkout and has the `axum` feature.
 /// That build is at least as new as the one in the running test, whose path is unknown.
 fn this_library() -> PathBuf {
-    let files = fs::read_dir(env::current_exe().unwrap().parent().unwrap()).unwrap();
-    let mut builds: Vec<_> = files.map(|entry| entry.unwrap().path()).collect();
-    builds.retain(|path| {
-        let name = path.file_name().unwrap().to_string_lossy();
-        name.starts_with("libtest_support-") && name.ends_with(".rlib")
-    });
+    let files = outputs_of(build_folder().join("build/test-support")).flat_map(entries);
+    let mut builds: Vec<_> = files.filter(|path| path.extension().is_some_and(|it| it == "rlib")).collect();
     builds.sort_by_key(|path| fs::metadata(path).unwrap().modified().unwrap());
     let probe = format!(
         "let _: RouteKey; const _: () = assert!(matches!(test_support::compiler::CHECKOUT, {CHECKOUT:?}));"
     );
     let is_usable = |library: &PathBuf| check_with(library, &probe).is_ok();
-    builds.into_iter().rfind(is_usable).expect("a build of test-support beside the test that rustc can use")
+    builds.into_iter().rfind(is_usable).expect("a build of test-support that rustc can use")
 }

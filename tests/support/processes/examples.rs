@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-/// The program of an example. Cargo builds it into the sibling of the test program's folder.
+/// The program of an example, from the build of the running test.
 ///
 /// # Panics
 ///
@@ -48,5 +48,5 @@ pub fn check_is_current(program: &Path) -> Result<(), String> {
 /// The folder `target/<profile>` of the running test program.
 pub(crate) fn build_folder() -> PathBuf {
     let test = std::env::current_exe().expect("the path of the test program");
-    test.ancestors().nth(2).expect("target/<profile>/deps/<test>").to_owned()
+    test.ancestors().nth(5).expect("target/<profile>/build/<package>/<hash>/out/<test>").to_owned()
 }

@@ -114,7 +114,7 @@ impl SlowCommits {
                  FOR EACH ROW EXECUTE FUNCTION block();
              SELECT pg_advisory_lock(1);"
         );
-        connection.execute(&*script).await.unwrap();
+        connection.execute(sqlx::AssertSqlSafe(script)).await.unwrap();
         Self(connection)
     }
 

@@ -32,7 +32,7 @@ const REPEAT_EVERY: Duration = Duration::from_secs(1);
 const DRAIN_WAITS: Duration = Duration::from_secs(5);
 /// How long a cleanup keeps trying to mark a job as finished during a store outage. The marker is
 /// the job's lock, which is reacquired if it has expired. The limit stops retries from piling up.
-const LONGEST_OUTAGE: Duration = Duration::from_secs(3600);
+const LONGEST_OUTAGE: Duration = Duration::from_hours(1);
 
 /// What a pass knows about its token before it deals with delayed attempts.
 #[derive(Clone, Copy, PartialEq, Eq)]

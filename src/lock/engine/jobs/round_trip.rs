@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::clock::Moment;
 
 /// A measurement is kept for one to two such periods, so the estimate follows a store that has moved.
-const SAMPLE_PERIOD: Duration = Duration::from_secs(60);
+const SAMPLE_PERIOD: Duration = Duration::from_mins(1);
 
 /// The smallest recent round trip. An average would grow with the jobs' own load, and let ever more
 /// of them send commands to an overloaded store.

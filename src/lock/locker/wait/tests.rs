@@ -69,7 +69,7 @@ async fn wait(held_for: Duration, position: u8, suspension: Suspension) -> (Dura
     let store =
         Suspended { clock: clock.clone(), free_at, position, suspension, attempts: Arc::clone(&attempts) };
     let locker = Locker::builder(store, "p:").keeper(KeeperMode::Task).clock(clock.clone()).build().unwrap();
-    let _guard = locker.acquire_within(&LockKey::new("k").unwrap(), Duration::from_secs(60)).await.unwrap();
+    let _guard = locker.acquire_within(&LockKey::new("k").unwrap(), Duration::from_mins(1)).await.unwrap();
     (clock.now().since(free_at), attempts.load(Ordering::Relaxed))
 }
 

@@ -44,7 +44,7 @@ const MANY_ATTEMPTS: u32 = 15;
 /// How long the queue stays suspended after the last slow interval. The waiters that an overload
 /// leaves behind need this time to finish, or they would cause the next one.
 const SUSPEND_FOR: Duration = Duration::from_secs(2);
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_EVERY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct Overload {

@@ -33,7 +33,7 @@ const FOLLOW_EVERY: Duration = Duration::from_secs(1);
 const ROLE_EVERY: u64 = 5;
 /// How often the store closes unused key-tracking connections to cluster nodes. A connection must
 /// be unused for a whole interval, so it is closed after one to two minutes.
-const CLOSE_IDLE_EVERY: Duration = Duration::from_secs(60);
+const CLOSE_IDLE_EVERY: Duration = Duration::from_mins(1);
 
 #[derive(Clone, Debug)]
 pub(crate) enum Router {
@@ -98,7 +98,7 @@ impl Router {
     /// Polls for the current masters, so that key tracking moves to the new master after a
     /// failover. Runs until the future is dropped.
     pub(crate) async fn follow_masters(self) {
-        for round in 1_u64.. {
+        for round in 1..=u64::MAX {
             sleep(FOLLOW_EVERY).await;
             if let Self::Master(sentinels) = &self {
                 drop(sentinels.ask(Duration::MAX).await);

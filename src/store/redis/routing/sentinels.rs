@@ -42,7 +42,7 @@ const MAX_ADDRESS_AGE: Duration = Duration::from_millis(500);
 /// How long the store keeps polling the sentinels after its last command. If the master crashes
 /// just after a release, the store has to repeat that release on the new master. Polling must
 /// therefore outlast the time that Sentinel needs to detect a crash (its default `down-after`).
-const FOLLOW_FOR: Duration = Duration::from_secs(60);
+const FOLLOW_FOR: Duration = Duration::from_mins(1);
 /// The base timeout for a sentinel query. This is half the default command timeout, so that a
 /// command still has time to reach the master after waiting for a dead sentinel.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(250);

@@ -8,10 +8,10 @@ out=$2
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 cd "$here"
-programs=(chromium=chromium pngquant=pngquant pamcut=netpbm jq=jq npm=npm)
+programs=(chromium=chromium pngquant=pngquant pamcut=netpbm jq=jq)
 [[ $(fc-list) == *Inter* ]] || programs+=(Inter=fonts-inter)
 ../../../install.sh "${programs[@]}"
-[ -d node_modules/@grafana/ui ] || npm ci --ignore-scripts --legacy-peer-deps --no-audit --no-fund
+[ -d node_modules/@grafana/ui ] || npm ci --engine-strict --ignore-scripts --legacy-peer-deps --no-audit --no-fund
 echo 'export default {}; export const editor = {}, languages = {};' >"$work/empty.js"
 node_modules/@esbuild/linux-x64/bin/esbuild main.jsx --bundle --minify --format=iife --jsx=automatic --log-level=error \
     --loader:.svg=dataurl --loader:.woff2=dataurl --loader:.ttf=empty --outfile="$work/bundle.js" \

@@ -150,7 +150,7 @@ async fn body_whose_client_left_early_ends_with_its_last_byte() {
 async fn stop_frees_both_keys_of_a_handler_that_nests_their_runs() {
     let (store, locker) = setup(LockSettings::builder());
     let locks = LockLayer::from_fn(locker, async || [key("a"), key("b")]).on_disconnect(OnDisconnect::Stop);
-    let handler = async |held: HeldLocks| drop(held[0].run(held[1].run(pending::<()>())).await);
+    let handler = async |held: HeldLocks| _ = held[0].run(held[1].run(pending::<()>())).await;
     timeout(secs(1), call(any(handler).layer(locks), Method::GET)).await.unwrap_err();
     sleep(ms(1)).await;
     assert_eq!(store.held_keys(), []);

@@ -12,7 +12,7 @@ use super::{End, Server, Work};
 
 async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
     send_text_message().await?; // after an error, the client can retry immediately
-    lock.hold_at_least(Duration::from_secs(60));
+    lock.hold_at_least(Duration::from_mins(1));
     Ok(())
 }
 

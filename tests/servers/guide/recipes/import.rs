@@ -16,7 +16,7 @@ const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
 /// How long an import waits. Choose more than the slowest booking takes.
 const IMPORT_WAIT: Duration = Duration::from_secs(10);
 /// Stops an import job that hangs, which would block all bookings. The route has this limit by default.
-const IMPORT_LIMIT: Duration = Duration::from_secs(300);
+const IMPORT_LIMIT: Duration = Duration::from_mins(5);
 
 fn tenant_key(tenant: u64) -> Result<LockKey, KeyError> {
     Ok(lock_key!("tenant", tenant)?.at_most(BOOKINGS))

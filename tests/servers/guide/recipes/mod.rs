@@ -58,7 +58,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, RedisStore};
 
-const MINUTE: Duration = Duration::from_secs(60);
+const MINUTE: Duration = Duration::from_mins(1);
 
 /// A time of the day on which the tests of jobs begin. Hours from 24 on are those of later days.
 fn at(hour: u64, minute: u64) -> SystemTime {

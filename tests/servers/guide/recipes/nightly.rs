@@ -15,7 +15,7 @@ use tower_redis_lock::{Clock, ConfigError, Locker, RedisStore, Run, Schedule};
 
 use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
 
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn start_bills(locker: &Locker, db: Pool) -> Result<(), ConfigError> {
     let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
@@ -31,7 +31,7 @@ async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
         }
         let idempotency_key = format!("bill-{bill}");
         let send = send_and_mark_sent(&db, bill, &idempotency_key);
-        let sent = tokio::time::timeout(Duration::from_secs(60), send).await;
+        let sent = tokio::time::timeout(Duration::from_mins(1), send).await;
         if let Err(error) = sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             eprintln!("bill {bill} failed: {error}");
             result = Err(error); // the later bills are still sent

@@ -31,19 +31,19 @@ async fn run_reports(locker: Locker, db: Pool) {
         if let Err(error) = update_reports(&reports, &db, &mut jobs).await {
             eprintln!("reports not updated: {error}");
         }
-        tokio::time::sleep(Duration::from_secs(60)).await;
+        tokio::time::sleep(Duration::from_mins(1)).await;
     }
 }
 
 async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
-    let tenants = tokio::time::timeout(Duration::from_secs(60), load_tenants(db)).await??;
+    let tenants = tokio::time::timeout(Duration::from_mins(1), load_tenants(db)).await??;
     for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
         job.abort(); // removed or changed
     }
     // By default, ten reports that hang would stop all others for a day.
-    let settings = LockSettings::builder().max_hold(Duration::from_secs(120)).build()?;
+    let settings = LockSettings::builder().max_hold(Duration::from_mins(2)).build()?;
     let reports = reports.with_settings(settings);
-    let daily = Schedule::every(Duration::from_secs(24 * 3600))?.max_concurrent(10);
+    let daily = Schedule::every(Duration::from_hours(24))?.max_concurrent(10);
     for (id, plan) in tenants {
         let Entry::Vacant(entry) = jobs.entry(id) else { continue };
         let schedule = daily.clone().offset(plan.time_of_day).not_before(plan.since);

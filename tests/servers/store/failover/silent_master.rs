@@ -67,7 +67,7 @@ impl SilentMaster {
         });
         let requesting = locker.clone();
         let _requests = Running::start(async move {
-            for number in 0.. {
+            for number in 0..=u64::MAX {
                 let _may_fail = requesting.with_lock(&key(&format!("k{number}")), async |_| ()).await;
                 sleep(ms(100)).await;
             }

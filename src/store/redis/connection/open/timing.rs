@@ -90,7 +90,7 @@ mod tests {
         let connector = part(&Connector::new(Settings::new(info, options), Arc::default()));
         for &took in millis {
             connector.record_handshake(Duration::from_millis(took));
-            tokio::time::sleep(Duration::from_secs(60)).await;
+            tokio::time::sleep(Duration::from_mins(1)).await;
         }
         count.load(Ordering::Relaxed)
     }
