@@ -133,7 +133,7 @@ step_other_systems() {
   ring=$(cargo pkgid ring | sed 's/.*@//; s/\./_/g')
   copy_checkout_outside
   cargo new --quiet --vcs none --lib "$work/smallvec"
-  cargo add --quiet --manifest-path "$work/smallvec/Cargo.toml" smallvec@1 --rename first --features const_generics
+  cargo add --quiet --manifest-path "$work/smallvec/Cargo.toml" smallvec@1.16 --rename first --features const_generics
   echo 'pub type SmallVec<T, const N: usize> = first::SmallVec<[T; N]>;' >"$work/smallvec/src/lib.rs"
   sed -i "s|^smallvec = .*|smallvec.path = '$work/smallvec'|" Cargo.toml
   unset CARGO_BUILD_BUILD_DIR

@@ -275,8 +275,8 @@ tests:
           - {labels: '{job="gone"}', value: 17}
           - {labels: '{job="crashes"}', value: 15}
           - {labels: '{job="blind"}', value: 28}
-  # "Adapt the rules" states this limit. fails: the work fails after 2 s, and runs again a second later. once: it is not run again.
-  - name: leader whose work keeps failing raises no alert if scrapes see it lead
+  # That is the case of TowerLockJobFailing. fails: the work fails after 2 s, and runs again a second later. once: it is not run again.
+  - name: leader whose work keeps failing does not count as missing if scrapes see it lead
     interval: 1m1ms
     input_series:
       - {series: 'tower_lock_leader{job="fails",instance="a",lock="outbox"}', values: '1 1 0 1 0 1 1 0 0 1 1 0 1 1 1 0'}

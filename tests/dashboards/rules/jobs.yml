@@ -78,6 +78,15 @@ tests:
       - expr: count by (lock) (ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
         eval_time: 19m
         exp_samples: [{labels: '{lock="fails"}', value: 1}, {labels: '{lock="panics"}', value: 1}, {labels: '{lock="shared"}', value: 1}]
+  - name: one failure of run_once warns if its name was that of a leader earlier
+    interval: 1m
+    input_series:
+      - {series: 'tower_lock_leader{job="shop",instance="a",lock="report"}', values: '1 1 stale'}
+      - {series: 'tower_lock_job_runs_total{job="shop",instance="a",lock="report",outcome="failed"}', values: '0x19 1x20'}
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TowerLockJobFailing",alertstate="firing"})
+        eval_time: 34m
+        exp_samples: [{labels: '{}', value: 1}]
   - name: first call of run_once that fails warns, also if its process ends
     interval: 1m
     input_series:
