@@ -7,11 +7,11 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::endpoint::Endpoint;
-use test_support::eventually::{eventually, ms, secs, within};
+use test_support::eventually::{eventually, eventually_some, ms, secs, within};
 use test_support::instances::take_turn;
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::redis_server::RedisServer;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tower_redis_lock::{KeeperMode, Locker, RedisStore};
 
@@ -24,6 +24,8 @@ struct Started {
     locker: Locker,
     /// All handshakes but the first wait for this, before they open a socket.
     gate: CancellationToken,
+    /// How long the first lock took, including its connection.
+    took: Duration,
 }
 
 impl Started {
@@ -49,9 +51,10 @@ impl Started {
         let store = store.build().unwrap().allow_eviction().allow_writable_replica();
         let builder = builder_on(store, "p:", settings);
         let locker = builder.keeper(KeeperMode::Task).build().unwrap();
+        let began = Instant::now();
         take_turn(&locker, &key("k")).await;
         assert_eq!(endpoint.counts().accepted, 1);
-        Self { redis, endpoint, locker, gate }
+        Self { redis, endpoint, locker, gate, took: began.elapsed() }
     }
 
     async fn until_extra_handshake(&self) {
@@ -124,7 +127,9 @@ async fn extra_handshake_that_hangs_delays_no_drain_and_ends_with_the_store() {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn healthy_start_opens_one_connection() {
-    let started = Started::after(ms(100)).await;
+    // A stall of the machine makes a start slow, and the store then rightly times another handshake.
+    let start = async || Some(Started::after(ms(100)).await).filter(|started| started.took < ms(500));
+    let started = eventually_some("a start without a stall", secs(60), start).await;
     started.gate.cancel();
     sleep(secs(1)).await;
     assert_eq!(started.endpoint.counts().accepted, 1);
