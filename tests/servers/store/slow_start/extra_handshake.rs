@@ -127,7 +127,8 @@ async fn extra_handshake_that_hangs_delays_no_drain_and_ends_with_the_store() {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn healthy_start_opens_one_connection() {
-    // A stall of the machine makes a start slow, and the store then rightly times another handshake.
+    // A stall of the machine can make the start exceed `SLOW_START` (500 ms). The store then times another
+    // handshake by design, so such a start proves nothing.
     let start = async || Some(Started::after(ms(100)).await).filter(|started| started.took < ms(500));
     let started = eventually_some("a start without a stall", secs(60), start).await;
     started.gate.cancel();
