@@ -14,10 +14,10 @@ async fn rslock_and_this_crate_exclude_each_other() {
     let key = LockKey::from_parts(["order", "42"]).unwrap();
 
     let their_lock = theirs.lock("shop:prod:order:42", ttl).await.unwrap();
-    assert!(matches!(ours.try_acquire(&key).await, Err(AcquireError::Contended(_))));
+    assert!(matches!(ours.no_wait().acquire_unsupervised(&key).await, Err(AcquireError::Contended(_))));
     theirs.unlock(&their_lock).await;
 
-    let our_lock = ours.try_acquire(&key).await.unwrap();
+    let our_lock = ours.no_wait().acquire_unsupervised(&key).await.unwrap();
     assert!(theirs.lock("shop:prod:order:42", ttl).await.is_err());
     our_lock.release().await.unwrap();
     assert!(theirs.lock("shop:prod:order:42", ttl).await.is_ok());

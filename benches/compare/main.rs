@@ -20,7 +20,7 @@ mod workers;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::contention::{crowd, hot_key, instances, single_flight};
-use self::cost::{calls, curve, instructions, jobs, many, service};
+use self::cost::{curve, instructions, jobs, many, service};
 use self::faults::{failover, races, recovery};
 use self::harness::plan::Plan;
 use self::harness::report::Report;
@@ -79,9 +79,6 @@ async fn measure(plan: Plan) {
     }
     if plan.includes("curve") {
         curve::measure(&server, &plan, &mut report).await;
-    }
-    if plan.includes("calls") {
-        calls::measure(&server, &plan, &mut report).await;
     }
     if plan.includes("many") {
         many::measure(&server, &plan, &mut report).await;

@@ -26,3 +26,10 @@ pub(super) fn is_grpc(head: &Parts) -> bool {
     head.version == Version::HTTP_2
         && head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
+
+/// Whether a response with these headers sends its gRPC status in trailers. gRPC-Web sends it in the body.
+pub(super) fn has_grpc_trailers(headers: &HeaderMap) -> bool {
+    let suffix =
+        headers.get(CONTENT_TYPE).and_then(|value| value.as_bytes().strip_prefix(b"application/grpc"));
+    matches!(suffix, Some([] | [b'+' | b';', ..]))
+}

@@ -18,7 +18,9 @@ use super::leadership::{Leadership, Next, TermEnd};
 use super::standby::Standby;
 use crate::error::LostReason;
 use crate::key::LockKey;
-use crate::lock::{HeldLock, Hold, LockContext, LockGuard, Locker, boxed_work};
+use crate::lock::{
+    Effect, HeldLock, Hold, LockContext, Locker, Reference, Scope, Work, WorkKind, boxed_work,
+};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// How often a leader candidate polls the lock if the store does not send change notifications. A
@@ -43,13 +45,14 @@ impl Locker {
     /// ```
     /// use std::time::Duration;
     /// use tokio::time::{sleep, timeout};
+    /// use tower::BoxError;
     /// use tower_redis_lock::{Leadership, Locker, MemoryStore, TermEnd, lock_key};
     ///
     /// # async fn send_next_batch() -> std::io::Result<()> { Ok(()) }
-    /// async fn relay(leader: Leadership) -> std::io::Result<TermEnd> {
+    /// async fn relay(leader: Leadership) -> Result<TermEnd, BoxError> {
     ///     while !leader.is_shutting_down() {
     ///         // Nothing else stops or reports a batch that hangs.
-    ///         timeout(Duration::from_secs(30), send_next_batch()).await??;
+    ///         timeout(Duration::from_secs(30), leader.held().run(send_next_batch())).await???;
     ///         sleep(Duration::from_millis(100)).await;
     ///     }
     ///     Ok(leader.stand_by())
@@ -70,7 +73,7 @@ impl Locker {
     ///
     /// **Give each step of `work` a timeout. Nothing else stops or reports a leader that hangs:** its
     /// lock is renewed forever, no standby takes over, and no alert fires. A step that timed out may
-    /// still take effect, so make it safe to repeat.
+    /// still take effect. Inside [`run`](HeldLock::run), it therefore keeps the next leader out for up to a TTL.
     ///
     /// | event | effect |
     /// |---|---|
@@ -86,8 +89,8 @@ impl Locker {
     /// then overlap with the next leader. If the thread runs for long, give it a clone of the whole
     /// [`Leadership`], and also check `is_shutting_down`, or a shutdown takes its whole timeout.
     ///
-    /// An inner [`with_lock`](Self::with_lock) that `work` has left running keeps the leader's lock. After
-    /// the term, it gets one TTL to finish, or during a drain the rest of that drain.
+    /// An inner [`with_lock`](Self::with_lock) that `work` has left running keeps the leader's lock. If it
+    /// outlasts the term, it gets one TTL from then, or during a drain the rest of that drain.
     ///
     /// **The term ends when `work` returns,** so await what it spawns. Each instance runs `work` when it is
     /// elected. For work that must be done only once, use [`run_once`](Self::run_once).
@@ -123,7 +126,7 @@ impl Locker {
                 // Yield to the runtime first. During shutdown this future has nothing to wait for,
                 // so an application that awaits it in a loop would otherwise block its thread.
                 yield_now().await;
-                let Some(guard) = signalled.run_until_cancelled(candidate.stand_by(&key)).await else {
+                let Some(lock) = signalled.run_until_cancelled(candidate.stand_by(&key)).await else {
                     return;
                 };
                 // The shutdown signal may have arrived just as the lock was acquired. In that case,
@@ -131,14 +134,16 @@ impl Locker {
                 if signalled.is_cancelled() {
                     return;
                 }
-                let Ok(next) = candidate.lead(guard.held(), &mut work).await else { continue };
+                let Ok(next) = candidate.lead(&HeldLock::watching(lock.hold()), &mut work).await else {
+                    continue;
+                };
                 // Detached work keeps the lock. It may hang, and a leader has no `max_hold` to end it.
-                if !candidate.context.engine.shutdown.begun.is_cancelled() {
-                    guard.held().hold().limit_to(candidate.settings().ttl());
+                if !candidate.context.engine.shutdown.has_begun() {
+                    lock.hold().limit_to(candidate.settings().ttl());
                 }
                 // The result is ignored: if the store does not answer, the background task retries
                 // the release.
-                let _ = guard.release().await;
+                let _ = lock.release().await;
                 if next == Next::Leave {
                     return;
                 }
@@ -157,20 +162,21 @@ impl Locker {
         F: Future<Output = Result<TermEnd, E>>,
         E: Into<BoxError>,
     {
-        let (_term, log) = (Term::begin(held), self.metrics().log());
+        let (term, log) = (Term::begin(held), self.metrics().log());
         log.of_key(Event::Leading, held.key());
         let mut counted = CountedRun::new(self.metrics());
         // The closure is called inside the future, so that its panic is caught too. The error becomes
         // a string immediately, so that its type does not have to be `Send`.
-        let term = async {
+        let run = async {
             let work = boxed_work(|| work(Leadership::new(held)));
-            held.run_until_lost(work.map(|result| result.map_err(|error| describe(&error.into())))).await
+            let work = work.map(|result| result.map_err(|error| describe(&error.into())));
+            Work::new(Arc::clone(&term.0), Effect::MayWrite, work).await
         };
         let ended = tokio::select! {
-            ended = AssertUnwindSafe(term).catch_unwind() => ended,
+            ended = AssertUnwindSafe(run).catch_unwind() => ended,
             never = self.report_slow_stop(held.key()) => match never {},
         };
-        let is_draining = self.context.engine.shutdown.begun.is_cancelled();
+        let is_draining = self.context.engine.shutdown.has_begun();
         let (outcome, reason) = match ended {
             Ok(Ok(Ok(TermEnd(next)))) => {
                 counted.ended(RunOutcome::Succeeded);
@@ -211,7 +217,11 @@ impl Locker {
         // Clone the list, so that its read lock is released before the search. The search can
         // discover that a leader's lock was lost, and reporting the loss can run application code.
         let leaders = self.context.engine.jobs.leaders.borrow().clone();
-        leaders.iter().filter_map(Weak::upgrade).map(HeldLock::new).find(|held| self.holds(held, key))
+        leaders
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(|hold| self.holds(hold, key))
+            .map(|hold| HeldLock::watching(&hold))
     }
 
     /// Waits until [`is_leader`](Self::is_leader) differs from `was_leader`, and returns the new
@@ -269,11 +279,11 @@ impl Locker {
         pending().await
     }
 
-    async fn stand_by(&self, key: &LockKey) -> LockGuard {
+    async fn stand_by(&self, key: &LockKey) -> Reference {
         let standby = Standby::new(self, key);
         loop {
             match standby.acquire(self.context.skipping(Duration::ZERO)).await {
-                Ok(guard) => return guard,
+                Ok(lock) => return lock,
                 Err(error) if error.is_busy() => standby.until_vacant(POLL_INTERVAL).await,
                 // The error is not logged here, because the store logs and counts it already.
                 Err(_) => sleep(RETRY_AFTER).await,
@@ -282,21 +292,22 @@ impl Locker {
     }
 }
 
-/// A guard that keeps a lock registered in the engine's leader list, where `is_leader` looks for
-/// it.
-struct Term(Arc<Hold>);
+/// The scope of a leader's work. Keeps its lock registered in the engine's leader list, where `is_leader`
+/// looks for it.
+struct Term(Arc<Scope>);
 
 impl Term {
     fn begin(held: &HeldLock) -> Self {
-        let hold = Arc::clone(held.hold());
-        hold.context().engine.jobs.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(&hold)));
-        Self(hold)
+        let hold = held.hold();
+        hold.context().engine.jobs.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(hold)));
+        Self(Arc::new(Scope::new(hold.context(), [hold], WorkKind::Run)))
     }
 }
 
 impl Drop for Term {
     fn drop(&mut self) {
-        let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(&self.0));
+        let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(&self.0.holds()[0]));
         self.0.context().engine.jobs.leaders.send_modify(|leaders| leaders.retain(is_other));
+        self.0.end_term();
     }
 }

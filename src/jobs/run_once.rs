@@ -13,10 +13,11 @@ use tokio::time::sleep;
 
 use self::success::Success;
 use super::standby::Standby;
-use crate::error::{AcquireError, LostReason};
+use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::{
-    AcquireOptions, Caller, Effect, HeldLock, IfDown, IfHeld, LockGuard, Locker, Work, WorkKind, boxed_work,
+    AcquireOptions, Effect, HeldLock, IfDown, IfHeld, Locker, Reference, Scope, Work, WorkKind, boxed_work,
+    is_of_current_work,
 };
 use crate::store::Holder;
 use crate::telemetry::{CountedRun, Event, RunOutcome};
@@ -35,8 +36,8 @@ impl Locker {
     /// job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
     /// If another instance is running the work, the call waits, and takes over if that instance fails
-    /// or dies. After a success, calls skip the work for `skip_for`. To skip the work instead of
-    /// waiting, use [`no_wait`](Self::no_wait) and `with_lock`.
+    /// or dies. After a success, calls skip the work for `skip_for`. After
+    /// [`no_wait`](Self::no_wait), the call returns the busy error instead of waiting. No `max_wait` limits the wait.
     ///
     /// **This is not for migrations,** because the next release would skip its own. See
     /// [migrations](crate::guide::jobs#migrations).
@@ -46,7 +47,8 @@ impl Locker {
     /// | `Ok(Ok(true))` | this call did the work |
     /// | `Ok(Ok(false))` | another call did the work |
     /// | `Ok(Err(_))` | `work` failed in this call. A waiting call, or the next one, runs it again |
-    /// | `Err(_)` | the lock was not acquired, or was lost |
+    /// | `Err(LockError::Acquire(_))` | `work` did not start in this call |
+    /// | `Err(LockError::Lost(_))` | `work` was stopped, because the lock was lost or reached `max_hold` |
     ///
     /// This function for a cron program returns `Ok` only when an instance has sent the invoices of
     /// `day`. The key names that work, so a late success for one day does not skip the next day:
@@ -116,12 +118,14 @@ impl Locker {
     ///
     /// # Errors
     ///
+    /// Returns [`LockError::Lost`] if `work` was stopped, or [`LockError::Acquire`] with:
+    ///
     /// - [`AcquireError::Store`] if the store cannot be used for `max_wait`. A call that waits for
     ///   another holder retries for at least a TTL. That holder may still succeed.
     /// - [`AcquireError::ShuttingDown`] after [`drain`](Self::drain), even for a waiting call.
-    /// - [`AcquireError::Lost`] if `work` was stopped, because the lock was lost or reached `max_hold`.
     /// - [`AcquireError::Overloaded`] as for [`with_lock`](Self::with_lock).
-    /// - [`AcquireError::Contended`] if the call runs under a lock on `key`, and would wait for itself.
+    /// - [`AcquireError::Contended`] if the call runs under a lock on `key`, and would wait for itself,
+    ///   or after `no_wait`.
     ///
     /// # Cancel safety
     ///
@@ -131,22 +135,21 @@ impl Locker {
         key: &LockKey,
         skip_for: Duration,
         work: impl FnOnce(HeldLock) -> F,
-    ) -> Result<Result<bool, E>, AcquireError>
+    ) -> Result<Result<bool, E>, LockError>
     where
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: 'static,
     {
         self.admit().await?;
-        let caller = Caller::current();
-        let Some(guard) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
-        let run = self.once(&guard, key, skip_for, caller, work).or_finish(|mut run| {
+        let Some(lock) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
+        let run = self.once(&lock, key, skip_for, work).or_finish(|mut run| {
             Box::pin(async move {
                 if let Some(success) = (&mut run).map(|ended| ended.ok()?.ok()).await {
                     success.announce().await;
                 }
             })
         });
-        end_run(run.await, guard).await
+        end_run(run.await, lock).await
     }
 
     /// Like [`run_once`](Self::run_once), for work that borrows, is not `Send`, or must end with its
@@ -164,60 +167,52 @@ impl Locker {
         key: &LockKey,
         skip_for: Duration,
         work: impl FnOnce(HeldLock) -> F,
-    ) -> Result<Result<bool, E>, AcquireError>
+    ) -> Result<Result<bool, E>, LockError>
     where
         F: Future<Output = Result<(), E>>,
     {
-        let caller = Caller::current();
-        let Some(guard) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
-        let run = self.once(&guard, key, skip_for, caller, work);
-        end_run(run.await, guard).await
+        let Some(lock) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
+        let run = self.once(&lock, key, skip_for, work);
+        end_run(run.await, lock).await
     }
 
     /// Begins a run, which counts and logs its own result, because its caller may leave.
-    fn once<W, F, E>(
-        &self,
-        guard: &LockGuard,
-        key: &LockKey,
-        skip_for: Duration,
-        caller: Caller,
-        work: W,
-    ) -> Work<Run<F>>
+    fn once<W, F, E>(&self, lock: &Reference, key: &LockKey, skip_for: Duration, work: W) -> Work<Run<F>>
     where
         W: FnOnce(HeldLock) -> F,
         F: Future<Output = Result<(), E>>,
     {
-        let (held, key) = (guard.held().watch(), key.clone());
-        let scope = self.begin_work([held.hold()].into_iter(), WorkKind::Job(skip_for), caller);
+        let (held, key) = (HeldLock::watching(lock.hold()), key.clone());
+        let scope = Scope::new(&self.context, [held.hold()], WorkKind::Job(skip_for)).begin();
         let counted = CountedRun::new(self.metrics());
         let work = boxed_work(|| work(HeldLock::keeping(held.hold())));
         Work::new(scope, Effect::MayWrite, Run { work, counted, held, key, skip_for })
     }
 
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
-    async fn acquire_unless_done(&self, key: &LockKey) -> Result<Option<LockGuard>, AcquireError> {
+    async fn acquire_unless_done(&self, key: &LockKey) -> Result<Option<Reference>, AcquireError> {
         self.context.engine.names.runs_jobs(self.metrics().name());
         let options = self.context.options(self.settings().max_wait());
         let options = AcquireOptions { if_held: IfHeld::Skip, if_down: IfDown::Ask, ..options };
         // The metrics count and time only this first acquisition. A wait of hours is no slow call.
         let refusal = match self.run_call(key, options).await {
             Err(error) if error.is_busy() => error,
-            guard => return guard.map(Some),
+            lock => return lock.map(Some),
         };
         let holder = holder_in(&refusal);
         if holder.is_some_and(|holder| success::is_shown_by(&self.context, holder)) {
             return Ok(None);
         }
         let awaited = holder.and_then(Holder::token);
-        if awaited.is_some_and(|token| self.context.engine.is_held_by_caller(token)) {
+        if self.context.is_no_wait || awaited.is_some_and(is_of_current_work) {
             return Err(refusal);
         }
         let is_done = || Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
-        let Some(guard) = Box::pin(self.take_over(key, &is_done)).await? else { return Ok(None) };
+        let Some(lock) = Box::pin(self.take_over(key, &is_done)).await? else { return Ok(None) };
         if !is_done().await? {
-            return Ok(Some(guard));
+            return Ok(Some(lock));
         }
-        let _ = guard.release().await;
+        let _ = lock.release().await;
         Ok(None)
     }
 
@@ -226,7 +221,7 @@ impl Locker {
         &self,
         key: &LockKey,
         is_done: &impl Fn() -> F,
-    ) -> Result<Option<LockGuard>, AcquireError> {
+    ) -> Result<Option<Reference>, AcquireError> {
         let (standby, settings) = (Standby::new(self, key), self.settings());
         standby.found_held();
         loop {
@@ -244,7 +239,7 @@ impl Locker {
             match standby.acquire(options).await {
                 Err(error) if holder_in(&error).is_some_and(Holder::is_finished) => return Ok(None),
                 Err(error) if error.is_busy() => {}
-                guard => return guard.map(Some),
+                lock => return lock.map(Some),
             }
         }
     }
@@ -305,18 +300,18 @@ impl<F: Future<Output = Result<(), E>>, E> Future for Run<F> {
 /// Stores the result of a run whose caller is still there.
 async fn end_run<E>(
     ended: Result<Result<Success, E>, LostReason>,
-    guard: LockGuard,
-) -> Result<Result<bool, E>, AcquireError> {
-    match ended.map_err(AcquireError::Lost)? {
+    lock: Reference,
+) -> Result<Result<bool, E>, LockError> {
+    match ended? {
         Ok(success) => {
             success.announce().await;
-            success::release(guard).await;
+            success::release(lock).await;
             Ok(Ok(true))
         }
         Err(error) => {
             // The result is ignored: if the store does not answer, the background task retries the
             // release.
-            let _ = guard.release().await;
+            let _ = lock.release().await;
             // Yield, so that a caller retrying in a loop does not block its thread.
             yield_now().await;
             Ok(Err(error))

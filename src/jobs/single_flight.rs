@@ -15,8 +15,8 @@ use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
 use crate::lock::{
-    AcquireOptions, Caller, Effect, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind,
-    boxed_work, runs_under, until_vacant,
+    AcquireOptions, Effect, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind, boxed_work,
+    runs_under, until_vacant,
 };
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
@@ -24,6 +24,8 @@ use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 /// notifications. The interval is short because requests are waiting for the value. Polling is
 /// still cheap, because only one caller per process polls each key.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// The least time that callers wait by default. A TTL can be far shorter than a healthy fill.
+const SHORTEST_WAIT: Duration = Duration::from_mins(1);
 
 impl Locker {
     /// Reads a value from your cache, with protection against cache stampedes. On a miss, only one
@@ -66,18 +68,20 @@ impl Locker {
     /// [`single_flight_scoped`](Self::single_flight_scoped) for a fill that borrows, is not `Send`, or must
     /// end with its caller.
     ///
-    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) is stopped after 1 hour, or at the
-    /// [`max_hold`](crate::LockSettingsBuilder::max_hold) that you set. `look_up` also runs once under
-    /// the lock, so give your cache client a timeout.
+    /// **A fill is independent of the locks around its caller:** it neither keeps them, nor is cut with them. A
+    /// fill that relies on such a lock needs `single_flight_scoped` too.
+    ///
+    /// A `fill` that [hangs](crate::guide::jobs#work-that-hangs) is stopped after 1 hour. If its caller leaves,
+    /// it gets one TTL, and at least 30 s. A [`max_hold`](crate::LockSettingsBuilder::max_hold) that you set
+    /// replaces both limits. `look_up` also runs once under the lock, so give your cache client a timeout.
     ///
     /// `key` names the lock. If the cache is in the same Redis, store the value under another key.
     ///
     /// The other callers wait while a fill runs. If `fill` fails, panics or is stopped, a warning is
     /// logged, and one of them takes over immediately. If the process running `fill` is killed, the
-    /// takeover happens when the lock expires. The wait ends after twice the fill's limit plus the TTL,
-    /// which outlasts one crash. If every fill fails, the callers take over one after the other, so their
-    /// waits add up. For a quicker error, choose a
-    /// [`max_wait`](crate::LockSettingsBuilder::max_wait).
+    /// takeover happens when the lock expires. The wait ends after two TTLs, and at least a minute, or
+    /// after a chosen [`max_wait`](crate::LockSettingsBuilder::max_wait). With only a chosen `max_hold`, it ends
+    /// after twice that limit plus the TTL, which outlasts one crash.
     ///
     /// Code that deletes or changes the cached value should take the same lock. Otherwise a `fill`
     /// that has already read the old data can store it afterwards.
@@ -103,17 +107,12 @@ impl Locker {
     /// provider rejects. The new token is also lost if the process is killed before `fill` has stored it,
     /// or if `max_hold` ends, which stops a fill even with `Notify`.
     ///
-    /// **In a locked handler or job, spawn this call, and await its `JoinHandle`.** Otherwise the fill is
-    /// cut with that work, as when a restart of Redis loses both locks.
-    ///
     /// # Errors
     ///
     /// The inner error comes from this caller's own `look_up` or `fill`. The outer one is:
     ///
     /// - [`AcquireError::Contended`] if there is no value when the wait ends, or immediately if the
-    ///   caller runs under a lock on `key`. If the caller's task has acquired a guard for `key`, which
-    ///   another future or task may be about to drop, the wait ends after `max_wait`. A guard that `main`
-    ///   holds is not recognized,
+    ///   caller runs under a lock on `key`. A guard is not recognized,
     /// - [`AcquireError::QueueFull`] if 10,000 callers in this process are already waiting for the
     ///   key, or 50,000 are waiting across all keys; `max_waiters` does not apply,
     /// - otherwise as in [`with_lock`](Self::with_lock). `fill` never starts without the lock.
@@ -123,7 +122,7 @@ impl Locker {
     ///
     /// # Cancel safety
     ///
-    /// Can be dropped at any time. A fill that has begun continues as the work of
+    /// Can be dropped at any time. A fill that has begun continues in a task, as the work of
     /// [`with_lock`](Self::with_lock) does. If the runtime ends first, its lock stays until it expires.
     #[doc(alias = "singleflight")]
     pub async fn single_flight<T, E, L, F>(
@@ -138,7 +137,7 @@ impl Locker {
         T: 'static,
         E: 'static,
     {
-        self.fly(key, look_up, |held, scope| async move {
+        self.fly(key, WorkKind::Fill, look_up, |held, scope| async move {
             self.admit().await?;
             let fill = Box::pin(reported(held.watch(), boxed_work(|| fill(held))));
             Ok(Work::new(scope, Effect::Harmless, fill).run_to_end().await??)
@@ -166,7 +165,7 @@ impl Locker {
         L: Future<Output = Result<Option<T>, E>>,
         F: Future<Output = Result<T, E>>,
     {
-        self.fly(key, look_up, |held, scope| async move {
+        self.fly(key, WorkKind::Call, look_up, |held, scope| async move {
             let fill = Box::pin(reported(held.watch(), boxed_work(|| fill(held))));
             Ok(Work::new(scope, Effect::Harmless, fill).await??)
         })
@@ -176,6 +175,7 @@ impl Locker {
     async fn fly<T, E, L, F>(
         &self,
         key: &LockKey,
+        kind: WorkKind,
         mut look_up: impl FnMut() -> L,
         fill: impl FnOnce(HeldLock, Arc<Scope>) -> F,
     ) -> Result<Result<T, E>, LockError>
@@ -183,7 +183,6 @@ impl Locker {
         L: Future<Output = Result<Option<T>, E>>,
         F: Future<Output = Result<Result<T, E>, LockError>>,
     {
-        let caller = Caller::current();
         let mut look_up = move || boxed_work(&mut look_up);
         let result = match look_up().await.transpose() {
             Some(found) => Ok(found),
@@ -191,8 +190,7 @@ impl Locker {
             // call. Most calls find the value in the cache.
             None => {
                 let mut call = CallMetrics::new(self.metrics(), self.context.engine.clock.now());
-                let result = match Box::pin(self.after_miss(key, caller, &mut call, &mut look_up, fill)).await
-                {
+                let result = match Box::pin(self.after_miss(key, kind, &mut call, &mut look_up, fill)).await {
                     // Another caller may have cached the value even though locking failed, so check
                     // the cache once more. If the error only says that the lock is busy, skip the
                     // check: the cache was read just before that error.
@@ -216,7 +214,7 @@ impl Locker {
     async fn after_miss<T, E, L, F>(
         &self,
         key: &LockKey,
-        called_by: Caller,
+        kind: WorkKind,
         call: &mut CallMetrics<'_>,
         mut look_up: impl FnMut() -> L,
         fill: impl FnOnce(HeldLock, Arc<Scope>) -> F,
@@ -228,7 +226,7 @@ impl Locker {
         let engine = &self.context.engine;
         let key = &self.context.prefixed(key);
         let (began, max_wait) = (engine.clock.now(), self.settings().max_wait());
-        let longest_wait = self.longest_wait_for_fill(key, called_by);
+        let longest_wait = self.longest_wait_for_fill(key);
         let Some(caller) = engine.jobs.flights.join(key.clone()) else {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull);
             return Err(AcquireError::QueueFull.into());
@@ -238,7 +236,7 @@ impl Locker {
         // below records the call as skipped.
         let mut is_counted = false;
         let mut has_waited = false;
-        let (guard, _permit) = loop {
+        let (lock, _permit) = loop {
             // Only a fill that is known to run extends the wait, so a store that fails ends it as usual.
             let (end, known_until) = (began + longest_wait, caller.next_look().unwrap_or(began).max(began));
             let give_up = end.min(known_until + max_wait);
@@ -258,7 +256,7 @@ impl Locker {
                         is_counted = true;
                         continue;
                     }
-                    guard => break (guard?, None),
+                    lock => break (lock?, None),
                 }
             }
             let mut filled = Filled::Perhaps;
@@ -272,7 +270,7 @@ impl Locker {
                     let options = self.context.skipping(give_up.since(engine.clock.now()));
                     match self.run_acquisition(key, options).await {
                         Err(error) if error.is_busy() => is_counted = true,
-                        guard => break (guard?, permit),
+                        lock => break (lock?, permit),
                     }
                     caller.saw_fill(engine.clock.now());
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
@@ -304,35 +302,37 @@ impl Locker {
         };
         call.end(AcquisitionOutcome::Acquired);
         caller.saw_fill(engine.clock.now());
-        let held = guard.held();
-        let scope = self.begin_work([held.hold()].into_iter(), WorkKind::Call, called_by);
+        let scope = Scope::new(&self.context, [lock.hold()], kind).begin();
         // Another caller may have filled the cache since the last miss. The lookup and the fill count as
         // harmless, so that stopping them frees the lock for the many callers that wait.
-        let found = Work::new(Arc::clone(&scope), Effect::Harmless, look_up()).await?;
-        let result = match found.transpose() {
+        let found = Work::new(Arc::clone(&scope), Effect::Harmless, look_up()).await;
+        let result = match found.map_err(AcquireError::lost_before_work)?.transpose() {
             Some(found) => found.inspect(|_| caller.announce(Filled::Found)),
             None => {
-                held.lost_reason().map_or(Ok(()), Err)?;
-                fill(held.watch(), scope).await?.inspect(|_| caller.announce(Filled::Here))
+                if let Some(reason) = lock.hold().lost_reason() {
+                    return Err(AcquireError::lost_before_work(reason).into());
+                }
+                fill(HeldLock::watching(lock.hold()), scope).await?.inspect(|_| caller.announce(Filled::Here))
             }
         };
         // A failed release does not fail the call. If the store does not answer, the release is
         // retried in the background.
-        let _ = guard.release().await;
+        let _ = lock.release().await;
         Ok(result)
     }
 
-    /// The chosen `max_wait`, or else the time for a fill that crashes, its lock's expiry, and another fill.
-    /// A caller that may hold `key` itself does not get that long.
-    fn longest_wait_for_fill(&self, key: &LockKey, caller: Caller) -> Duration {
+    /// The chosen `max_wait`, or else the time for a fill that hangs or crashes, and for another fill.
+    fn longest_wait_for_fill(&self, key: &LockKey) -> Duration {
         let settings = self.settings();
-        if runs_under(|hold| hold.is_held_for(key)) {
-            return Duration::ZERO;
+        if runs_under(|hold| hold.key().whole() == key && !hold.is_released()) {
+            Duration::ZERO
+        } else if settings.is_max_wait_chosen() {
+            settings.max_wait()
+        } else if settings.is_max_hold_chosen() {
+            settings.max_hold().map_or(Duration::MAX, |limit| limit * 2 + settings.ttl())
+        } else {
+            (settings.ttl() * 2).max(SHORTEST_WAIT)
         }
-        if settings.is_max_wait_chosen() || caller.may_have_guard(key) {
-            return settings.max_wait();
-        }
-        WorkKind::Call.limit(settings).saturating_mul(2).saturating_add(settings.ttl())
     }
 
     /// Awaits `event`. Returns `None` if the `give_up` deadline passes first, or an error if the

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::clock::{Clock, Moment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::{AcquireOptions, LockGuard, Locker, ProvisionalLocks, until_vacant};
+use crate::lock::{AcquireOptions, Locker, ProvisionalLocks, Reference, until_vacant};
 
 pub(super) struct Standby {
     locker: Locker,
@@ -39,17 +39,17 @@ impl Standby {
 
     /// Acquires the lock. If Redis may have failed over, waits before returning, so that a previous
     /// holder has time to stop.
-    pub(super) async fn acquire(&self, mut options: AcquireOptions) -> Result<LockGuard, AcquireError> {
+    pub(super) async fn acquire(&self, mut options: AcquireOptions) -> Result<Reference, AcquireError> {
         let context = &self.locker.context;
         loop {
-            let guard = self.locker.run_acquisition(&self.key, options).await?;
-            let delay = self.delay_of(&guard);
+            let lock = self.locker.run_acquisition(&self.key, options).await?;
+            let delay = self.delay_of(&lock);
             if delay.is_zero() {
-                return Ok(guard);
+                return Ok(lock);
             }
-            context.note_delay(guard.held().key(), delay);
-            match ProvisionalLocks::after_delay(context, &options, guard, delay).await {
-                Ok(guard) => return Ok(guard),
+            context.note_delay(lock.hold().key(), delay);
+            match ProvisionalLocks::after_delay(context, &options, lock, delay).await {
+                Ok(lock) => return Ok(lock),
                 Err(interruption) => options.restart(interruption, context.engine.clock.now())?,
             }
         }
@@ -66,9 +66,9 @@ impl Standby {
         self.found_held_at.get_or_init(|| Clock::system().now());
     }
 
-    fn delay_of(&self, guard: &LockGuard) -> Duration {
+    fn delay_of(&self, lock: &Reference) -> Duration {
         match (&self.locker.context.engine.monitor, self.found_held_at.get().copied()) {
-            (Some(monitor), Some(at)) => monitor.standby_start_delay(at, guard.held().hold().attempts()),
+            (Some(monitor), Some(at)) => monitor.standby_start_delay(at, lock.hold().attempts()),
             _ => Duration::ZERO,
         }
     }

@@ -21,11 +21,11 @@ impl LockKey {
     /// let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
     /// let exports = lock_key!("exports", "acme")?.at_most(THREE);
     /// let running = [
-    ///     locker.acquire(&exports).await?,
-    ///     locker.acquire(&exports).await?,
-    ///     locker.acquire(&exports).await?,
+    ///     locker.acquire_unsupervised(&exports).await?,
+    ///     locker.acquire_unsupervised(&exports).await?,
+    ///     locker.acquire_unsupervised(&exports).await?,
     /// ];
-    /// assert!(matches!(locker.try_acquire(&exports).await, Err(AcquireError::LimitReached(_))));
+    /// assert!(matches!(locker.no_wait().acquire_unsupervised(&exports).await, Err(AcquireError::LimitReached(_))));
     /// # drop(running);
     /// # Ok(())
     /// # }

@@ -77,7 +77,7 @@ impl Holder {
     }
 
     /// The key that was already locked, if this holder comes from a
-    /// [`Locker::acquire_all`](crate::Locker::acquire_all) error.
+    /// [`Locker::with_locks`](crate::Locker::with_locks) error.
     pub fn key(&self) -> Option<&LockKey> {
         self.key.as_ref()
     }

@@ -105,6 +105,16 @@ const MISTAKES: &[Mistake] = &[
             const NAME: &str = "a:b"; LockKey::new(NAME)?; LockKey::new("migration")?; LockKey::new(b"\xff")?;
             LockKey::new(NAME.as_bytes())?; for name in &vec!["a", "b"] { LockKey::new(name)?; }"#,
     },
+    Mistake {
+        wrong: &[r#"locker.acquire(&lock_key!("a")?);"#, r#"locker.lock(&lock_key!("a")?);"#],
+        message: &["there is a method `with_lock`"],
+        right: r#"drop(locker.with_lock(&lock_key!("a")?, |_held| async {}));"#,
+    },
+    Mistake {
+        wrong: &[r#"locker.acquire_all(&[]);"#],
+        message: &["there is a method `with_locks`"],
+        right: r#"drop(locker.with_locks(&[], |_held| async {}));"#,
+    },
     // A library cannot change the borrow checker's message.
     Mistake {
         wrong: &["fn key(text: &str) { LockKey::new(text); }", "fn key(text: &[u8]) { LockKey::new(text); }"],

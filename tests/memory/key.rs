@@ -32,7 +32,7 @@ async fn route_gets_409_while_a_job_holds_the_key_of_the_same_parts() {
         app.clone().oneshot(Request::post(path).body(Body::empty()).unwrap()).await.unwrap().status()
     };
     for (sku, path) in [("ACME:42", "/7/ACME:42"), ("50%", "/7/50%25"), ("{x}", "/7/%7Bx%7D")] {
-        let guard = locker.acquire(&lock_key!("stock", 7, sku).unwrap()).await.unwrap();
+        let guard = locker.acquire_unsupervised(&lock_key!("stock", 7, sku).unwrap()).await.unwrap();
         assert_eq!(status(path).await, StatusCode::CONFLICT, "{sku}");
         guard.release().await.unwrap();
         assert_eq!(status(path).await, StatusCode::OK, "{sku}");

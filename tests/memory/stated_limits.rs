@@ -10,6 +10,7 @@ use http::header::RETRY_AFTER;
 use test_support::doubles::UnlessBusy;
 use test_support::doubles::{key, locker, locker_builder, quick};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use test_support::service::{by_path, done, post, send};
 use tokio::time::{Instant, sleep, timeout};
@@ -31,7 +32,7 @@ async fn restart_at_0229_repeats_the_run_of_0200_only_with_a_new_memory_store() 
         let mut cooled_runs = 0;
         for store in [first.clone(), if is_new { store() } else { first }] {
             let locker = locker_builder(store, quick()).clock(clock.clone()).build().unwrap();
-            if let Ok(guard) = locker.try_acquire(&key("cooldown")).await {
+            if let Ok(guard) = locker.try_guard(&key("cooldown")).await {
                 cooled_runs += 1;
                 guard.held().hold_at_least(secs(3600));
             }
@@ -65,8 +66,9 @@ async fn after_holds_of_4500_ms_the_layer_says_retry_after_5_and_a_converted_err
     for _ in 0..3 {
         assert_eq!(send(&service, post("/k")).await.status, 200);
     }
-    let converted = async || Rejection::from(locker.acquire(&key("/k")).await.unwrap_err()).retry_after();
-    let guard = locker.acquire(&key("/k")).await.unwrap();
+    let converted =
+        async || Rejection::from(locker.acquire_unsupervised(&key("/k")).await.unwrap_err()).retry_after();
+    let guard = locker.acquire_unsupervised(&key("/k")).await.unwrap();
     assert_eq!(send(&service, post("/k")).await.headers[RETRY_AFTER], "5");
     assert_eq!(converted().await, Some(secs(1)));
 
@@ -78,7 +80,10 @@ async fn after_holds_of_4500_ms_the_layer_says_retry_after_5_and_a_converted_err
 #[tokio::test(start_paused = true)]
 async fn inspected_keys_of_a_semaphore_are_the_names_of_places_without_a_limit() {
     let (locker, limited) = (locker(store(), quick()), key("k").at_most(THREE));
-    let _guards = [locker.acquire(&limited).await.unwrap(), locker.acquire(&limited).await.unwrap()];
+    let _guards = [
+        locker.acquire_unsupervised(&limited).await.unwrap(),
+        locker.acquire_unsupervised(&limited).await.unwrap(),
+    ];
     let mut keys: Vec<_> = locker.inspect().held().iter().flat_map(|entry| entry.key().places()).collect();
     keys.sort();
     assert_eq!(keys, [key("k"), key("place:2:{k}")]);
@@ -88,11 +93,11 @@ async fn inspected_keys_of_a_semaphore_are_the_names_of_places_without_a_limit()
 async fn at_most_does_nothing_on_a_place_or_on_the_held_key_of_a_semaphore() {
     let locker = locker(store(), quick());
     let limited = key("k").at_most(THREE);
-    let guard = locker.acquire(&limited).await.unwrap();
+    let guard = locker.acquire_unsupervised(&limited).await.unwrap();
     for place in [limited.places()[0].clone(), guard.held().key().clone()] {
-        assert!(locker.try_acquire(&place.at_most(THREE)).await.unwrap_err().is_busy());
+        assert!(locker.try_guard(&place.at_most(THREE)).await.unwrap_err().is_busy());
     }
-    let _second = locker.try_acquire(&limited).await.unwrap();
+    let _second = locker.try_guard(&limited).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,7 +114,7 @@ async fn nested_layers_share_a_lock_only_with_clones_of_one_locker() {
 #[tokio::test(start_paused = true)]
 async fn nested_layers_share_a_second_place_only_with_the_same_limit() {
     let locker = locker(store(), quick());
-    let _first_place = locker.acquire(&key("/k")).await.unwrap();
+    let _first_place = locker.acquire_unsupervised(&key("/k")).await.unwrap();
     let limited = LockLayer::new(locker, by_path).at_most(THREE);
     for (limit, status) in [(THREE, 200), (NonZeroU8::MIN, 429)] {
         let inner = limited.clone().at_most(limit).layer(service_fn(async |_| done()));
@@ -120,9 +125,9 @@ async fn nested_layers_share_a_second_place_only_with_the_same_limit() {
 #[tokio::test(start_paused = true)]
 async fn hot_keys_count_a_busy_acquire_but_no_busy_no_wait() {
     let (locker, key) = (locker(store(), quick()), key("k"));
-    let _guard = locker.acquire(&key).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key).await.unwrap();
     assert_eq!(locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap(), None);
-    locker.acquire(&key).await.unwrap_err();
+    locker.acquire_unsupervised(&key).await.unwrap_err();
     assert_eq!(locker.hot_keys()[0].count(), 1);
 }
 
@@ -133,8 +138,8 @@ async fn max_waiters_of_1_admits_two_callers_for_a_semaphore_or_if_another_proce
     let other = locker(store, quick());
     let cases = [(&other, key("a"), 2), (&own, key("b"), 1), (&own, key("c").at_most(THREE), 2)];
     for (holder, key, admitted) in cases {
-        let _guards = holder.acquire_all(&key.places()).await.unwrap();
-        let results = join_all((0..4).map(|_| timeout(ms(500), own.acquire(&key)))).await;
+        let _guards = holder.keep_all(&key.places()).await.unwrap();
+        let results = join_all((0..4).map(|_| timeout(ms(500), own.acquire_unsupervised(&key)))).await;
         let still_waiting = results.iter().filter(|result| result.is_err());
         assert_eq!(still_waiting.count(), admitted, "{key}");
     }
@@ -199,9 +204,9 @@ async fn call_waits_first_for_the_semaphore_whose_key_sorts_first() {
     for (common, first) in [("exports", "exports"), ("total", "exports:a")] {
         let locker = locker(store(), quick().max_wait(secs(60)));
         let keys = ["exports:a", common].map(|name| key(name).at_most(NonZeroU8::MIN));
-        let _both = locker.acquire_all(&keys).await.unwrap();
+        let _both = locker.keep_all(&keys).await.unwrap();
         let waiter = locker.clone();
-        let _waiting = Running::start(async move { waiter.acquire_all(&keys).await });
+        let _waiting = Running::start(async move { waiter.keep_all(&keys).await });
         sleep(ms(10)).await;
         assert_eq!(Vec::from_iter(locker.inspect().waiting().iter().map(|seen| seen.key())), [key(first)]);
     }
@@ -212,7 +217,7 @@ async fn third_tenant_waits_behind_all_exports_if_one_call_takes_the_common_key_
     let locker = locker(store(), quick().max_wait(secs(60)));
     let export = async |tenant| {
         let keys = [key(&format!("exports:{tenant}")).at_most(PER_TENANT), key("exports").at_most(IN_TOTAL)];
-        let guards = locker.acquire_all(&keys).await.unwrap();
+        let guards = locker.keep_all(&keys).await.unwrap();
         sleep(EXPORT).await;
         guards.release().await.unwrap();
     };

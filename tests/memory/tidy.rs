@@ -31,9 +31,9 @@ const ONLY_IN: [(&[&str], &[&str]); 11] = [
         &["JoinSet", ".spawn("],
         &[
             "lock/background/",
-            "lock/hold/cut.rs",
+            "lock/hold/expiry.rs",
             "lock/hold/idle_runtime.rs",
-            "lock/hold/work.rs",
+            "lock/work/mod.rs",
             "http/body/discard.rs",
             "http/body/read_ahead.rs",
             "log.rs",

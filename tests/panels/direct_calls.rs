@@ -2,6 +2,7 @@
 
 use test_support::doubles::UnlessBusy;
 use test_support::eventually::ms;
+use test_support::guards::Guards;
 use tower_redis_lock::LockKey;
 
 use crate::clients::Seen::{self, *};
@@ -21,15 +22,15 @@ async fn no_wait(turn: &Turn, keys: Vec<LockKey>) -> Seen {
 /// Uses the three methods that return one guard, in turn.
 async fn acquire(turn: &Turn, keys: Vec<LockKey>) -> Seen {
     let result = match turn.number % 3 {
-        0 => turn.locker.acquire(&keys[0]).await,
-        1 => turn.locker.acquire_within(&keys[0], ms(300)).await,
-        _ => turn.locker.try_acquire(&keys[0]).await,
+        0 => turn.locker.acquire_unsupervised(&keys[0]).await,
+        1 => turn.locker.guard_within(&keys[0], ms(300)).await,
+        _ => turn.locker.try_guard(&keys[0]).await,
     };
     result.map_or_else(|error| Seen::refused(error.is_busy()), |_guard| Served)
 }
 
 async fn acquire_all(turn: &Turn, keys: Vec<LockKey>) -> Seen {
-    let result = turn.locker.acquire_all(&keys).await;
+    let result = turn.locker.keep_all(&keys).await;
     result.map_or_else(|error| Seen::refused(error.is_busy()), |_guards| Served)
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use tokio::time::sleep;
 
 use crate::clients::Seen::{self, *};
@@ -20,7 +21,7 @@ fn check_panel(service: &Service, title: &str, legend: &str, expected: RangeIncl
 async fn click(turn: &Turn, requests: usize, work: Duration) -> Seen {
     let order = turn.keys(1).remove(0);
     let request = async |_| {
-        let _guard = turn.locker.acquire_within(&order, secs(120)).await.unwrap();
+        let _guard = turn.locker.guard_within(&order, secs(120)).await.unwrap();
         sleep(work).await;
     };
     join_all((0..requests).map(request)).await;
@@ -54,7 +55,7 @@ fn share_of_kept_locks_is_not_negative_if_locks_from_before_the_time_range_are_l
     let mut service = Service::default().process("a", 0..3, async |turn| match turn.number {
         0..3 => {
             let order = key(&turn.number.to_string());
-            let guard = turn.locker.acquire(&order).await.unwrap();
+            let guard = turn.locker.acquire_unsupervised(&order).await.unwrap();
             sleep(secs(90)).await;
             turn.store.delete(&order);
             guard.release().await.unwrap_err();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::{LockKey, Locker};
@@ -48,7 +49,7 @@ pub(crate) async fn run_jobs(
     eventually("turns of the clients", secs(30), async || turns.load(SeqCst) > clients.len()).await;
     let (began, before) = (Instant::now(), turns.load(SeqCst));
     let job = async |number: usize| {
-        let guards = lockers[number % lockers.len()].acquire_all(&limited(places).places()).await.unwrap();
+        let guards = lockers[number % lockers.len()].keep_all(&limited(places).places()).await.unwrap();
         let waited = (began.elapsed(), turns.load(SeqCst) - before);
         assert_eq!(running.fetch_add(1, SeqCst), 0, "the job runs alone");
         sleep(ms(10)).await;
@@ -78,7 +79,7 @@ pub(crate) async fn last_start_before_job(lockers: &[Locker], work: Duration) ->
         sleep(work / 2).await;
         let locker = lockers[lockers.len() - 1].with_name("job");
         let places = limited(16).places();
-        let mut acquiring = std::pin::pin!(locker.acquire_all(&places));
+        let mut acquiring = std::pin::pin!(locker.keep_all(&places));
         // A place that the job held meanwhile would be lost for the requests.
         while started.load(SeqCst) < 100 {
             let held = locker.inspect().held().iter().filter(|held| held.lock() == "job").count();

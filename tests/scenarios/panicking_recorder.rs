@@ -107,7 +107,9 @@ pub(crate) async fn check_lock_is_released<S: LockStore>(
         let _recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder.clone())));
         let requests = [(); 3].map(|()| {
             let locker = locker.clone();
-            tokio::spawn(async move { locker.acquire(&key("k")).await.unwrap().release().await.unwrap() })
+            tokio::spawn(async move {
+                locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap()
+            })
         });
         let mut panics = 0;
         for request in requests {

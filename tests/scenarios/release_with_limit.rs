@@ -8,6 +8,7 @@ use axum::routing::get;
 use http::{Request, StatusCode};
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep};
 use tower::ServiceExt;
@@ -44,7 +45,7 @@ pub(crate) async fn longest_wait(locker: &Locker, key: &LockKey, turns: usize) -
     for _ in 0..turns {
         sleep(ms(200)).await;
         let start = Instant::now();
-        let _refused = locker.acquire_within(key, secs(10)).await;
+        let _refused = locker.guard_within(key, secs(10)).await;
         longest = longest.max(start.elapsed());
     }
     longest

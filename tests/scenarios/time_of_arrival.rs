@@ -7,6 +7,7 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use tokio::time::sleep;
 use tower_redis_lock::Locker;
@@ -31,12 +32,15 @@ pub(crate) async fn order_with_pauses(locker: &Locker, pause: Duration, after: &
 
 /// A call waits for `a`, and then for `b`. A request for `b` arrives meanwhile, on the locker `later`.
 pub(crate) async fn check_second_key_has_the_rank_of_the_call(own: &Locker, later: &Locker) {
-    let (a, b) = (own.acquire(&key("a")).await.unwrap(), own.acquire(&key("b")).await.unwrap());
+    let (a, b) = (
+        own.acquire_unsupervised(&key("a")).await.unwrap(),
+        own.acquire_unsupervised(&key("b")).await.unwrap(),
+    );
     let ran = Arc::new(Mutex::new(Vec::new()));
     let start = |locker: &Locker, name, keys: Vec<_>| {
         let (locker, ran) = (locker.clone(), Arc::clone(&ran));
         Running::start(async move {
-            let guards = locker.acquire_all(&keys).await.unwrap();
+            let guards = locker.keep_all(&keys).await.unwrap();
             ran.lock().push(name);
             guards.release().await.unwrap();
         })

@@ -7,6 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use axum::{Router, body::Body, routing::post};
 use http::{Request, StatusCode};
 use test_support::eventually::{eventually, eventually_some, secs, within};
+use test_support::guards::Guards;
 use test_support::history::now_us;
 use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
@@ -53,7 +54,7 @@ async fn lock_is_stored_as_a_random_token_under_the_prefixed_and_escaped_key() {
         ("", LockKey::without_escaping("x".repeat(257)), &cut),
         ("", LockKey::hashed("secret"), hashed),
     ] {
-        let guard = tolerant_locker(&redis.url(), prefix).acquire(&key.unwrap()).await.unwrap();
+        let guard = tolerant_locker(&redis.url(), prefix).acquire_unsupervised(&key.unwrap()).await.unwrap();
         check_token(&redis.get(expected).await.expect(expected), "4", "");
         assert!((1..=30_000).contains(&redis.pttl(expected).await));
         guard.release().await.unwrap();
@@ -92,7 +93,7 @@ async fn existing_token_in_redis_blocks_acquisition_and_exposes_its_label_and_st
     let locker = tolerant_locker(&redis.url(), "shop:");
     for (token, label, is_finished) in [(RUNNING, "old-1/request-7", false), (FINISHED, "old-1", true)] {
         let () = redis.command(&["SET", "shop:order:42", token, "PX", "60000"]).await;
-        assert!(matches!(locker.try_acquire(&order()).await, Err(AcquireError::Contended(_))));
+        assert!(matches!(locker.try_guard(&order()).await, Err(AcquireError::Contended(_))));
         let holder = locker.holder(&order()).await.unwrap().unwrap();
         assert_eq!((holder.label(), holder.is_finished()), (Some(label), is_finished));
     }
@@ -122,7 +123,10 @@ async fn semaphore_and_fencing_keys_share_the_cluster_slot_of_their_lock_key() {
     ] {
         let locker = tolerant_locker(&redis.url(), "shop:");
         let key = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap());
-        let guards = [locker.acquire(&key).await.unwrap(), locker.acquire(&key).await.unwrap()];
+        let guards = [
+            locker.acquire_unsupervised(&key).await.unwrap(),
+            locker.acquire_unsupervised(&key).await.unwrap(),
+        ];
         guards[0].held().fencing_token().await.unwrap();
         assert_eq!(names(&redis, "*shop:*").await, expected);
         for guard in guards {
@@ -138,7 +142,7 @@ async fn fencing_token_is_the_greater_of_the_time_in_microseconds_and_the_counte
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "shop:");
     let next = async || {
-        let guard = locker.acquire(&order()).await.unwrap();
+        let guard = locker.acquire_unsupervised(&order()).await.unwrap();
         let token = guard.held().fencing_token().await.unwrap();
         assert_eq!(redis.get(COUNTER).await, Some(token.to_string()));
         guard.release().await.unwrap();
@@ -161,10 +165,10 @@ async fn wait_queue_is_stored_as_a_header_and_one_line_per_waiting_process() {
         [("a", "shop:queue:{shop:a}"), ("{a}", "shop:queue:shop:{a}:"), ("a}", "shop:queue:{16798}shop:a}}")]
     {
         let key = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap());
-        let _guards = tolerant_locker(&redis.url(), "shop:").acquire_all(&key.places()).await.unwrap();
+        let _guards = tolerant_locker(&redis.url(), "shop:").keep_all(&key.places()).await.unwrap();
         let waiter = tolerant_locker(&redis.url(), "shop:").with_owner(OwnerLabel::new("new-1").unwrap());
         let text = tokio::select! {
-            result = waiter.acquire_within(&key, secs(60)) => panic!("{result:?}"),
+            result = waiter.guard_within(&key, secs(60)) => panic!("{result:?}"),
             text = eventually_some("the queue", secs(10), async || redis.get(name).await) => text,
         };
         let (numbers, token) = text.rsplit_once(' ').unwrap();
@@ -183,7 +187,7 @@ async fn wait_queue_is_stored_as_a_header_and_one_line_per_waiting_process() {
 #[tokio::test]
 async fn release_offers_the_lock_to_the_oldest_eligible_waiter_in_the_redis_queue() {
     let redis = RedisServer::start().await;
-    let guard = tolerant_locker(&redis.url(), "shop:").acquire(&order()).await.unwrap();
+    let guard = tolerant_locker(&redis.url(), "shop:").acquire_unsupervised(&order()).await.unwrap();
     let queue =
         format!("2 2000 0 0\n-5 2000 2000 2 2 second-place\n7 2000 2000 1 3 {RUNNING}\n9 2000 50 1 1 later");
     let () = redis.command(&["SET", "shop:queue:{shop:order:42}", &queue, "PX", "1000"]).await;
@@ -310,7 +314,7 @@ async fn acquire_all_holds_an_auxiliary_lock_only_while_it_waits_for_a_whole_sem
         ("a}", "shop:place:0:{16798}shop:a}}"),
     ] {
         let places = LockKey::new(key).unwrap().at_most(NonZeroU8::new(2).unwrap()).places();
-        let guard = tolerant_locker(&redis.url(), "shop:").acquire(&places[1]).await.unwrap();
+        let guard = tolerant_locker(&redis.url(), "shop:").acquire_unsupervised(&places[1]).await.unwrap();
         let waiter = redis_locker(&redis.url(), "shop:", ttl_and_wait(secs(30), secs(60)));
         let holder = async {
             let token = eventually_some("the gate", secs(10), async || redis.get(gate).await).await;
@@ -318,7 +322,7 @@ async fn acquire_all_holds_an_auxiliary_lock_only_while_it_waits_for_a_whole_sem
             assert!((1..=30_000).contains(&redis.pttl(gate).await));
             guard.release().await.unwrap();
         };
-        let (guards, ()) = tokio::join!(waiter.acquire_all(&places), holder);
+        let (guards, ()) = tokio::join!(waiter.keep_all(&places), holder);
         assert_eq!(redis.get(gate).await, None);
         guards.unwrap().release().await.unwrap();
     }

@@ -59,7 +59,7 @@ impl Peer for Ours {
     }
 
     async fn acquire(&self, key: &LockKey) -> LockGuard {
-        self.0.acquire(key).await.expect("acquired")
+        self.0.acquire_unsupervised(key).await.expect("acquired")
     }
 
     async fn release(&self, _: &LockKey, held: LockGuard) {

@@ -152,8 +152,8 @@ async fn delays(server: &Server, report: &mut Report) {
     for (cause, is_cancelled) in [("cancelled", true), ("killed", false)] {
         let mut worst = Duration::ZERO;
         for _ in 0..10 {
-            let guard = lockers[0].acquire(&key).await.expect("acquired");
-            let mut first = Some(Box::pin(lockers[1].acquire(&key)));
+            let guard = lockers[0].acquire_unsupervised(&key).await.expect("acquired");
+            let mut first = Some(Box::pin(lockers[1].acquire_unsupervised(&key)));
             let _waits = tokio::time::timeout(WORK, first.as_mut().expect("not dropped")).await;
             let release = async {
                 sleep(WORK).await;
@@ -162,7 +162,7 @@ async fn delays(server: &Server, report: &mut Report) {
                 guard.release().await.expect("released");
                 released
             };
-            let (second, released) = tokio::join!(lockers[2].acquire(&key), release);
+            let (second, released) = tokio::join!(lockers[2].acquire_unsupervised(&key), release);
             worst = worst.max(released.elapsed());
             drop(first);
             second.expect("acquired").release().await.expect("released");

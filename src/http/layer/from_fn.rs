@@ -48,7 +48,7 @@ impl LockLayer<FromFn<Body>> {
     /// 2. The body is read after the head extractors have run, even if the key does not depend on
     ///    it, so that a slow upload holds no lock. See [`body_limit`](Self::body_limit),
     ///    [`max_buffered`](Self::max_buffered) and [`read_body_if`](Self::read_body_if).
-    /// 3. All keys are locked as with [`Locker::acquire_all`], sharing a single `max_wait`.
+    /// 3. All keys are locked as with [`Locker::with_locks`], sharing a single `max_wait`.
     /// 4. The handler receives the original body, the [`HeldLocks`](crate::HeldLocks), and any
     ///    values passed to [`Keys::with`](crate::Keys::with). If any lock is lost, the handler is
     ///    stopped.

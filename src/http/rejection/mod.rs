@@ -6,13 +6,15 @@
 pub(super) mod custom;
 #[cfg(test)]
 mod tests;
+#[cfg(feature = "tonic-0_14")]
+mod tonic;
 
 use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::KeyError;
@@ -67,7 +69,7 @@ pub enum Rejection {
         /// When to try again.
         retry_after: Duration,
     },
-    /// The lock store cannot be used: 503.
+    /// The lock store cannot be used, or a lock was lost before the handler began: 503.
     StoreUnavailable {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,
@@ -96,8 +98,8 @@ pub enum Rejection {
     /// - a 204 or another empty success, and the response to a `HEAD` request;
     /// - every response with [`HoldUntil::ResponseHead`](crate::HoldUntil::ResponseHead).
     ///
-    /// A streamed response is cut off. Over HTTP/1.0, a truncated response looks complete, so set
-    /// `proxy_http_version 1.1` in nginx.
+    /// A gRPC stream ends with this rejection's status. Any other streamed response is cut off. Over HTTP/1.0, a truncated
+    /// response looks complete, so set `proxy_http_version 1.1` in nginx.
     LockLost(LostReason),
     /// A store call such as [`fencing_token`](crate::HeldLock::fencing_token) or
     /// [`holder`](crate::Locker::holder) failed after the handler had started: 503 without
@@ -156,7 +158,6 @@ impl Rejection {
             AcquireError::Store(error) => Self::StoreUnavailable { kind: error.kind() },
             AcquireError::ShuttingDown => Self::ShuttingDown,
             AcquireError::Overloaded => Self::Overloaded,
-            AcquireError::Lost(reason) => Self::LockLost(*reason),
         }
     }
 
@@ -358,11 +359,16 @@ impl Rejection {
     /// Builds the default response for a gRPC request: the equivalent gRPC status, with no body.
     pub fn to_grpc_response(&self) -> Response<Bytes> {
         let mut response = Response::new(Bytes::new());
-        let headers = response.headers_mut();
-        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert("grpc-status", HeaderValue::from(u16::from(self.answer().grpc_status)));
-        headers.insert("grpc-message", HeaderValue::from_static(self.message()));
+        *response.headers_mut() = self.to_grpc_trailers();
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         response
+    }
+
+    pub(crate) fn to_grpc_trailers(&self) -> HeaderMap {
+        let mut trailers = HeaderMap::new();
+        trailers.insert("grpc-status", HeaderValue::from(u16::from(self.answer().grpc_status)));
+        trailers.insert("grpc-message", HeaderValue::from_static(self.message()));
+        trailers
     }
 }
 
@@ -405,7 +411,6 @@ impl From<LockError> for Rejection {
         match error {
             LockError::Acquire(error) => error.into(),
             LockError::Lost(reason) => reason.into(),
-            LockError::Released => LostReason::Released.into(),
             LockError::Store(error) => error.into(),
         }
     }

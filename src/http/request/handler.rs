@@ -14,6 +14,8 @@ use super::cancelled::Cancellable;
 use super::disconnect::{UnguardedHandler, while_connected};
 use super::locks::RequestLocks;
 use super::running::Running;
+use super::writes::Writes;
+use crate::error::AcquireError;
 use crate::http::body::open_body::{BodyAccess, DiscardWhen, OpenBody};
 use crate::http::options::LayerState;
 use crate::http::options::handler_time::HandlerTimer;
@@ -47,7 +49,9 @@ pub(super) async fn until_ready<S: Service<Request<B>>, B>(
             return ready;
         }
         match loss.get_or_insert_with(|| locks.loss_signal()).poll(cx) {
-            Poll::Ready(reason) => Poll::Ready(Err(Rejection::LockLost(reason).into())),
+            Poll::Ready(reason) => {
+                Poll::Ready(Err(Rejection::from(AcquireError::lost_before_work(reason)).into()))
+            }
             Poll::Pending => ready,
         }
     });
@@ -68,14 +72,15 @@ pub(super) fn call_with_locks<'a, S, B: 'static, R>(
     access: BodyAccess,
 ) -> impl Future<Output = Result<Response<R>, Failure<S::Error>>> + use<'a, S, B, R>
 where
-    S: Service<Request<B>, Response = Response<R>, Future: Send + 'static>,
+    S: Service<Request<B>, Response = Response<R>, Error: 'static, Future: Send + 'static>,
 {
     if let Some(body) = OpenBody::of(&mut body, access) {
         body.discard_later(DiscardWhen::LockLost, &head, &layer_state.discarder);
     }
     let clock = &layer_state.locker.context.engine.clock;
     let timer = locks.has_timeout.then(|| HandlerTimer::start(&layer_state.handler_time, clock));
-    let handler = Running::call(inner, head, body, Arc::clone(&locks.scope), layer_state.on_disconnect);
+    let writes = Writes::of(&head.method, layer_state.on_disconnect);
+    let handler = Running::call(inner, head, body, Arc::clone(&locks.scope), writes);
     let running = Cancellable::new(handler, locks);
     running.map(move |ended| {
         drop(timer);
@@ -97,7 +102,7 @@ pub(super) async fn call_without_lock<S, B: 'static, R>(
     access: BodyAccess,
 ) -> Result<Response<R>, Failure<S::Error>>
 where
-    S: Service<Request<B>, Response = Response<R>, Future: Send + 'static>,
+    S: Service<Request<B>, Response = Response<R>, Error: 'static, Future: Send + 'static>,
 {
     // `on_disconnect` still applies to a request running unlocked because of a store outage. All
     // other unlocked requests pass through as if the layer were not there.
@@ -111,9 +116,8 @@ where
         OnDisconnect::RunToEnd if is_unguarded => {
             let scope = layer_state.scope_of(&[], Some(&head.extensions));
             head.extensions.get_or_insert_with(|| UnguardedHandler(Arc::clone(&scope)));
-            Running::call(inner, head, body, scope, OnDisconnect::RunToEnd)
-                .await
-                .map_err(Rejection::LockLost)?
+            let writes = Writes::of(&head.method, OnDisconnect::RunToEnd);
+            Running::call(inner, head, body, scope, writes).await.map_err(Rejection::LockLost)?
         }
         _ => inner.call(Request::from_parts(head, body)).await,
     };

@@ -1,7 +1,8 @@
 //! A response body as [`Work`].
 //!
 //! The response to a method that is not safe can write, as an import that commits each row does. If its
-//! client leaves, such a body runs to its end, like a handler.
+//! client leaves, such a stream is cut: polling it again could take items from a queue that no client
+//! receives. Only a body of known length, such as a file, runs to its end.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,8 +18,9 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::locks::RequestLocks;
+use super::writes::is_grpc_timeout;
 use crate::http::data_length;
-use crate::lock::{Cause, Effect, Work};
+use crate::lock::{Cause, Effect, Work, current_work_timed_out};
 
 /// How long a body that may write gets to end after the last byte of an HTTP/1 response, as for the read
 /// that finds the end of a file. A stream can also stay open after its last byte, so the body then counts
@@ -27,7 +29,7 @@ pub(super) const TIME_TO_END: Duration = Duration::from_millis(100);
 
 pub(super) struct Streaming<B> {
     pub(super) body: B,
-    pub(super) may_write: bool,
+    pub(super) effect: Effect,
 }
 
 /// A body, and how far it has been read.
@@ -39,6 +41,7 @@ pub(super) struct Source<B> {
     /// Whether the server stops polling a body of known length after its last byte. HTTP/1 servers
     /// do, whereas HTTP/2 servers poll until the stream ends.
     ends_with_last_byte: bool,
+    effect: Effect,
 }
 
 impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
@@ -48,12 +51,13 @@ impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
         length: Option<u64>,
         version: Version,
     ) -> Work<Source<B>> {
-        let (scope, body) = (Arc::clone(&locks.scope), Box::pin(self.body));
-        let source = Source { body, unread: length, ends_with_last_byte: version < Version::HTTP_2 };
-        if self.may_write {
-            Work::new(scope, Effect::MayWrite, source).or_finish(finish)
+        let (body, effect) = (Box::pin(self.body), self.effect);
+        let source = Source { body, unread: length, ends_with_last_byte: version < Version::HTTP_2, effect };
+        let work = Work::new(Arc::clone(&locks.scope), effect, source);
+        if work.may_write() && length.is_some() {
+            work.or_finish(finish)
         } else {
-            Work::new(scope, Effect::Harmless, source)
+            work.or_cut(Cause::StreamDropped)
         }
     }
 }
@@ -64,8 +68,11 @@ impl<B: Body<Data = Bytes>> Source<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let frame = ready!(self.body.as_mut().poll_frame(cx));
-        if let (Some(Ok(frame)), Some(unread)) = (&frame, &mut self.unread) {
-            *unread = unread.saturating_sub(data_length(frame));
+        if let Some(Ok(frame)) = &frame {
+            self.unread = self.unread.map(|unread| unread.saturating_sub(data_length(frame)));
+            if self.effect == Effect::MayWrite && frame.trailers_ref().is_some_and(is_grpc_timeout) {
+                current_work_timed_out();
+            }
         }
         Poll::Ready(frame)
     }
@@ -84,7 +91,7 @@ impl<B: Body<Data = Bytes>> Source<B> {
 
 fn finish<B: Body<Data = Bytes> + Send + 'static>(mut stream: Work<Source<B>>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        // A stream that only waits for events would keep its locks until `max_hold`.
+        // A body that stalls would keep its locks until `max_hold`.
         let limit = stream.scope().context().settings.ttl();
         let discard = async {
             while !stream.get().is_some_and(Source::is_past_last_byte) {
@@ -97,7 +104,7 @@ fn finish<B: Body<Data = Bytes> + Send + 'static>(mut stream: Work<Source<B>>) -
         };
         match timeout(limit, discard).await {
             Ok(()) => stream.end(),
-            Err(_) => stream.cut(Cause::EndlessStream),
+            Err(_) => stream.cut(Cause::SlowBody),
         }
     })
 }

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
-use crate::lock::{HeldLock, LockContext, LockGuard, Observer};
+use crate::lock::{HeldLock, LockContext, Observer, Reference};
 use crate::store::{Acquire, Attempt, Holder, Owned, OwnerToken, Release, StoreError, Unanswered};
 use crate::telemetry::{Details, Event};
 
@@ -77,10 +77,10 @@ impl Drop for KeepKey<'_> {
 
 /// Releases the lock of a successful run. If the store does not confirm that, the background task
 /// retries, and [`is_shown_by`] recognizes the token meanwhile.
-pub(super) async fn release(guard: LockGuard) {
-    let held = guard.held().clone();
-    if matches!(guard.release().await, Err(LockError::Store(_))) && held.hold().is_kept() {
-        let LockContext { engine, settings, .. } = held.hold().context();
+pub(super) async fn release(lock: Reference) {
+    let held = HeldLock::watching(lock.hold());
+    if matches!(lock.release().await, Err(LockError::Store(_))) && held.hold().is_kept() {
+        let LockContext { engine, settings, .. } = &**held.hold().context();
         let now = engine.clock.now();
         let mut unconfirmed = engine.jobs.unconfirmed_successes.lock();
         unconfirmed.retain(|(_, expires)| now < *expires);

@@ -18,7 +18,7 @@ use super::retry_policy::READ_EVERY;
 use crate::clock::unix_millis;
 use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
-use crate::lock::{AcquireOptions, Limiter, LockGuard, Permit, Priority};
+use crate::lock::{AcquireOptions, Limiter, Permit, Priority, Reference};
 
 /// The status of a job that has passed the deadline for starting its run. Pausing for zero time
 /// makes the job check the store once more, in case another instance did the run, before it reports
@@ -33,7 +33,7 @@ const READ_AT_LIMIT_EVERY: Duration = Duration::from_secs(10);
 const READ_INTERVAL_PER_JOB: Duration = Duration::from_millis(5);
 
 pub(super) struct Admitted {
-    pub(super) key: LockGuard,
+    pub(super) key: Reference,
     pub(super) run_permit: RunPermit,
     /// A permit from the limiter that caps how many jobs send store commands concurrently. `None`
     /// if the job waited in the lock's request queue, which bypasses that limiter.
@@ -203,7 +203,7 @@ impl Job {
         &mut self,
         followed: &mut Followed,
         max_wait: Duration,
-    ) -> ControlFlow<Status, LockGuard> {
+    ) -> ControlFlow<Status, Reference> {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
         // Ignore `max_waiters`, because requests may have filled the queue already. The job adds
         // only one extra waiter.
@@ -233,9 +233,9 @@ impl Job {
 }
 
 fn key_or_status(
-    result: Result<LockGuard, AcquireError>,
+    result: Result<Reference, AcquireError>,
     followed: &Followed,
-) -> ControlFlow<Status, LockGuard> {
+) -> ControlFlow<Status, Reference> {
     match result {
         Ok(key) => Continue(key),
         Err(error) if error.is_busy() => Break(Status::HolderUnknown),

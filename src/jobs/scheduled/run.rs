@@ -24,7 +24,7 @@ use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
-use crate::lock::{Caller, Effect, HeldLock, Permit, Priority, ProvisionalLocks, Reference, Work, WorkKind};
+use crate::lock::{Effect, HeldLock, Permit, Priority, ProvisionalLocks, Reference, Scope, Work, WorkKind};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -69,8 +69,8 @@ impl Job {
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
         let began = self.locker.context.engine.clock.now();
-        let (held, locks) = (key.held().clone(), followed.provisional());
-        locks.put(KEY, key.into_reference());
+        let (held, locks) = (HeldLock::watching(key.hold()), followed.provisional());
+        locks.put(KEY, key);
         let begin = async {
             // A job that queued for its key has no permit yet. Many such jobs can get their keys
             // together, and would overload the store.
@@ -96,10 +96,11 @@ impl Job {
         // Check the deadline and both locks again, because the store may have been slow or the
         // runtime briefly blocked.
         let may_run =
-            self.start_window(&followed.tick).is_open() && key.held().is_held() && mark.held().is_held();
+            self.start_window(&followed.tick).is_open() && key.hold().is_held() && mark.hold().is_held();
         let status = if may_run {
-            let late_retry = self.late_retry(&followed.tick, key.held());
-            let run = self.run_work(followed, number, [key.held(), mark.held()], work);
+            let late_retry = self.late_retry(&followed.tick, &held);
+            let mark = HeldLock::watching(mark.hold());
+            let run = self.run_work(followed, number, [&held, &mark], work);
             match late_retry {
                 Some(retry) => retry.limit(run).await,
                 None => run.await,
@@ -112,7 +113,7 @@ impl Job {
         let in_a_row = (may_run && self.has_failed).then(|| self.group.run_failed());
         let locks = followed.provisional();
         let unrecorded = (status == Status::Succeeded).then(|| Unrecorded {
-            mark: Some(mark.held().clone()),
+            mark: Some(HeldLock::watching(mark.hold())),
             time_left: self.time_left(&followed.tick).unwrap_or_default(),
         });
         locks.put_after_work(KEY, key);
@@ -166,7 +167,7 @@ impl Job {
             if !locks.has(MARK) {
                 match followed.locker.run_acquisition(&self.key.job_mark(tick), followed.standing_by()).await
                 {
-                    Ok(mark) => locks.put(MARK, mark.into_reference()),
+                    Ok(mark) => locks.put(MARK, mark),
                     Err(AcquireError::Contended(holder)) if holder.is_finished() => {
                         self.record.succeeded(due);
                         return Break(Status::Succeeded);
@@ -207,8 +208,8 @@ impl Job {
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let until_next = tick.period.unwrap_or_default().saturating_sub(tick.age(self.ticker.now()));
-        let holds = [key.hold(), mark.hold()].into_iter();
-        let scope = self.locker.begin_work(holds, WorkKind::Job(until_next), Caller::current());
+        let scope =
+            Scope::new(&self.locker.context, [key.hold(), mark.hold()], WorkKind::Job(until_next)).begin();
         let run = Run { due: tick.due, held: HeldLock::lending(key.hold()) };
         // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
@@ -224,12 +225,10 @@ impl Job {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
             // Returning an error is how a job stops early during a shutdown. If that counted as a
             // failure, a rolling restart would raise an alert.
-            Ok(WorkEnd::Error(error)) if engine.shutdown.begun.is_cancelled() => {
-                (RunOutcome::Stopped, Some(error))
-            }
+            Ok(WorkEnd::Error(error)) if engine.shutdown.has_begun() => (RunOutcome::Stopped, Some(error)),
             Ok(WorkEnd::Error(error)) => (RunOutcome::Failed, Some(error)),
             Ok(WorkEnd::Panic(panic)) => (RunOutcome::Panicked, Some(panic)),
-            Err(lost @ LostReason::MaxHold) if !engine.shutdown.begun.is_cancelled() => {
+            Err(lost @ LostReason::MaxHold) if !engine.shutdown.has_begun() => {
                 (RunOutcome::Failed, Some(lost.to_string()))
             }
             Err(lost) => (RunOutcome::Stopped, Some(lost.to_string())),

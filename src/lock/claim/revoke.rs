@@ -34,7 +34,7 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::engine::{Engine, LockContext};
-use crate::lock::hold::{LockGuard, Reference};
+use crate::lock::hold::Reference;
 use crate::lock::outage::MeteredStore;
 use crate::lock::table::{AcquireOptions, Interruption, POLL_GRACE, STEP_EVERY};
 use crate::telemetry::LockMetrics;
@@ -135,16 +135,16 @@ impl ProvisionalLocks {
     }
 
     /// Waits for `delay`, so that a previous holder can notice that it lost the lock, and then
-    /// returns the guard.
+    /// returns `lock`.
     pub(crate) async fn after_delay(
         context: &LockContext,
         options: &AcquireOptions,
-        guard: LockGuard,
+        lock: Reference,
         delay: Duration,
-    ) -> Result<LockGuard, Interruption> {
+    ) -> Result<Reference, Interruption> {
         let provisional = Self::new(context, 1, options);
-        provisional.put(0, guard.into_reference());
-        Ok(LockGuard::of(provisional.into_locks_after(delay).await?.remove(0)))
+        provisional.put(0, lock);
+        Ok(provisional.into_locks_after(delay).await?.remove(0))
     }
 
     pub(crate) fn put(&self, index: usize, lock: Reference) {
@@ -235,7 +235,7 @@ impl ProvisionalLocks {
         for lock in &locks {
             lock.hold().count_max_hold_from(now);
         }
-        let lost = locks.iter().find_map(|lock| lock.held().lost_reason()).filter(|_| !delay.is_zero());
+        let lost = locks.iter().find_map(|lock| lock.hold().lost_reason()).filter(|_| !delay.is_zero());
         lost.map_or(Ok(locks), |reason| Err(Interruption::Lost(reason)))
     }
 }
@@ -280,7 +280,7 @@ impl Scheduled for Shared {
         let undo = state.undo.take().filter(|_| !locks.is_empty());
         drop(state);
         for lock in &locks {
-            log_revocation(&lock.hold().context().metrics, lock.held().key());
+            log_revocation(&lock.hold().context().metrics, lock.hold().key());
         }
         let undo = undo?(Arc::clone(store));
         Some(Box::pin(async move {

@@ -1,4 +1,4 @@
-//! Why work was [cut](super::cut), and what the log says about it.
+//! Why work was [cut](super::expiry), and what the log says about it.
 
 use std::fmt;
 
@@ -11,14 +11,22 @@ pub(crate) enum Cause {
     Lost(LostReason),
     Dropped,
     RuntimeEnded,
-    /// A response stream did not end within one TTL after its client had left.
-    EndlessStream,
+    /// A response body of unknown length was dropped before its end.
+    StreamDropped,
+    /// A response body of known length did not end within one TTL after its client had left.
+    SlowBody,
     /// The handler's response says that a part of its work timed out.
     TimedOut,
     /// The lock's guard was dropped while `HeldLock::run` was running work elsewhere.
     GuardDropped,
-    /// The lock belongs to a guard, whose task called the work that was cut.
-    CalledUnderGuard,
+}
+
+impl Cause {
+    /// Whether a semaphore's places are freed despite the cut. These causes are routine, so a few slow
+    /// calls, or clients that leave, would otherwise use up all places.
+    pub(super) fn spares_permits(self) -> bool {
+        matches!(self, Self::TimedOut | Self::StreamDropped)
+    }
 }
 
 /// Ends each cause that the end of the runtime can have.
@@ -27,7 +35,10 @@ const AT_EXIT: &str = "shut down with Locker::serve_until or Locker::drain";
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost(LostReason::MaxHold) => f.write_str("the work exceeded max_hold"),
+            Self::Lost(LostReason::MaxHold) => f.write_str(
+                "the work exceeded max_hold, whose default is one TTL, and at least 30 s, after an inner call \
+                 was dropped",
+            ),
             Self::Lost(LostReason::Drained) => f.write_str("the work outlasted the timeout of the drain"),
             Self::Lost(reason) => write!(f, "a lock of the work was lost: {reason}"),
             Self::Dropped => write!(
@@ -36,22 +47,21 @@ impl fmt::Display for Cause {
                  is exiting, {AT_EXIT}"
             ),
             Self::RuntimeEnded => write!(f, "the runtime ended: {AT_EXIT}"),
-            Self::EndlessStream => f.write_str(
-                "a response stream did not end within one TTL after its client had left: choose \
-                 OnDisconnect::Stop for a stream that writes nothing",
+            Self::StreamDropped => f.write_str(
+                "a response stream was dropped before its end, as when its client leaves: choose \
+                 OnDisconnect::Stop for a stream that only reads, or that a task feeds",
+            ),
+            Self::SlowBody => f.write_str(
+                "a response body did not end within one TTL after its client had left: choose \
+                 OnDisconnect::Stop for a body that writes nothing",
             ),
             Self::TimedOut => f.write_str(
-                "the handler answered 408, 504 or DEADLINE_EXCEEDED, so its outcome is unknown. If no write \
-                 can be in flight, answer with another status",
+                "the handler ended with a timeout, such as 408, 504 or DEADLINE_EXCEEDED, so its outcome is \
+                 unknown. If no write can be in flight, answer with another status",
             ),
             Self::GuardDropped => write!(
                 f,
                 "the lock's owner ended while HeldLock::run was still running work. If the process is \
-                 exiting, {AT_EXIT}"
-            ),
-            Self::CalledUnderGuard => write!(
-                f,
-                "the guard's task called work under another lock, and that work was cut. If the process is \
                  exiting, {AT_EXIT}"
             ),
         }

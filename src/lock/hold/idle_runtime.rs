@@ -15,14 +15,13 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::timeout;
 
 use super::Hold;
-use super::scope::Scope;
 use crate::telemetry::Event;
 
 /// How often a waiting renewal looks whether the lock has ended, or its work blocks the runtime.
 const READ_EVERY: Duration = Duration::from_millis(100);
 
 /// One piece of detached work on a `current_thread` runtime.
-pub(super) struct OneThread {
+pub(crate) struct OneThread {
     runtime: Handle,
     /// Work that blocks its thread stops the runtime too, but needs its lock.
     is_polled: AtomicBool,
@@ -30,12 +29,12 @@ pub(super) struct OneThread {
 
 impl OneThread {
     /// Registers the work with its locks. Returns `None` for a runtime that never stands still.
-    pub(super) fn of(runtime: &Handle, scope: &Scope, guards: &[Arc<Hold>]) -> Option<Arc<Self>> {
-        if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread || scope.is_in_server() {
+    pub(crate) fn of<'a>(runtime: &Handle, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Option<Arc<Self>> {
+        if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
             return None;
         }
         let this = Arc::new(Self { runtime: runtime.clone(), is_polled: AtomicBool::new(false) });
-        for hold in scope.all_holds().chain(guards) {
+        for hold in holds {
             let works = &mut hold.state.lock().on_one_thread;
             works.retain(|work| work.strong_count() > 0);
             works.push(Arc::downgrade(&this));
@@ -44,13 +43,13 @@ impl OneThread {
     }
 
     /// The work counts as being polled until the result is dropped.
-    pub(super) fn polled(&self) -> Polled<'_> {
+    pub(crate) fn polled(&self) -> Polled<'_> {
         self.is_polled.store(true, Ordering::Relaxed);
         Polled(self)
     }
 }
 
-pub(super) struct Polled<'a>(&'a OneThread);
+pub(crate) struct Polled<'a>(&'a OneThread);
 
 impl Drop for Polled<'_> {
     fn drop(&mut self) {

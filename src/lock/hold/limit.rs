@@ -1,4 +1,4 @@
-//! The default `max_hold` of each kind of work. Without one, work that hangs would keep its key forever.
+//! A lock's default limit, which applies if no `max_hold` was chosen.
 //!
 //! **A default never overrides a choice.** A lock with a chosen `max_hold` is a *step* of the work
 //! around it, and extends that work's default limits:
@@ -8,145 +8,151 @@
 //! - A shorter step that begins in time moves the limit to its own end. Later steps do not, so a loop
 //!   of short steps still ends.
 
+use std::iter::once;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Hold;
-use super::scope::Scope;
 use crate::clock::Moment;
-use crate::lock::settings::LockSettings;
-
-const HOUR: Duration = Duration::from_hours(1);
-/// The highest `max_hold` that a user can set.
-const LONGEST: Duration = Duration::from_hours(7 * 24);
-
-/// The kinds of work that differ in their default limit.
-#[derive(Clone, Copy)]
-pub(crate) enum WorkKind {
-    /// A client that stops reading its response would hold the lock forever. Few clients wait more than
-    /// five minutes for a response.
-    Request,
-    /// `with_lock`, `with_locks` or a cache fill.
-    Call,
-    /// A job, with the time that its schedule allows it.
-    Job(Duration),
-    Guard,
-}
-
-impl WorkKind {
-    /// How long such work may run with these settings.
-    pub(crate) fn limit(self, settings: &LockSettings) -> Duration {
-        chosen_limit(settings).or(self.default_limit()).unwrap_or(Duration::MAX)
-    }
-
-    fn default_limit(self) -> Option<Duration> {
-        match self {
-            Self::Request => Some(Duration::from_mins(5)),
-            Self::Call => Some(HOUR),
-            Self::Job(allowed) => Some(allowed.clamp(HOUR, LONGEST)),
-            Self::Guard => None,
-        }
-    }
-}
-
-fn chosen_limit(settings: &LockSettings) -> Option<Duration> {
-    settings.is_max_hold_chosen().then(|| settings.max_hold().unwrap_or(Duration::MAX))
-}
 
 /// A lock's part in the extension of default limits.
+#[derive(Default)]
 pub(super) enum Limit {
+    #[default]
     None,
-    Default(DefaultLimit),
-    /// The lock is a step of the work with this scope.
-    Step(Arc<Scope>),
+    Default(Defaults),
+    /// The lock is a step of the work under these locks.
+    Step(Vec<Arc<Hold>>),
 }
 
-pub(super) struct DefaultLimit {
+pub(super) struct Defaults {
+    whole: Countdown,
+    /// A second limit, for the time after the work's call was dropped. It exists from the start, with a
+    /// stopped clock, so that it knows the steps that are running at the drop.
+    grace: Option<Box<Countdown>>,
+    is_dropped: bool,
+}
+
+struct Countdown {
     seconds: u32,
-    long_steps: u32,
-    /// When the first of the running long steps began.
+    /// How many steps have stopped the clock.
+    pauses: u32,
     paused_at: Moment,
-    /// When the limit ends without the extension by a short step, and with it.
+    /// When the limit ends without the extension by a short step, and with it, if the clock runs.
     due: Moment,
     ends: Moment,
+    /// When the lock is lost, even if a step that has stopped the clock never ends.
+    lost_at: Moment,
 }
 
-impl DefaultLimit {
+impl Countdown {
+    fn new(length: Duration, pauses: u32, now: Moment) -> Self {
+        let (seconds, end) = (length.as_secs().try_into().unwrap_or(u32::MAX), now + length);
+        Self { seconds, pauses, paused_at: now, due: end, ends: end, lost_at: end }
+    }
+
     fn is_exceeded_by(&self, step: Duration) -> bool {
         step > Duration::from_secs(self.seconds.into())
     }
 
-    /// Returns the time until which the lock must now stay, at least.
-    fn begin_step(&mut self, step: Duration, now: Moment) -> Moment {
-        let clock = if self.long_steps > 0 { self.paused_at } else { now };
+    fn begin_step(&mut self, step: Duration, now: Moment) {
+        let (clock, mut pause) = (if self.pauses > 0 { self.paused_at } else { now }, Duration::ZERO);
         if self.is_exceeded_by(step) {
-            (self.paused_at, self.long_steps) = (clock, self.long_steps + 1);
-            return now + step + self.ends.since(clock);
-        }
-        if clock < self.due {
+            (self.paused_at, self.pauses, pause) = (clock, self.pauses + 1, step);
+        } else if clock < self.due {
             self.ends = self.ends.max(clock + step);
         }
-        now + self.ends.since(clock)
+        self.lost_at = self.lost_at.max(now + pause + self.ends.since(clock));
     }
 
-    /// Returns the new end if the limit's clock runs again.
-    fn end_step(&mut self, step: Duration, now: Moment) -> Option<Moment> {
-        if !self.is_exceeded_by(step) {
-            return None;
-        }
-        self.long_steps -= 1;
-        if self.long_steps > 0 {
-            return None;
-        }
+    fn end_pause(&mut self, now: Moment) {
+        self.pauses -= 1;
         let pause = now.since(self.paused_at);
-        (self.due, self.ends) = (self.due + pause, self.ends + pause);
-        Some(self.ends)
+        self.lost_at = self.lost_at.max(self.ends + pause);
+        if self.pauses == 0 {
+            (self.due, self.ends) = (self.due + pause, self.ends + pause);
+            self.lost_at = self.ends;
+        }
+    }
+}
+
+impl Defaults {
+    fn each(&mut self) -> impl Iterator<Item = &mut Countdown> {
+        once(&mut self.whole).chain(self.grace.as_deref_mut())
+    }
+
+    fn lost_at(&self) -> Moment {
+        let grace = self.grace.as_ref().filter(|_| self.is_dropped);
+        self.whole.lost_at.min(grace.map_or(Moment::NEVER, |grace| grace.lost_at))
     }
 }
 
 impl Hold {
-    /// Called when work of this `kind` begins under a newly acquired lock. A chosen `max_hold` is
-    /// already running by then.
-    pub(crate) fn begin_limit(self: &Arc<Self>, kind: WorkKind) {
-        if let Some(step) = chosen_limit(&self.context().settings) {
-            let Some(around) = Scope::current() else { return };
-            for hold in around.all_holds() {
-                let now = hold.now();
-                if let Limit::Default(limit) = &mut hold.state.lock().limit {
-                    hold.max_hold_ends.fetch_max(limit.begin_step(step, now).0, Ordering::Relaxed);
-                }
-            }
-            self.state.lock().limit = Limit::Step(around);
-        } else if let Some(length) = kind.default_limit() {
-            let (now, seconds) = (self.now(), length.as_secs().try_into().unwrap_or(u32::MAX));
-            let (due, ends) = (now + length, now + length);
-            let limit = DefaultLimit { seconds, long_steps: 0, paused_at: now, due, ends };
-            self.state.lock().limit = Limit::Default(limit);
-            self.max_hold_ends.store(ends.0, Ordering::Relaxed);
-            // The timer fires for the next renewal anyway, which is nearly always sooner.
-            if length < self.context().settings.renew_every() {
-                self.background().schedule(self);
-            }
+    /// Starts a default limit of this `length`. [`start_grace`](Self::start_grace) can add `grace` later.
+    pub(crate) fn begin_limit(self: &Arc<Self>, length: Duration, grace: Option<Duration>) {
+        let now = self.now();
+        let grace = grace.map(|grace| Box::new(Countdown::new(grace, 1, now)));
+        let whole = Countdown::new(length, 0, now);
+        self.max_hold_ends.store(whole.lost_at.0, Ordering::Relaxed);
+        self.state.lock().limit = Limit::Default(Defaults { whole, grace, is_dropped: false });
+        // The timer fires for the next renewal anyway, which is nearly always sooner.
+        if length < self.context().settings.renew_every() {
+            self.background().schedule(self);
         }
     }
 
-    /// Called with the lock's [`Limit`] when its last reference is dropped.
-    pub(super) fn end_limit(&self, limit: Limit) {
-        let (Limit::Step(around), Some(step)) = (limit, chosen_limit(&self.context().settings)) else {
-            return;
-        };
-        for hold in around.all_holds() {
-            let now = hold.now();
-            let mut state = hold.state.lock();
-            if let Limit::Default(limit) = &mut state.limit
-                && let Some(end) = limit.end_step(step, now)
-            {
-                hold.max_hold_ends.store(end.0, Ordering::Relaxed);
-                drop(state);
-                hold.background().schedule(hold);
-            }
+    fn change_defaults(self: &Arc<Self>, change: impl FnOnce(&mut Defaults, Moment)) {
+        let now = self.now();
+        let mut state = self.state.lock();
+        let Limit::Default(defaults) = &mut state.limit else { return };
+        change(defaults, now);
+        let end = defaults.lost_at().0;
+        let is_sooner = end < self.max_hold_ends.swap(end, Ordering::Relaxed);
+        drop(state);
+        if is_sooner {
+            self.background().schedule(self);
         }
+    }
+
+    pub(crate) fn start_grace(self: &Arc<Self>) {
+        self.change_defaults(|defaults, now| {
+            if let Some(grace) = &mut defaults.grace {
+                grace.end_pause(now);
+                defaults.is_dropped = true;
+            }
+        });
+    }
+
+    pub(crate) fn lift_grace(self: &Arc<Self>) {
+        self.change_defaults(|defaults, _| defaults.grace = None);
+    }
+
+    /// Makes this lock, whose `max_hold` is chosen, a step of the work under the locks `around` it.
+    pub(crate) fn begin_step(&self, around: Vec<Arc<Self>>) {
+        let step = self.length_of_step();
+        for hold in &around {
+            hold.change_defaults(|defaults, now| defaults.each().for_each(|it| it.begin_step(step, now)));
+        }
+        self.state.lock().limit = Limit::Step(around);
+    }
+
+    /// Called when the lock's last reference is dropped, or when the work around it no longer waits for it.
+    pub(crate) fn end_step(&self) {
+        let around = match &mut self.state.lock().limit {
+            Limit::Step(around) => std::mem::take(around),
+            _ => return,
+        };
+        let step = self.length_of_step();
+        for hold in around {
+            hold.change_defaults(|defaults, now| {
+                defaults.each().filter(|it| it.is_exceeded_by(step)).for_each(|it| it.end_pause(now));
+            });
+        }
+    }
+
+    fn length_of_step(&self) -> Duration {
+        self.context().settings.max_hold().unwrap_or(Duration::MAX)
     }
 
     /// Lets `max_hold` end within `time`, whatever the settings say. No step extends it afterwards.

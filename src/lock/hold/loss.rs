@@ -55,7 +55,7 @@ impl LossSignal {
     }
 
     /// Wakes the task at the next loss or cut, without checking for an earlier one.
-    pub(super) fn register(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn register(&mut self, cx: &mut Context<'_>) {
         self.0.iter_mut().for_each(|observed| observed.register(cx));
     }
 }

@@ -62,7 +62,18 @@ impl Hold {
         self.context().settings.on_lost() == OnLost::Abort
     }
 
-    pub(super) fn is_released(&self) -> bool {
+    /// Whether the lock is held now, according to the store's last reply and the local clock.
+    pub(crate) fn is_held(&self) -> bool {
+        self.check_state() == LeaseState::Held
+    }
+
+    /// Why the lock was lost, if it was, or if its deadline has passed.
+    pub(crate) fn lost_reason(&self) -> Option<LostReason> {
+        self.check_state();
+        self.lease.lost_reason()
+    }
+
+    pub(crate) fn is_released(&self) -> bool {
         self.lease.state() == LeaseState::Released
     }
 
@@ -103,7 +114,7 @@ impl Hold {
     /// Counts the lock as lost, and returns the line to log. Call this only inside
     /// [`count`](Self::count), so that each lock counts once.
     pub(super) fn report_loss(&self, reason: LostReason, now: Moment) -> LogLine {
-        let LockContext { metrics, settings, .. } = self.context();
+        let LockContext { metrics, settings, .. } = &**self.context();
         metrics.lost(self.key(), self.token(), reason, self.held_for(now), settings.ttl())
     }
 }

@@ -24,9 +24,10 @@ const READ_EVERY: Duration = Duration::from_millis(50);
 const TO_STOP: Duration = Duration::from_millis(500);
 
 impl Locker {
-    /// Shuts down gracefully, letting running work finish and release its locks. Call this before
-    /// the process exits. In a server, use [`serve_until`](Self::serve_until), which drains the
-    /// locker at the right point in the shutdown.
+    /// Refuses new work, and waits until all locks are released. **It does not wait for what follows a
+    /// lock,** such as a response, or the acknowledgement of a queue's item. A server or a worker therefore
+    /// needs [`serve_until`](Self::serve_until). Call `drain` in tests, commands and actix-web, and for a second
+    /// locker, before the process exits.
     ///
     /// 1. New work gets [`ShuttingDown`](crate::AcquireError::ShuttingDown), even if it is already
     ///    waiting for its first lock. A [leader](Self::run_as_leader) is asked to return.
@@ -45,9 +46,8 @@ impl Locker {
     ///
     /// The work that may acquire more locks is a handler behind a lock layer (including its
     /// response body), or a future run by [`with_lock`](Self::with_lock),
-    /// [`HeldLock::run`](crate::HeldLock::run) or a similar method. A spawned task that acquired a
-    /// guard itself also qualifies. Owning a guard or a moved `HeldLock` is not enough for code that runs
-    /// directly in `main`, or for a child task of the holder: wrap such code in `HeldLock::run`.
+    /// [`HeldLock::run`](crate::HeldLock::run) or a similar method. Owning a guard or a moved
+    /// `HeldLock` is not enough: wrap such code in `HeldLock::run`.
     ///
     /// Step 3 cannot stop work that uses [`OnLost::Notify`](crate::OnLost::Notify), merely owns a
     /// guard, or blocks its thread. The locks held by such work are logged, reported as
@@ -105,6 +105,18 @@ impl Locker {
             }
         });
         report
+    }
+
+    /// Whether a [drain](Self::drain) has begun. [`serve_until`](Self::serve_until) starts its drain at most
+    /// a tenth of its timeout after the signal.
+    pub fn is_shutting_down(&self) -> bool {
+        self.context.engine.shutdown.has_begun()
+    }
+
+    /// Resolves when [`is_shutting_down`](Self::is_shutting_down) is true. The future borrows nothing, so a
+    /// [stream that only reads](crate::guide::layers#streams-at-a-shutdown) can own it, as in `take_until`.
+    pub fn shutting_down(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.context.engine.shutdown.until_begun()
     }
 
     fn log_awaited(&self) {

@@ -10,12 +10,12 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::{Locker, ShutdownReport};
-use crate::lock::hold::boxed_work;
+use crate::lock::work::boxed_work;
 use crate::telemetry::{Details, Event};
 
 impl Locker {
-    /// Runs a server until `signal` resolves, then shuts the server down and [drains](Self::drain)
-    /// this locker. The [guide](crate::guide::layers#graceful-shutdown) has the settings for Docker and
+    /// Runs a server or a [worker](crate::guide::jobs#a-queue-worker) until `signal` resolves, then shuts it down and
+    /// [drains](Self::drain) this locker. The [guide](crate::guide::layers#graceful-shutdown) has the settings for Docker and
     /// Kubernetes.
     ///
     /// The `server` closure receives a future that resolves when the server must stop accepting
@@ -55,6 +55,8 @@ impl Locker {
     /// Stopping the remaining work can take 0.5 s plus two `command_timeout`s, so a short `limit`
     /// can be exceeded by more than a tenth. A server that is still running after phase 3 is
     /// dropped, and a warning is logged.
+    ///
+    /// A server waits for its open streams, so end those at [`shutting_down`](Self::shutting_down).
     ///
     /// On a route with two lock layers, the client can get HTTP 500 even though the handler
     /// finished just before `limit`.

@@ -1,22 +1,17 @@
-//! Runs work under one key or several: [`Locker::with_lock`] and its variants.
+//! Runs work under one key: [`Locker::with_lock`] and its variants.
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::yield_now;
+use tokio::task::JoinHandle;
 
 use super::Locker;
-use crate::error::{AcquireError, LockError};
+use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::engine::LockContext;
-use crate::lock::hold::{
-    Caller, Effect, HeldLock, HeldLocks, Hold, Locks, MAX_DETACHED, Reference, Scope, Work, WorkKind,
-    boxed_work, release_all,
-};
+use crate::lock::hold::{Locks, Reference, release_all};
 use crate::lock::table::AcquireOptions;
-use crate::telemetry::Event;
+use crate::lock::work::{Effect, HeldLock, Scope, Work, WorkKind, boxed_work};
 
 impl Locker {
     /// Acquires the lock, runs `work` and releases the lock.
@@ -36,6 +31,61 @@ impl Locker {
     ///
     /// The [`HeldLock`] that `work` is given keeps the lock, even in a task that outlives `work`.
     ///
+    /// # Timeouts
+    ///
+    /// A `timeout` inside `work` can drop a write that is in flight, and the lock is then released too early.
+    /// Put the step into [`HeldLock::run`], which keeps the key busy for a TTL if it is dropped:
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use tokio::time::timeout;
+    /// use tower::BoxError;
+    /// use tower_redis_lock::HeldLock;
+    ///
+    /// async fn work(held: HeldLock) -> Result<(), BoxError> {
+    ///     Ok(timeout(Duration::from_secs(10), held.run(book())).await???)
+    /// }
+    ///
+    /// // Your code:
+    /// async fn book() -> std::io::Result<()> { Ok(()) }
+    /// ```
+    ///
+    /// A `timeout` around this call ends only the caller's wait. Inside other locked work, `work` then gets
+    /// one TTL, and at least 30 s, unless you choose a `max_hold` or `OnLost::Notify`. It runs alongside its
+    /// caller's next step, under the same outer lock, as a spawned task would. **After such a timeout, do not
+    /// touch what the outer lock protects.**
+    ///
+    /// # Waiting
+    ///
+    /// The call waits for up to `max_wait`. After a Redis
+    /// [restart or failover](crate::guide::guarantees#restarts-and-failovers), new work is held back for 0.5 s.
+    ///
+    /// While the store is known to be down, a new call fails immediately, so back off before retrying. An
+    /// outage is normally known after a second of failures, or after a few seconds if all calls wait
+    /// behind one hung release. To wait for a lock indefinitely, use
+    /// [`run_as_leader`](Self::run_as_leader).
+    ///
+    /// # Order of arrival
+    ///
+    /// Waiters are normally served in order of arrival, but some clients do not queue: hand-written
+    /// locks, other stores, and callers whose `max_wait` is zero. To avoid starving these clients, a
+    /// contended lock is left free for about 5 ms every 0.5 s. Any request can acquire it during that
+    /// gap.
+    ///
+    /// A later request can also run first in these cases:
+    ///
+    /// - Handlers take less than 10 ms, or several semaphore permits become free together.
+    /// - The earlier request's process is overloaded, or has not polled that request for over a second.
+    /// - The requests are waiting for a cache fill.
+    /// - Redis loses or refuses the [queue](crate::guide::redis#what-is-stored), or more than 64
+    ///   processes wait.
+    /// - Redis is [overloaded](crate::guide::redis#load-and-overload), or was in the last 2 s. If many
+    ///   keys have waiters, a network that suddenly becomes slower counts as an overload for up to 8 s.
+    ///   Tens of milliseconds of jitter can count as an overload at any time, even at a few hundred
+    ///   requests a second.
+    /// - Attempts on many keys have timed out, as in a stall, and no later attempt has got a reply in
+    ///   about the usual time.
+    ///
     /// # Rare cases
     ///
     /// - A lost lock or `max_hold` cancels `work`, but not a child process that `work` started. That
@@ -46,13 +96,16 @@ impl Locker {
     ///   `stream::iter(ids).for_each_concurrent(100, work)` from `futures`.
     /// - If calls are deeply nested, such as eight levels, the compiler can report `overflow evaluating
     ///   the requirement`. Add `#![recursion_limit = "256"]` to your crate.
+    /// - If a waiting call is no longer polled, any lock that it acquired is released after 1 s plus at most
+    ///   one `command_timeout`. When polling resumes, the call continues at its position among the waiters.
+    ///   After the fourth such stall, it fails with a timeout.
     /// - A `current_thread` runtime runs only inside `block_on`. If the caller has left, and that runtime
     ///   stands still or another task blocks it, the lock is not renewed. It expires within one TTL, and
     ///   `work` is cut. This does not apply inside a server's locked handler.
     ///
     /// # Errors
     ///
-    /// Returns [`LockError::Acquire`] if the lock was not acquired, or [`LockError::Lost`] if
+    /// Returns [`LockError::Acquire`] if `work` did not start, or [`LockError::Lost`] if
     /// `work` was cancelled. If only the release fails, the failure is recorded in logs and
     /// metrics, and the result of `work` is still returned.
     ///
@@ -61,17 +114,17 @@ impl Locker {
     /// A call that is still waiting for its lock is cancelled. Later, `work` moves to a task with its
     /// span and [every lock that it runs under](crate::guide::guarantees#how-work-ends), and a
     /// [drain](Self::drain) waits for it. Its output is then discarded, and the caller's task-locals are
-    /// missing. A `timeout` around this call therefore ends only the caller's wait: limit the work with
-    /// `max_hold`.
+    /// missing.
+    #[doc(alias("acquire", "lock"))]
     pub async fn with_lock<F: Future + Send + 'static>(
         &self,
         key: &LockKey,
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
         self.admit().await?;
-        let call = self.lock_one(key).await?;
-        let work = call.work(work).run_to_end();
-        call.run(work).await
+        let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
+        let work = start(self.scope_of(&locks), || work(HeldLock::keeping(locks[0].hold()))).run_to_end();
+        run(locks, work).await
     }
 
     /// Like [`with_lock`](Self::with_lock), for work that borrows, is not `Send`, or must end with its
@@ -90,181 +143,74 @@ impl Locker {
         key: &LockKey,
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
-        let call = self.lock_one(key).await?;
-        let work = call.work(work);
-        call.run(work).await
+        let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
+        let work = start(self.scope_of(&locks), || work(HeldLock::keeping(locks[0].hold())));
+        run(locks, work).await
     }
 
-    /// Like [`with_lock`](Self::with_lock), for several keys, such as both accounts of a transfer.
-    ///
-    /// Concurrent calls cannot deadlock, whatever the order of their keys. `work` gets the locks in the
-    /// order of `keys`, and is cancelled if any of them is lost. `max_wait` applies to the call as a
-    /// whole. [`acquire_all`](Self::acquire_all) describes how the keys are acquired.
+    /// Waits for the lock as [`with_lock`](Self::with_lock) does, starts `work` in a task, and returns
+    /// without waiting for it. A handler can thus answer 409 or 202, or return a stream that `work` feeds:
     ///
     /// ```
-    /// use tower_redis_lock::{HeldLocks, LockError, Locker, MemoryStore, lock_key};
+    /// use axum::extract::{Path, State};
+    /// use axum::http::StatusCode;
+    /// use tower_redis_lock::{Locker, Rejection, lock_key};
     ///
-    /// async fn transfer(locks: HeldLocks) -> Result<(), LockError> {
-    ///     let fences = [locks[0].fencing_token().await?, locks[1].fencing_token().await?];
-    ///     move_money(fences).await; // in one transaction
-    ///     Ok(())
+    /// async fn rebuild(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<StatusCode, Rejection> {
+    ///     locker.spawn_with_lock(&lock_key!("index", id)?, |_held| rebuild_index(id)).await?;
+    ///     Ok(StatusCode::ACCEPTED)
     /// }
     ///
-    /// # async fn move_money(fences: [u64; 2]) {}
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locker = Locker::new(MemoryStore::new(), "bank:prod:")?;
-    /// let keys = [lock_key!("account", 7)?, lock_key!("account", 3)?];
-    /// locker.with_locks(&keys, transfer).await??;
-    /// # Ok(())
-    /// # }
+    /// // Your code:
+    /// async fn rebuild_index(_id: u64) {}
     /// ```
     ///
-    /// If `keys` is empty, `work` runs without a lock, and without `max_hold`.
+    /// The work is independent of the locks around the caller: it neither keeps them, nor is cut with them.
+    /// Otherwise, the rules of `with_lock` apply: a lost lock or `max_hold` stops the work, and a
+    /// [drain](Self::drain) waits for it. The task has the caller's span, and ends after the release.
+    ///
+    /// Dropping the `JoinHandle` changes nothing. Aborting the task
+    /// [cuts](crate::guide::guarantees#how-work-ends) the work. Nothing limits the number of these tasks.
     ///
     /// # Errors
     ///
-    /// Returns [`LockError::Acquire`] with the errors of [`acquire_all`](Self::acquire_all), and is
-    /// otherwise like [`with_lock`](Self::with_lock).
+    /// Returns [`LockError::Acquire`] if `work` did not start. The task returns [`LockError::Lost`] if `work`
+    /// was cancelled.
     ///
     /// # Cancel safety
     ///
-    /// Same as [`with_lock`](Self::with_lock).
-    pub async fn with_locks<F: Future + Send + 'static>(
+    /// If the future is dropped, `work` does not start.
+    pub async fn spawn_with_lock<F>(
         &self,
-        keys: &[LockKey],
-        work: impl FnOnce(HeldLocks) -> F,
-    ) -> Result<F::Output, LockError> {
-        self.admit().await?;
-        let call = self.lock_all(keys).await?;
-        let work = call.work_under_all(keys, work).run_to_end();
-        call.run(work).await
+        key: &LockKey,
+        work: impl FnOnce(HeldLock) -> F,
+    ) -> Result<JoinHandle<Result<F::Output, LockError>>, LockError>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
+        let work = start(self.scope_of(&locks).apart(), || work(HeldLock::keeping(locks[0].hold())));
+        Ok(work.into_task(locks))
     }
 
-    /// Like [`with_locks`](Self::with_locks), for work that borrows, is not `Send`, or must end with its
-    /// caller.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`with_locks`](Self::with_locks).
-    ///
-    /// # Cancel safety
-    ///
-    /// Same as [`with_lock_scoped`](Self::with_lock_scoped).
-    pub async fn with_locks_scoped<F: Future>(
-        &self,
-        keys: &[LockKey],
-        work: impl FnOnce(HeldLocks) -> F,
-    ) -> Result<F::Output, LockError> {
-        let call = self.lock_all(keys).await?;
-        let work = call.work_under_all(keys, work);
-        call.run(work).await
-    }
-
-    /// Returns a clone of this locker whose `max_wait` is zero, for work that is skipped if its lock is busy.
-    ///
-    /// ```
-    /// # use tower_redis_lock::{Locker, MemoryStore, lock_key};
-    /// # async fn sync_stock() -> std::io::Result<u32> { Ok(7) }
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let locker = Locker::new(MemoryStore::new(), "shop:prod:")?;
-    /// match locker.no_wait().with_lock(&lock_key!("stock")?, |_held| sync_stock()).await {
-    ///     Err(error) if error.is_busy() => println!("not updated: the lock is busy"),
-    ///     items => println!("{} items updated", items??),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// **A busy lock does not mean that the work is done.** The holder can fail, and the lock of a killed
-    /// process stays busy for up to one TTL. Skip only work that a later call repeats.
-    ///
-    /// With [`with_lock`](Self::with_lock), [`with_locks`](Self::with_locks) and their `_scoped` forms, a
-    /// skip counts in the metrics as `skipped`, not as contention. `max_wait` does not limit how long
-    /// [`run_once`](Self::run_once) waits for another run.
-    #[must_use]
-    #[doc(alias = "try_with_lock")]
-    pub fn no_wait(&self) -> Self {
-        // The `max_wait` gauge of this name must not come from the clone.
-        self.context.register_metrics();
-        let settings = self.settings().clone().with_max_wait(Some(Duration::ZERO));
-        let context = LockContext { settings, skips: true, ..LockContext::clone(&self.context) };
-        Self { context: Arc::new(context), owner: self.owner.clone() }
-    }
-
-    fn call_options(&self) -> AcquireOptions {
+    pub(super) fn call_options(&self) -> AcquireOptions {
         match self.settings().max_wait() {
-            Duration::ZERO if self.context.skips => self.context.skipping(Duration::ZERO),
+            Duration::ZERO if self.context.is_no_wait => self.context.skipping(Duration::ZERO),
             max_wait => self.context.options(max_wait),
         }
     }
 
-    /// Refuses a call whose work could outlive its caller, if too much such work is running.
-    pub(crate) async fn admit(&self) -> Result<(), AcquireError> {
-        if !self.context.is_overloaded() {
-            return Ok(());
-        }
-        self.metrics().log().refused(Event::TooManyCalls, &format_args!("the limit is {MAX_DETACHED}"));
-        // Yield, so that a caller that retries in a loop does not block that work.
-        yield_now().await;
-        Err(AcquireError::Overloaded)
-    }
-
-    async fn lock_one(&self, key: &LockKey) -> Result<Call<'_>, AcquireError> {
-        let caller = Caller::current();
-        let locks = Locks::from([self.run_call(key, self.call_options()).await?.into_reference()]);
-        Ok(Call { locker: self, locks, caller })
-    }
-
-    async fn lock_all(&self, keys: &[LockKey]) -> Result<Call<'_>, AcquireError> {
-        let caller = Caller::current();
-        let locks = self.run_call_of_all(keys, self.call_options()).await?;
-        Ok(Call { locker: self, locks, caller })
-    }
-
-    /// Starts the default limit of newly acquired locks, and returns the scope of their work.
-    pub(crate) fn begin_work<'a>(
-        &self,
-        holds: impl Iterator<Item = &'a Arc<Hold>> + Clone,
-        kind: WorkKind,
-        caller: Caller,
-    ) -> Arc<Scope> {
-        holds.clone().for_each(|hold| hold.begin_limit(kind));
-        Arc::new(Scope::new(&self.context, holds, caller))
+    pub(super) fn scope_of(&self, locks: &Locks) -> Scope {
+        Scope::new(&self.context, locks.iter().map(Reference::hold), WorkKind::Call)
     }
 }
 
-/// A call that has acquired its locks.
-struct Call<'a> {
-    locker: &'a Locker,
-    locks: Locks,
-    caller: Caller,
+pub(super) fn start<F: Future>(scope: Scope, work: impl FnOnce() -> F) -> Work<Pin<Box<F>>> {
+    Work::new(scope.begin(), Effect::MayWrite, boxed_work(work))
 }
 
-impl Call<'_> {
-    fn work<F: Future>(&self, work: impl FnOnce(HeldLock) -> F) -> Work<Pin<Box<F>>> {
-        self.start(|| work(HeldLock::keeping(self.locks[0].hold())))
-    }
-
-    fn work_under_all<F: Future>(
-        &self,
-        keys: &[LockKey],
-        work: impl FnOnce(HeldLocks) -> F,
-    ) -> Work<Pin<Box<F>>> {
-        let in_order = keys.iter().filter_map(|key| self.locker.lock_of(key, &self.locks));
-        self.start(|| work(in_order.map(|held| HeldLock::keeping(held.hold())).collect()))
-    }
-
-    fn start<F: Future>(&self, work: impl FnOnce() -> F) -> Work<Pin<Box<F>>> {
-        let scope =
-            self.locker.begin_work(self.locks.iter().map(Reference::hold), WorkKind::Call, self.caller);
-        Work::new(scope, Effect::MayWrite, boxed_work(work))
-    }
-
-    async fn run<F: Future + Unpin>(self, work: Work<F>) -> Result<F::Output, LockError> {
-        let output = work.await?;
-        release_all(self.locks).await;
-        Ok(output)
-    }
+pub(super) async fn run<F: Future + Unpin>(locks: Locks, work: Work<F>) -> Result<F::Output, LockError> {
+    let output = work.await?;
+    release_all(locks).await;
+    Ok(output)
 }

@@ -163,7 +163,7 @@ impl AcquisitionOutcome {
             AcquireError::Contended(_) | AcquireError::LimitReached(_) => Self::Contended,
             AcquireError::QueueFull => Self::QueueFull,
             AcquireError::Store(_) | AcquireError::Overloaded => Self::Error,
-            AcquireError::ShuttingDown | AcquireError::Lost(_) => Self::Cancelled,
+            AcquireError::ShuttingDown => Self::Cancelled,
         }
     }
 }

@@ -28,9 +28,6 @@ impl<'a> CallMetrics<'a> {
     pub(crate) fn end_with<T>(&mut self, result: Result<&T, &AcquireError>) {
         self.end(match result {
             Ok(_) => AcquisitionOutcome::Acquired,
-            // The store has lost a key while the call waited for another one. The caller gets an
-            // error, and has not given up.
-            Err(AcquireError::Lost(_)) => AcquisitionOutcome::Error,
             Err(error) => AcquisitionOutcome::of(error),
         });
     }

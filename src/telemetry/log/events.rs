@@ -190,8 +190,8 @@ events! {
 
     // Graceful shutdown.
     ServerDropped: WARN, Unlimited,
-        "server dropped by serve_until: the server's graceful shutdown did not finish in time. Pass the \
-         StopSignal to the server's graceful shutdown, or raise the timeout of serve_until";
+        "server dropped by serve_until: the server's graceful shutdown did not finish in time. End open \
+         streams at Locker::shutting_down, and pass the StopSignal to the server's graceful shutdown";
     DrainWaitsForWork: INFO, FiveInAMinute,
         "shutting down: drain waits for the work that holds this lock to finish";
     DrainWaitsForRelease: INFO, FiveInAMinute,
@@ -210,7 +210,10 @@ pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
         }
         LostReason::TakenOver => "Another holder has the lock now: check for duplicate work",
         LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
-        LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise max_hold",
+        LostReason::MaxHold => {
+            "The work exceeded its time limit: look for a slow call, or raise max_hold. Its default is one TTL, \
+             and at least 30 s, after a fill or an inner call was dropped"
+        }
         LostReason::Drained => "The work outlasted the shutdown timeout: raise that timeout to let it finish",
         LostReason::Released => "The lock was released before its work had ended",
     }

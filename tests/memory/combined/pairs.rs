@@ -74,14 +74,14 @@ async fn full_semaphore_refuses_promptly_even_while_another_client_keeps_cancell
         let (locker, key) = (locker.clone(), key.clone());
         async move {
             loop {
-                let _cancelled = timeout(ms(2), locker.acquire(&key)).await;
+                let _cancelled = timeout(ms(2), locker.acquire_unsupervised(&key)).await;
             }
         }
     });
     for _ in 0..10 {
         sleep(ms(33)).await;
         let start = Instant::now();
-        assert!(matches!(locker.acquire(&key).await, Err(AcquireError::LimitReached(_))));
+        assert!(matches!(locker.acquire_unsupervised(&key).await, Err(AcquireError::LimitReached(_))));
         // One round trip for the cleanups that were in flight, and one for the attempt.
         assert!(start.elapsed() <= ms(22), "{:?}", start.elapsed());
     }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker_builder, prefixed_locker_builder, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use test_support::service::{Answer, TestBody, request, send};
 use tokio::time::sleep;
@@ -27,7 +28,7 @@ async fn get(service: &InspectService) -> Value {
 
 fn wait_for(locker: &Locker, key: &LockKey) -> Running<()> {
     let (locker, key) = (locker.clone(), key.clone());
-    Running::start(async move { drop(locker.acquire(&key).await) })
+    Running::start(async move { drop(locker.acquire_unsupervised(&key).await) })
 }
 
 /// Removes `since_unix_ms` from an entry, and returns its difference to `now_unix_ms`.
@@ -54,7 +55,7 @@ async fn inspect_endpoint_returns_the_documented_json_fields() {
         })
     );
 
-    let guard = locker.acquire(&key("a")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("a")).await.unwrap();
     let number = guard.held().fencing_token().await.unwrap();
     sleep(ms(100)).await;
     let waiter = wait_for(&locker, &key("a"));
@@ -120,7 +121,7 @@ async fn inspect_endpoint_returns_the_documented_json_fields() {
 async fn keys_are_hashed_and_tokens_shortened_by_default() {
     let builder = locker_builder(ScriptedStore::new(), quick());
     let locker = builder.owner(OwnerLabel::new("orders-7f9c").unwrap()).build().unwrap();
-    let _guard = locker.acquire(&key("person@example.com")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("person@example.com")).await.unwrap();
     let token = locker.inspect().held()[0].token().as_str().to_owned();
     let service = InspectService::new(locker);
     let page = get(&service).await;
@@ -138,7 +139,7 @@ async fn inspect_endpoint_over_its_entry_limit_lists_the_oldest_and_sets_the_tru
     let locker = orders(&store);
     let mut guards = Vec::new();
     for number in 0..5 {
-        guards.push(locker.acquire(&key(&number.to_string())).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&key(&number.to_string())).await.unwrap());
         sleep(ms(1)).await;
     }
     let waiters: Vec<_> = (0..4).map(|_| wait_for(&locker, &key("0"))).collect();
@@ -159,12 +160,12 @@ async fn inspect_endpoint_over_its_entry_limit_lists_the_oldest_and_sets_the_tru
 async fn inspect_endpoint_for_several_lockers_lists_each_lock_once() {
     let stores = [ScriptedStore::new(), ScriptedStore::new()];
     let [one, other] = stores.each_ref().map(orders);
-    let _first = one.acquire(&key("a")).await.unwrap();
+    let _first = one.acquire_unsupervised(&key("a")).await.unwrap();
     sleep(ms(5)).await;
-    let _second = other.acquire(&key("a")).await.unwrap();
-    one.try_acquire(&key("a")).await.unwrap_err();
+    let _second = other.acquire_unsupervised(&key("a")).await.unwrap();
+    one.try_guard(&key("a")).await.unwrap_err();
     for _ in 0..2 {
-        other.try_acquire(&key("a")).await.unwrap_err();
+        other.try_guard(&key("a")).await.unwrap_err();
     }
     let service = InspectService::new(one.clone()).and(one.with_name("refunds")).and(one).and(other);
     let page = get(&service).await;
@@ -178,7 +179,7 @@ async fn inspect_endpoint_for_several_lockers_lists_each_lock_once() {
 async fn inspect_endpoint_sends_no_store_command() {
     let store = ScriptedStore::new();
     let locker = orders(&store);
-    let _guard = locker.acquire(&key("a")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("a")).await.unwrap();
     let before = store.commands();
     for _ in 0..10 {
         get(&InspectService::new(locker.clone())).await;
@@ -211,7 +212,7 @@ async fn inspect_endpoint_accepts_only_get_and_head_requests() {
 async fn service_can_be_mounted_in_an_axum_router() {
     let locker = orders(&ScriptedStore::new());
     let router = Router::new().route_service("/debug/locks", InspectService::new(locker.clone()));
-    let _guard = locker.acquire(&key("a")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("a")).await.unwrap();
     let ask = |method| {
         let (head, body) = request(method, "/debug/locks").into_parts();
         let request = http::Request::from_parts(head, axum::body::Body::new::<TestBody>(body));
@@ -237,7 +238,8 @@ async fn timestamps_of_2000_entries_agree_with_their_durations() {
     for number in 0..500 {
         let key = key(&number.to_string());
         for locker in [&first, &second] {
-            guards_and_waiters.push((locker.acquire(&key).await.unwrap(), wait_for(locker, &key)));
+            guards_and_waiters
+                .push((locker.acquire_unsupervised(&key).await.unwrap(), wait_for(locker, &key)));
         }
     }
     sleep(ms(100)).await;

@@ -10,6 +10,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, locker_builder, prefixed_locker_builder, quick, ready, subscribe};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::sleep;
 use tower_redis_lock::store::{OwnerToken, Release, StoreErrorKind};
@@ -36,7 +37,7 @@ async fn holder_query_reports_whether_this_process_holds_the_lock() {
     let locker = prefixed_locker_builder(store.clone(), "shop:", settings).build().unwrap();
     assert_eq!(locker.holder(&key("k")).await.unwrap(), None);
 
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     // Before its first renewal.
     sleep(ms(300)).await;
     let ours = locker.holder(&key("k")).await.unwrap().unwrap();
@@ -106,11 +107,11 @@ async fn inspection_hides_a_lock_until_its_acquisition_is_complete() {
     };
     let subscriber = tracing_subscriber::registry().with(AtStartOfHold(Mutex::new(Some(Box::new(release)))));
     let _subscribed = subscribe(subscriber);
-    let first = locker.acquire(&key("k")).await.unwrap();
+    let first = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(first.held().lost_reason(), None);
     locker.force_release(&key("k"), locker.inspect().held()[0].token()).await.unwrap();
     assert_eq!(first.held().lost_reason(), Some(LostReason::Deleted));
-    let second = locker.acquire(&key("k")).await.expect("the lock is free");
+    let second = locker.acquire_unsupervised(&key("k")).await.expect("the lock is free");
     assert_eq!(recorded.sum(LOST, &[("reason", "deleted")]), 1.0);
     drop((first, second));
     recorded.check_settled(2).await;
@@ -120,7 +121,8 @@ async fn inspection_hides_a_lock_until_its_acquisition_is_complete() {
 async fn holder_query_and_force_release_accept_an_already_prefixed_key() {
     let locker = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick()).build().unwrap();
     let export = key("export").at_most(NonZeroU8::new(2).unwrap());
-    let guards = [key("k"), export.clone(), export].map(async |key| locker.acquire(&key).await.unwrap());
+    let guards =
+        [key("k"), export.clone(), export].map(async |key| locker.acquire_unsupervised(&key).await.unwrap());
     for guard in join_all(guards).await {
         let key = guard.held().key();
         let holder = locker.holder(key).await.unwrap().expect("held");
@@ -137,20 +139,20 @@ async fn force_release_with_the_key_of_a_full_semaphore_frees_the_given_holder()
     let mut guards = Vec::new();
     for _ in 0..3 {
         assert_eq!(locker.holder(&export).await.unwrap(), None, "a place is free");
-        guards.push(locker.acquire(&export).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&export).await.unwrap());
         sleep(ms(10)).await;
     }
     for guard in &guards {
         // The one whose lock expires first, as in the error.
         let holder = locker.holder(&export).await.unwrap().expect("full");
-        let Err(AcquireError::LimitReached(refused_by)) = locker.try_acquire(&export).await else {
+        let Err(AcquireError::LimitReached(refused_by)) = locker.try_guard(&export).await else {
             panic!("a fourth holder")
         };
         assert_eq!(holder.token(), refused_by.token());
         let release = locker.force_release(&export, holder.token().unwrap()).await;
         assert_eq!(release.unwrap(), Release::Released);
         assert_eq!(guard.held().lost_reason(), Some(LostReason::Deleted));
-        std::mem::forget(locker.acquire(&export).await.unwrap());
+        std::mem::forget(locker.acquire_unsupervised(&export).await.unwrap());
     }
     let release = locker.force_release(&export, &OwnerToken::random()).await;
     assert_eq!(release.unwrap(), Release::NotOwned);
@@ -160,11 +162,11 @@ async fn force_release_with_the_key_of_a_full_semaphore_frees_the_given_holder()
 async fn forced_release_wakes_the_next_waiter() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store, quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let token = locker.inspect().held()[0].token().clone();
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await.unwrap().release().await }
+        async move { locker.acquire_unsupervised(&key("k")).await.unwrap().release().await }
     });
     eventually("a waiter", secs(5), async || locker.inspect().waiting().len() == 1).await;
     locker.force_release(&key("k"), &token).await.unwrap();
@@ -177,7 +179,7 @@ async fn forced_release_wakes_the_next_waiter() {
 async fn forced_release_with_the_wrong_token_does_not_release_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let wrong = OwnerToken::stored("another token").unwrap();
     assert_eq!(locker.force_release(&key("k"), &wrong).await.unwrap(), Release::NotOwned);
     assert!(!store.is_free(&key("k")));
@@ -194,7 +196,7 @@ async fn late_forced_release_still_reports_the_loss_to_the_holder() {
     for (taken_over, expected) in [(true, LostReason::TakenOver), (false, LostReason::Deleted)] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), quick());
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         let token = locker.inspect().held()[0].token().clone();
         if taken_over {
             store.take_over(&key("k"));
@@ -210,7 +212,7 @@ async fn late_forced_release_still_reports_the_loss_to_the_holder() {
 async fn forced_release_that_fails_or_is_dropped_is_counted_as_an_error() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let token = locker.inspect().held()[0].token().clone();
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Hang]);
     let error = locker.force_release(&key("k"), &token).await.unwrap_err();

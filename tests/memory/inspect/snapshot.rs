@@ -9,6 +9,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, locker_builder, prefixed_locker_builder, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use tokio::time::sleep;
 use tower_redis_lock::store::StoreErrorKind;
@@ -23,7 +24,7 @@ async fn inspection_of_a_held_lock_reports_all_its_details() {
     let store = ScriptedStore::new();
     let locker = prefixed_locker_builder(store.clone(), "shop:", quick()).name("orders").build().unwrap();
     let refunds = locker.with_name("refunds");
-    let guard = refunds.acquire(&key("42")).await.unwrap();
+    let guard = refunds.acquire_unsupervised(&key("42")).await.unwrap();
     // Before its first renewal.
     sleep(ms(300)).await;
 
@@ -54,7 +55,7 @@ async fn inspection_of_a_held_lock_reports_all_its_details() {
 #[tokio::test(start_paused = true)]
 async fn reported_remaining_time_of_a_held_lock_is_capped_by_max_hold() {
     let locker = locker(ScriptedStore::new(), quick().max_hold(secs(1)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(300)).await;
     assert_eq!(locker.inspect().held()[0].remaining(), ms(700));
     assert_eq!(guard.held().remaining(), ms(700));
@@ -64,7 +65,7 @@ async fn reported_remaining_time_of_a_held_lock_is_capped_by_max_hold() {
 async fn inspection_shows_unhashed_keys_if_show_keys_is_set() {
     let builder = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick());
     let locker = builder.show_keys(KeyDisplay::Plain).build().unwrap();
-    let _guard = locker.acquire(&key("42")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("42")).await.unwrap();
     assert_eq!(locker.inspect().held()[0].shown_key().to_string(), "shop:42");
 }
 
@@ -72,8 +73,8 @@ async fn inspection_shows_unhashed_keys_if_show_keys_is_set() {
 #[tokio::test(start_paused = true)]
 async fn debug_output_of_locks_and_lockers_contains_no_key() {
     let locker = locker(MemoryStore::new(), quick());
-    let guard = locker.acquire(&key("secret")).await.unwrap();
-    let guards = locker.acquire_all(&[key("secret too")]).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("secret")).await.unwrap();
+    let guards = locker.keep_all(&[key("secret too")]).await.unwrap();
     let layer = LockLayer::new(locker.clone(), |_: &Parts| LockKey::new("k"));
     for shown in
         [format!("{guard:?}{:?}", guard.held()), format!("{guards:?}"), format!("{locker:?}{layer:?}")]
@@ -87,7 +88,7 @@ async fn held_locks_are_sorted_by_age() {
     let locker = locker(ScriptedStore::new(), quick());
     let mut guards = Vec::new();
     for name in ["c", "a", "b"] {
-        guards.push(locker.acquire(&key(name)).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&key(name)).await.unwrap());
         sleep(ms(10)).await;
     }
     let order: Vec<_> = locker.inspect().held().iter().map(|entry| entry.key()).collect();
@@ -96,7 +97,9 @@ async fn held_locks_are_sorted_by_age() {
 
 fn wait_for(locker: &Locker, name: &'static str) -> Running<()> {
     let locker = locker.clone();
-    Running::start(async move { locker.acquire(&key(name)).await.unwrap().release().await.unwrap() })
+    Running::start(
+        async move { locker.acquire_unsupervised(&key(name)).await.unwrap().release().await.unwrap() },
+    )
 }
 
 #[tokio::test(start_paused = true)]
@@ -134,7 +137,7 @@ async fn waiters_are_shown_in_order_until_they_acquire() {
 async fn waiters_behind_a_holder_of_this_process_start_at_position_1() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store, quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiters = vec![wait_for(&locker, "k"), wait_for(&locker, "k")];
     eventually("both to wait", secs(5), async || recorded.sum(CONTENTION, &[]) == 2.0).await;
     assert_eq!(held(&locker), [("k".to_owned(), HELD)]);
@@ -152,7 +155,7 @@ async fn inspection_lists_in_flight_try_acquire_calls_as_waiting() {
     let attempts: Vec<_> = (0..3)
         .map(|_| {
             let locker = locker.clone();
-            Running::start(async move { locker.try_acquire(&key("k")).await.map(drop).is_ok() })
+            Running::start(async move { locker.try_guard(&key("k")).await.map(drop).is_ok() })
         })
         .collect();
     sleep(ms(100)).await;
@@ -170,10 +173,10 @@ async fn inspection_lists_a_lock_acquired_while_an_earlier_attempt_is_still_in_f
     let locker = locker(store, quick());
     let attempt = Running::start({
         let locker = locker.clone();
-        async move { locker.try_acquire(&key("k")).await.map(drop) }
+        async move { locker.try_guard(&key("k")).await.map(drop) }
     });
     sleep(ms(100)).await;
-    let guard = locker.try_acquire(&key("k")).await.unwrap();
+    let guard = locker.try_guard(&key("k")).await.unwrap();
     assert_eq!(held(&locker), [("k".to_owned(), HELD)]);
     assert_eq!(waiting(&locker), [("k".to_owned(), 0)]);
     attempt.end().await.unwrap_err();
@@ -192,7 +195,7 @@ async fn lock_is_shown_as_releasing_during_any_release() {
         let store = ScriptedStore::new();
         store.next(Op::Release, [Act::Slow(ms(900))]);
         let locker = locker(store.clone(), quick());
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         assert_eq!(held(&locker), [("k".to_owned(), HELD)]);
         let release = Running::start(async move {
             if !dropped {
@@ -212,7 +215,7 @@ async fn inspection_during_a_handover_shows_the_lock_releasing_and_the_next_hold
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::HandOver, [Act::Slow(ms(500))]);
     let locker = locker(store, quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = wait_for(&locker, "k");
     eventually("a waiter", secs(5), async || recorded.sum(CONTENTION, &[]) == 1.0).await;
     let release = Running::start(guard.release());
@@ -228,7 +231,7 @@ async fn inspection_during_a_handover_shows_the_lock_releasing_and_the_next_hold
 async fn a_lost_lock_is_not_shown_as_held() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     store.delete(&key("k"));
     guard.held().lost().await;
     assert!(is_empty(&locker));
@@ -239,7 +242,7 @@ async fn expired_lock_is_not_shown_as_held_although_no_task_has_noticed_its_loss
     let settings = LockSettings::builder().ttl(ms(500)).build().unwrap();
     let builder = Locker::builder(MemoryStore::new(), "lock:").settings(settings).keeper(KeeperMode::Task);
     let locker = builder.build().unwrap();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(held(&locker).len(), 1);
     // Blocks the whole process, including the background task.
     std::thread::sleep(ms(600));
@@ -260,7 +263,7 @@ async fn dropped_acquisitions_disappear_from_the_inspection() {
             let tasks: Vec<_> = (0..3).map(|_| wait_for(&locker, "k")).collect();
             let one = Running::start({
                 let locker = locker.clone();
-                async move { locker.try_acquire(&key("k")).await.map(drop) }
+                async move { locker.try_guard(&key("k")).await.map(drop) }
             });
             for _ in 0..turns {
                 tokio::task::yield_now().await;
@@ -301,7 +304,8 @@ async fn inspections_under_load_show_one_holder_for_each_key_and_block_no_reques
         let locker = locker.clone();
         Running::start(async move {
             for round in 0..ROUNDS {
-                let guard = locker.acquire(&key(&format!("k{}", (number + round) % 5))).await.unwrap();
+                let guard =
+                    locker.acquire_unsupervised(&key(&format!("k{}", (number + round) % 5))).await.unwrap();
                 tokio::task::yield_now().await;
                 match round % 3 {
                     0 => drop(guard),
@@ -322,16 +326,16 @@ async fn hot_keys_lists_only_keys_that_were_contended_in_the_last_ten_minutes() 
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = prefixed_locker_builder(store.clone(), "shop:", quick().max_wait(secs(60))).name("orders");
     let locker = locker.build().unwrap();
-    locker.acquire(&key("calm")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("calm")).await.unwrap().release().await.unwrap();
     assert!(locker.hot_keys().is_empty(), "uncontended traffic does not count");
 
-    let guard = locker.acquire(&key("hot")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("hot")).await.unwrap();
     let waiters: Vec<_> = (0..3).map(|_| wait_for(&locker, "hot")).collect();
     eventually("all to wait", secs(5), async || recorded.sum(CONTENTION, &[]) == 3.0).await;
-    locker.with_name("orders").try_acquire(&key("hot")).await.unwrap_err();
-    locker.with_name("refunds").try_acquire(&key("hot")).await.unwrap_err();
+    locker.with_name("orders").try_guard(&key("hot")).await.unwrap_err();
+    locker.with_name("refunds").try_guard(&key("hot")).await.unwrap_err();
     store.rival_takes(&key("shop:warm"));
-    locker.try_acquire(&key("warm")).await.unwrap_err();
+    locker.try_guard(&key("warm")).await.unwrap_err();
 
     let hot_keys = |locker: &Locker| -> Vec<_> {
         locker.hot_keys().iter().map(|hot| (hot.key(), hot.count(), hot.error())).collect()

@@ -89,7 +89,7 @@ async fn leader_that_loses_its_lock_stops_and_leads_again_when_the_lock_is_free(
 #[tokio::test(start_paused = true)]
 async fn standby_becomes_leader_when_the_old_leaders_lock_expires() {
     let store = ScriptedStore::new();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     guard.held().hold_at_least(ms(2100));
     guard.release().await.unwrap();
     let a = Instance::start(&store).await;

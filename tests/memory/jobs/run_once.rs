@@ -13,7 +13,7 @@ use test_support::running::{Running, ends};
 use tokio::time::{Instant, advance, sleep, sleep_until, timeout};
 use tower_redis_lock::store::{Release, StoreErrorKind};
 use tower_redis_lock::telemetry::names::{CONTENTION, HANDOVERS};
-use tower_redis_lock::{AcquireError, Locker, LostReason};
+use tower_redis_lock::{AcquireError, LockError, Locker, LostReason};
 
 const HOUR: Duration = secs(3600);
 
@@ -256,7 +256,7 @@ async fn run_once_returns_an_error_instead_of_skipping_the_job_if_the_store_fail
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
     for _ in 0..3 {
         let result = locker.run_once(&key("k"), HOUR, async |_held| Ok::<_, Infallible>(())).await;
-        assert!(matches!(result, Err(AcquireError::Store(_))), "{result:?}");
+        assert!(matches!(result, Err(LockError::Acquire(AcquireError::Store(_)))), "{result:?}");
     }
 }
 
@@ -279,17 +279,17 @@ async fn job_whose_lock_is_lost_is_stopped_and_reported() {
         Ok::<_, Infallible>(())
     };
     let result = locker.run_once_scoped(&key("k"), HOUR, work).await;
-    assert!(matches!(result, Err(AcquireError::Lost(LostReason::Deleted))), "{result:?}");
+    assert!(matches!(result, Err(LockError::Lost(LostReason::Deleted))), "{result:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn local_waiter_gets_a_released_lock_only_after_its_minimum_hold_time() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await.map(drop) }
+        async move { locker.acquire_unsupervised(&key("k")).await.map(drop) }
     });
     sleep(secs(1)).await;
     guard.held().hold_at_least(secs(10));
@@ -306,7 +306,7 @@ async fn local_waiter_gets_a_released_lock_only_after_its_minimum_hold_time() {
 #[tokio::test(start_paused = true)]
 async fn setting_a_minimum_hold_time_does_not_recreate_a_deleted_lock() {
     let store = ScriptedStore::new();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     store.delete(&key("k"));
     guard.held().hold_at_least(HOUR);
     guard.release().await.unwrap_err();

@@ -10,7 +10,7 @@ use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{ms, secs};
 use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::store::StoreErrorKind;
-use tower_redis_lock::{AcquireError, LockSettings, Locker};
+use tower_redis_lock::{AcquireError, LockError, LockSettings, Locker};
 
 const HOUR: Duration = secs(3600);
 
@@ -88,7 +88,7 @@ async fn waiting_call_does_not_repeat_a_slow_run_if_a_command_at_its_end_fails()
 async fn waiting_call_survives_an_outage_shorter_than_the_ttl_and_fails_in_a_longer_one() {
     for (outage, survives) in [(secs(20), true), (secs(40), false)] {
         let store = ScriptedStore::new();
-        let holder = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+        let holder = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
         let fault = async {
             sleep(secs(1)).await;
             let set = |act| [Op::Acquire, Op::Holder].map(|op| store.always(op, act));
@@ -109,12 +109,12 @@ async fn takeover_retries_its_read_of_the_done_key_for_a_ttl_unless_that_cannot_
     let never = HOUR;
     for (kind, fails_for, drain_at, expected, ends_at) in [
         (Connect, secs(20), never, "Ok(Ok(true))", 20),
-        (Connect, never, never, "Err(Store(", 30),
-        (NoPermission, never, never, "Err(Store(", 0),
-        (Connect, never, secs(10), "Err(ShuttingDown)", 10),
+        (Connect, never, never, "Err(Acquire(Store(", 30),
+        (NoPermission, never, never, "Err(Acquire(Store(", 0),
+        (Connect, never, secs(10), "Err(Acquire(ShuttingDown))", 10),
     ] {
         let (store, k, started) = (ScriptedStore::new(), key("k"), Instant::now());
-        let holder = locker(store.clone(), quick()).acquire(&k).await.unwrap();
+        let holder = locker(store.clone(), quick()).acquire_unsupervised(&k).await.unwrap();
         let waiting = locker(store.clone(), LockSettings::builder());
         let faults = async {
             sleep(ms(100)).await;
@@ -144,7 +144,8 @@ async fn waiting_call_sends_no_more_commands_than_a_standby_leader() {
     for new_store in [ScriptedStore::new, ScriptedStore::with_watch] {
         let commands = async |is_leader| {
             let (store, k) = (new_store(), key("k"));
-            let _holder = locker(store.clone(), LockSettings::builder()).acquire(&k).await.unwrap();
+            let _holder =
+                locker(store.clone(), LockSettings::builder()).acquire_unsupervised(&k).await.unwrap();
             let (locker, work) =
                 (locker(store.clone(), LockSettings::builder()), pending::<Result<(), String>>);
             if is_leader {
@@ -164,14 +165,14 @@ async fn waiting_call_sends_no_more_commands_than_a_standby_leader() {
 #[tokio::test(start_paused = true)]
 async fn drain_ends_a_waiting_call_with_an_error() {
     let (store, k, started) = (ScriptedStore::new(), key("k"), Instant::now());
-    let _holder = locker(store.clone(), quick()).acquire(&k).await.unwrap();
+    let _holder = locker(store.clone(), quick()).acquire_unsupervised(&k).await.unwrap();
     let locker = locker(store, quick());
     let drain = async {
         sleep(secs(10)).await;
         locker.drain(secs(60)).await
     };
     let (result, _) = tokio::join!(locker.run_once(&k, HOUR, async |_| Ok::<_, ()>(())), drain);
-    assert!(matches!(result, Err(AcquireError::ShuttingDown)), "{result:?}");
+    assert!(matches!(result, Err(LockError::Acquire(AcquireError::ShuttingDown))), "{result:?}");
     assert_eq!(started.elapsed(), secs(10));
 }
 
@@ -180,5 +181,5 @@ async fn call_under_a_lock_on_its_own_key_fails_instead_of_waiting_for_itself() 
     let (locker, k) = (locker(ScriptedStore::new(), quick()), key("k"));
     let inner = async |_| locker.run_once_scoped(&k, HOUR, async |_| Ok::<_, ()>(())).await.map(drop);
     let result = timeout(secs(1), locker.run_once_scoped(&k, HOUR, inner)).await.unwrap();
-    assert!(matches!(result, Ok(Err(AcquireError::Contended(_)))), "{result:?}");
+    assert!(matches!(result, Ok(Err(LockError::Acquire(AcquireError::Contended(_))))), "{result:?}");
 }

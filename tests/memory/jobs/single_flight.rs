@@ -126,7 +126,7 @@ async fn one_caller_takes_over_if_the_filler_fails_panics_is_dropped_or_loses_it
 async fn single_flight_refuses_callers_beyond_10_000_and_times_out_the_rest_after_5_s() {
     let (store, cache) = (ScriptedStore::new(), Cache::default());
     let [a, b] = instances(&store);
-    let (_filler, started) = (b.acquire(&key("k")).await.unwrap(), Instant::now());
+    let (_filler, started) = (b.acquire_unsupervised(&key("k")).await.unwrap(), Instant::now());
     let (mut full, mut late, logged) = (0, 0, Logged::start());
     let callers = (0..10_003).map(|_| cache.get(&a).map(|result| (result, started.elapsed())));
     // With tokio's budget, this task would poll all callers again after every 128 timers.
@@ -144,7 +144,7 @@ async fn single_flight_refuses_callers_beyond_10_000_and_times_out_the_rest_afte
 #[tokio::test(start_paused = true)]
 async fn waiter_gets_the_cached_value_even_if_the_lock_holder_never_releases() {
     let ([a, b], cache) = (instances(&ScriptedStore::new()), Cache::default());
-    let _filler = b.acquire(&key("k")).await.unwrap();
+    let _filler = b.acquire_unsupervised(&key("k")).await.unwrap();
     let (result, ()) = join!(cache.get(&a), sleep(FILL).map(|()| cache.value.set(Some(7))));
     assert_eq!(result.unwrap(), Ok(7));
 }
@@ -152,7 +152,7 @@ async fn waiter_gets_the_cached_value_even_if_the_lock_holder_never_releases() {
 #[tokio::test(start_paused = true)]
 async fn caller_that_is_no_longer_polled_does_not_block_the_key() {
     let ([a, b], cache) = (instances(&ScriptedStore::new()), Cache::default());
-    let filler = b.acquire(&key("k")).await.unwrap();
+    let filler = b.acquire_unsupervised(&key("k")).await.unwrap();
     let mut forgotten = Box::pin(cache.get(&a));
     timeout(FILL, &mut forgotten).await.unwrap_err();
     drop(filler);
@@ -210,7 +210,7 @@ async fn callers_wait_by_default_through_a_slow_fill_that_fails_and_the_next_one
     let lockers = [(); 2].map(|()| locker(store.clone(), LockSettings::builder()));
     let (value, fills) = (Cell::new(None), Cell::new(0));
     let fill = async |_| {
-        sleep(secs(80)).await;
+        sleep(secs(25)).await;
         value.set((fills.replace(fills.get() + 1) > 0).then_some(7));
         value.get().ok_or("failed")
     };
@@ -235,19 +235,4 @@ async fn default_wait_ends_after_two_limits_and_a_ttl_or_immediately_for_the_hol
     assert_eq!(waits.unwrap(), [0, 0]);
     store.rival_takes(&k);
     assert_eq!(wait(&b).await, 50);
-}
-
-#[tokio::test(start_paused = true)]
-async fn caller_whose_task_has_a_guard_for_the_key_waits_for_max_wait() {
-    for (held_for, is_served) in [(ms(50), true), (secs(60), false)] {
-        let locker = locker(ScriptedStore::new(), LockSettings::builder());
-        let task = tokio::spawn(async move {
-            let (k, began) = (key("k"), Instant::now());
-            let guard = locker.acquire(&k).await.unwrap();
-            let invalidate = sleep(held_for).map(|()| drop(guard));
-            let read = locker.single_flight(&k, async || Ok(None), async |_| Ok::<_, ()>(7));
-            join!(invalidate, read.map(|read| (read.is_ok(), began.elapsed() < secs(2)))).1
-        });
-        assert_eq!(task.await.unwrap(), (is_served, true));
-    }
 }

@@ -2,7 +2,8 @@
 
 mod background;
 mod claim;
-pub(crate) mod hold;
+mod hold;
+pub(crate) mod work;
 mod locker;
 mod outage;
 mod refusals;

@@ -7,6 +7,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use tokio::time::{sleep, timeout};
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{Locker, Schedule};
@@ -17,14 +18,14 @@ const TIMED: &str = "tower_lock_acquire_duration_seconds_count";
 async fn call(locker: &Locker, method: &str) {
     let (k, work) = (key("k"), async |_| Ok::<_, ()>(()));
     match method {
-        "acquire" => drop(locker.acquire(&k).await),
-        "try_acquire" => drop(locker.try_acquire(&k).await),
+        "acquire" => drop(locker.acquire_unsupervised(&k).await),
+        "try_acquire" => drop(locker.try_guard(&k).await),
         "with_lock" => drop(locker.with_lock(&k, work).await),
         "no_wait" => drop(locker.no_wait().with_lock(&k, work).await),
         "run_once" => drop(locker.run_once(&k, secs(9), work).await),
         "single_flight" => drop(locker.single_flight(&k, async || Ok(None), work).await),
-        "keys" => drop(locker.acquire_all(&["a", "b", "k", "z"].map(key)).await),
-        _ => drop(locker.acquire_all(&k.at_most(8.try_into().unwrap()).places()).await),
+        "keys" => drop(locker.keep_all(&["a", "b", "k", "z"].map(key)).await),
+        _ => drop(locker.keep_all(&k.at_most(8.try_into().unwrap()).places()).await),
     }
 }
 

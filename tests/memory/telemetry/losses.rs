@@ -21,7 +21,8 @@ async fn loss_counts_only_if_the_reply_arrives_over_1_ms_before_the_lease_or_the
     for (cooldown, end) in [(0, 97), (2, 97), (50, 50), (500, 97)] {
         for (reply_at, lost) in [(end - 2, 1.0), (end - 1, 0.0)] {
             let (store, recorded) = (ScriptedStore::new(), Recorded::start());
-            let guard = locker(store.clone(), quick().ttl(ms(100))).acquire(&key("k")).await.unwrap();
+            let guard =
+                locker(store.clone(), quick().ttl(ms(100))).acquire_unsupervised(&key("k")).await.unwrap();
             guard.held().hold_at_least(ms(cooldown));
             store.delete(&key("k"));
             sleep(ms(5)).await;
@@ -38,7 +39,7 @@ async fn loss_counts_only_if_the_reply_arrives_over_1_ms_before_the_lease_or_the
 async fn background_release_delayed_past_a_ttl_of_80_ms_counts_no_loss() {
     for has_next_holder in [false, true] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());
-        let guard = locker(store.clone(), quick().ttl(ms(80))).acquire(&key("k")).await.unwrap();
+        let guard = locker(store.clone(), quick().ttl(ms(80))).acquire_unsupervised(&key("k")).await.unwrap();
         sleep(ms(5)).await;
         store.next(Op::Release, [Act::Slow(ms(100))]);
         drop(guard);
@@ -54,7 +55,7 @@ async fn background_release_delayed_past_a_ttl_of_80_ms_counts_no_loss() {
 #[tokio::test(start_paused = true)]
 async fn cancelled_release_whose_resend_arrives_after_the_cooldown_counts_no_loss() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     guard.held().hold_at_least(ms(4));
     store.next(Op::HandOver, [Act::LoseReply, Act::Slow(ms(5))]);
     timeout(ms(1), guard.release()).await.unwrap_err();
@@ -66,8 +67,8 @@ async fn cancelled_release_whose_resend_arrives_after_the_cooldown_counts_no_los
 async fn stalled_handover_whose_waiter_has_removed_the_token_counts_no_loss() {
     let (store, recorded, name) = (ScriptedStore::new(), Recorded::start(), key("k"));
     let locker = locker(store.clone(), quick().ttl(secs(30)).max_wait(secs(1)));
-    let guard = locker.acquire(&name).await.unwrap();
-    let mut waiter = pin!(locker.acquire(&name));
+    let guard = locker.acquire_unsupervised(&name).await.unwrap();
+    let mut waiter = pin!(locker.acquire_unsupervised(&name));
     timeout(ms(5), &mut waiter).await.unwrap_err();
 
     // The holder's future is no longer polled just before it sends the command.
@@ -87,7 +88,7 @@ async fn loss_counts_once_whether_the_watch_or_the_release_is_answered_first() {
     let (store, recorded) = (ScriptedStore::distant(ms(2)), Recorded::start());
     let locker = locker(store.clone(), quick());
     for (earlier_losses, work) in (240..270).enumerate() {
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         store.delete(&key("k"));
         sleep(ms(work)).await;
         guard.release().await.unwrap_err();
@@ -100,7 +101,7 @@ async fn loss_counts_once_whether_the_watch_or_the_release_is_answered_first() {
 #[tokio::test(start_paused = true)]
 async fn log_of_a_deleted_lock_names_a_flush() {
     let (store, logged) = (ScriptedStore::new(), Logged::start());
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     store.delete(&key("k"));
     guard.release().await.unwrap_err();
     assert!(logged.lines_with("lock lost").concat().contains("flush"), "{}", logged.text());

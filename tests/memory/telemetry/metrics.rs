@@ -205,7 +205,7 @@ async fn every_series_exists_from_the_first_acquisition_without_registration() {
     let _recording = set_default_local_recorder(recorder);
     let store = ScriptedStore::new();
     store.rival_takes(&key("k"));
-    orders(&store).acquire(&key("k")).await.unwrap_err();
+    orders(&store).acquire_unsupervised(&key("k")).await.unwrap_err();
     let seen = snapshot(recorder);
     check_series(&seen);
     let counted: BTreeSet<_> = seen
@@ -226,7 +226,7 @@ async fn every_series_exists_from_the_first_acquisition_without_registration() {
 async fn registering_metrics_again_does_not_change_their_values() {
     let recorded = Recorded::start();
     let locker = orders(&ScriptedStore::new());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     locker.register_metrics();
     locker.clone().register_metrics();
     orders(&ScriptedStore::new()).register_metrics();
@@ -280,20 +280,20 @@ async fn settings_are_exported_as_gauges() {
 #[tokio::test(start_paused = true)]
 async fn metrics_reach_a_recorder_that_is_installed_late_or_replaces_another() {
     let locker = orders(&ScriptedStore::new());
-    let held = locker.acquire(&key("before")).await.unwrap();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    let held = locker.acquire_unsupervised(&key("before")).await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 
     let first = Recorded::start();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     assert_eq!(first.acquisitions("acquired"), 1.0, "counted by the late recorder");
     assert_eq!(first.metrics().value(LOST, &[("reason", "expired")]), 0.0, "registered at zero");
     held.release().await.unwrap();
     assert_eq!(first.sum(HELD, &[]), 0.0, "never below zero");
-    let across = locker.acquire(&key("across")).await.unwrap();
+    let across = locker.acquire_unsupervised(&key("across")).await.unwrap();
     assert_eq!(first.sum(HELD, &[]), 1.0);
 
     let second = Recorded::start();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     assert_eq!(second.acquisitions("acquired"), 1.0);
     assert_eq!(second.metrics().value(LOST, &[("reason", "expired")]), 0.0);
     across.release().await.unwrap();
@@ -310,7 +310,7 @@ async fn histograms_have_the_configured_buckets_and_correct_counts() {
     let locker = orders(&ScriptedStore::new());
     let holds = [ms(2), ms(50), secs(1), secs(20), secs(180)];
     for hold in holds {
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         sleep(hold).await;
         guard.release().await.unwrap();
     }
@@ -362,7 +362,7 @@ async fn lock_names_with_special_characters_are_escaped() {
     let recorded = Recorded::start();
     let odd = "a \"b\" \\ c\nd {e} 🔒";
     let locker = orders(&ScriptedStore::new()).with_name(odd);
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     let text = recorded.text();
     let metrics = Metrics::parse(&text);
     assert_eq!(metrics.value(ACQUISITIONS, &[("lock", odd), ("outcome", "acquired")]), 1.0);
@@ -394,16 +394,16 @@ async fn oldest_hold_gauge_reports_the_longest_held_lock_across_lockers_with_the
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let [hanging, busy] = [orders(&store), orders(&store)];
     let age = || recorded.sum(OLDEST_HOLD, &[]);
-    let long = hanging.acquire(&key("long")).await.unwrap();
+    let long = hanging.acquire_unsupervised(&key("long")).await.unwrap();
     for round in 0..20 {
-        let short = busy.acquire(&key("short")).await.unwrap();
+        let short = busy.acquire_unsupervised(&key("short")).await.unwrap();
         sleep(secs(3)).await;
         short.release().await.unwrap();
         let held_for = f64::from(round + 1) * 3.0;
         // Each timer fires up to a millisecond late.
         assert!((held_for - 2.0..=held_for + 0.1).contains(&age()), "{} s after {held_for} s", age());
     }
-    let younger = busy.acquire(&key("younger")).await.unwrap();
+    let younger = busy.acquire_unsupervised(&key("younger")).await.unwrap();
     sleep(secs(5)).await;
     long.release().await.unwrap();
     assert!((3.0..=5.0).contains(&age()), "{}", age());
@@ -418,11 +418,11 @@ async fn events_are_exported_after_the_exporter_dropped_idle_series() {
     let handle = recorder.handle();
     let _recording = set_default_local_recorder(&*recorder);
     let locker = orders(&ScriptedStore::new());
-    let held = locker.acquire(&key("held")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     for name in [HELD, ACQUISITIONS] {
         eventually("the series to be dropped", secs(10), async || !handle.render().contains(name)).await;
     }
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     let metrics = Metrics::parse(&handle.render());
     assert_eq!(
         metrics.sum(ACQUISITIONS, &[("outcome", "acquired")]),
@@ -467,7 +467,7 @@ async fn counters_and_histograms_are_consistent_after_a_random_run() {
             store.next(op, [acts[random.usize(0..4)]]);
         }
         let task = Running::start(async move {
-            let Ok(guard) = locker.acquire(&name).await else { return };
+            let Ok(guard) = locker.acquire_unsupervised(&name).await else { return };
             sleep(pause).await;
             match end {
                 0 => drop(guard),

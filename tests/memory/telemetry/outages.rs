@@ -18,7 +18,7 @@ async fn outage_is_logged_once_even_if_a_single_command_has_just_failed_in_the_s
     assert_eq!(logged.lines_with("lock store failed").len(), 1);
 
     store.always(Op::Acquire, failure);
-    locker.acquire(&key("k")).await.unwrap_err();
+    locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     sleep(secs(20)).await;
     assert_eq!(logged.lines_with("lock store failed").len(), 2, "{}", logged.text());
 }

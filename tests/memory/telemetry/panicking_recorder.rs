@@ -24,7 +24,7 @@ async fn lock_is_renewed_as_usual_while_every_call_of_the_recorder_panics() {
     // So that time passes between renewals, however many there are.
     store.always(Op::Renew, Act::Slow(ms(1)));
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let recorder = PanickingRecorder { until_panic: Arc::new(AtomicUsize::new(1)), panics_again: true };
     let recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder)));
     sleep(secs(30)).await;
@@ -43,7 +43,7 @@ async fn lock_loss_is_still_noticed_promptly_after_any_metrics_recorder_call_pan
         let _recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder.clone())));
         let acquire = |name: &'static str| {
             let locker = locker.clone();
-            tokio::spawn(async move { locker.acquire(&key(name)).await.unwrap() })
+            tokio::spawn(async move { locker.acquire_unsupervised(&key(name)).await.unwrap() })
         };
         let _first = acquire("first").await;
         sleep(secs(5)).await;
@@ -64,7 +64,7 @@ async fn lock_loss_is_still_noticed_promptly_after_any_metrics_recorder_call_pan
 async fn release_that_finds_a_loss_logs_both_lines_even_if_any_metrics_recorder_call_panics() {
     for number in 1.. {
         let (store, logged) = (ScriptedStore::new(), Logged::start());
-        let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+        let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
         store.delete(&key("k"));
         let recorder = PanickingRecorder::once_at(number);
         let _recording = metrics::set_default_local_recorder(Box::leak(Box::new(recorder.clone())));

@@ -28,7 +28,7 @@ async fn lock_is_released_even_if_the_tracing_subscriber_panics() {
     let recorded = Recorded::start();
     let locker = locker(store.clone(), quick().ttl(secs(600)));
     let _subscribed = subscribe(tracing_subscriber::registry().with(FullDisk(Arc::clone(&panics))));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert!(!store.is_free(&key("k")));
 
     // The first release fails, so that a warning is logged while the lock is still in the store.
@@ -39,6 +39,6 @@ async fn lock_is_released_even_if_the_tracing_subscriber_panics() {
     assert_eq!(recorded.releases("error"), 1.0, "the panic did not skip the metrics");
 
     eventually("the release to be retried", secs(10), async || store.is_free(&key("k"))).await;
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     assert!(store.is_free(&key("k")));
 }

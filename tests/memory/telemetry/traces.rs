@@ -5,6 +5,7 @@ use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::traced::{Traced, Traces};
 use test_support::doubles::{key, locker_builder, owner, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use test_support::service::{TestBody, by_path, done, post, send};
 use tokio::time::sleep;
@@ -68,7 +69,7 @@ async fn spans_of_a_lock_are_children_of_the_callers_span_and_record_the_outcome
 async fn refused_request_logs_the_holder_in_the_span_of_its_acquisition() {
     let (store, traced) = (ScriptedStore::new(), Traced::start(LevelFilter::DEBUG));
     let rival = store.rival_takes_as(&key("k"), OwnerToken::labelled(&owner("them-2/req-81")));
-    async { orders(&store).try_acquire(&key("k")).await.unwrap_err() }.instrument(request_span()).await;
+    async { orders(&store).try_guard(&key("k")).await.unwrap_err() }.instrument(request_span()).await;
 
     let event = traced.only(HELD_ELSEWHERE);
     check_names_the_lock(&event);
@@ -86,9 +87,9 @@ async fn refused_request_logs_the_holder_in_the_span_of_its_acquisition() {
 async fn refused_waiter_logs_its_wait_and_the_holder() {
     let (store, traced) = (ScriptedStore::new(), Traced::start(LevelFilter::DEBUG));
     let locker = orders(&store);
-    let guard = locker.with_owner(owner("req-1")).acquire(&key("k")).await.unwrap();
-    patient(&locker).acquire(&key("k")).await.unwrap_err();
-    locker.try_acquire(&key("k")).await.unwrap_err();
+    let guard = locker.with_owner(owner("req-1")).acquire_unsupervised(&key("k")).await.unwrap();
+    patient(&locker).acquire_unsupervised(&key("k")).await.unwrap_err();
+    locker.try_guard(&key("k")).await.unwrap_err();
 
     let events = traced.all(HELD_HERE);
     assert_eq!(events.len(), 2);
@@ -115,19 +116,19 @@ async fn span_of_an_acquisition_ends_with_the_outcome_if_it_fails_or_is_dropped(
     };
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::Fail(StoreErrorKind::Connect));
-    orders(&store).try_acquire(&key("k")).await.unwrap_err();
+    orders(&store).try_guard(&key("k")).await.unwrap_err();
     ends("error", "1");
 
     let store = ScriptedStore::new();
     let locker = orders(&store);
     store.rival_takes(&key("k"));
-    let waiting = tokio::time::timeout(ms(100), patient(&locker).acquire(&key("k"))).await;
+    let waiting = tokio::time::timeout(ms(100), patient(&locker).acquire_unsupervised(&key("k"))).await;
     assert!(waiting.is_err(), "still waiting when it is dropped");
     let dropped = traced.all("lock.acquire").pop().unwrap();
     assert_eq!(dropped.field("outcome"), "cancelled");
     assert_eq!(dropped.field("wait"), "100ms");
     locker.drain(secs(1)).await;
-    locker.acquire(&key("k")).await.unwrap_err();
+    locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     ends("cancelled", "0");
     assert!(traced.all(HELD_ELSEWHERE).is_empty() && traced.all(HELD_HERE).is_empty(), "{}", traced.text());
 }
@@ -137,7 +138,7 @@ async fn lose_a_lock(traced: &Traced) {
     let store = ScriptedStore::new();
     let locker = orders(&store);
     let request = request_span();
-    let guard = locker.acquire(&key("k")).instrument(request.clone()).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).instrument(request.clone()).await.unwrap();
     store.take_over(&key("k"));
     assert!(Span::current().is_none(), "outside of the request's span");
     eventually("the loss to be noticed", secs(10), async || !traced.all(LOST).is_empty()).await;
@@ -162,7 +163,7 @@ async fn loss_noticed_in_the_background_is_logged_in_the_span_of_the_request() {
 #[tokio::test(start_paused = true)]
 async fn loss_found_by_a_background_release_is_logged_in_the_span_of_the_request() {
     let (traced, store) = (Traced::start(LevelFilter::DEBUG), ScriptedStore::new());
-    let guard = orders(&store).acquire(&key("k")).instrument(request_span()).await.unwrap();
+    let guard = orders(&store).acquire_unsupervised(&key("k")).instrument(request_span()).await.unwrap();
     store.delete(&key("k"));
     sleep(ms(5)).await;
     drop(guard);
@@ -193,7 +194,7 @@ async fn release_that_fails_in_the_background_is_logged_in_the_span_of_the_reque
     let (store, traced) = (ScriptedStore::new(), Traced::start(LevelFilter::DEBUG));
     let locker = orders(&store);
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect)]);
-    let guard = locker.acquire(&key("k")).instrument(request_span()).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).instrument(request_span()).await.unwrap();
     sleep(ms(250)).await;
     drop(guard);
     eventually("the release to fail", secs(10), async || !traced.all(RELEASE_FAILED).is_empty()).await;
@@ -209,10 +210,10 @@ async fn release_that_fails_in_the_background_is_logged_in_the_span_of_the_reque
 async fn handed_over_lock_is_traced_in_the_span_of_the_receiving_request() {
     let (store, traced) = (ScriptedStore::new(), Traced::start(LevelFilter::DEBUG));
     let locker = patient(&orders(&store));
-    let guard = locker.acquire(&key("k")).instrument(info_span!("first")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).instrument(info_span!("first")).await.unwrap();
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await }.instrument(info_span!("second"))
+        async move { locker.acquire_unsupervised(&key("k")).await }.instrument(info_span!("second"))
     });
     tokio::task::yield_now().await;
     guard.release().await.unwrap();

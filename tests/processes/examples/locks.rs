@@ -4,6 +4,7 @@ use std::process::Command;
 use axum::Router;
 use test_support::cluster::Cluster;
 use test_support::eventually::{eventually, secs};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, tolerant, tolerant_locker};
 use test_support::process::Process;
 use test_support::redis_server::RedisServer;
@@ -32,7 +33,7 @@ async fn show_command_accepts_the_keys_printed_by_the_list_command() {
     let long = LockKey::from_parts(["x".repeat(300)]).unwrap();
     let mut guards = Vec::new();
     for key in [&order, &export, &export, &name, &long] {
-        guards.push(locker.acquire(key).await.unwrap());
+        guards.push(locker.acquire_unsupervised(key).await.unwrap());
     }
     // Of another service.
     let () = redis.command(&["SET", "shop2:order:1", "other"]).await;
@@ -152,7 +153,10 @@ async fn list_command_shows_all_locks_for_standalone_sentinel_and_cluster_urls()
         let mut guards = Vec::new();
         for order in 0..30 {
             guards.push(
-                locker.acquire(&LockKey::without_escaping(format!("order:{order}")).unwrap()).await.unwrap(),
+                locker
+                    .acquire_unsupervised(&LockKey::without_escaping(format!("order:{order}")).unwrap())
+                    .await
+                    .unwrap(),
             );
         }
         let list = output(command("locks").args(["list", "--redis-url", &url, "--prefix", &prefix])).await;
@@ -178,8 +182,8 @@ async fn cli_escapes_control_characters_in_keys_reported_by_an_instance() {
     let locker = builder_on(RedisStore::new(&redis.url()).unwrap(), "shop", tolerant());
     let locker = locker.name("n\u{9b}").show_keys(KeyDisplay::Plain).build().unwrap();
     let key = LockKey::new("a\x1b[2J\u{9b}b").unwrap();
-    let _held = locker.acquire(&key).await.unwrap();
-    assert!(locker.try_acquire(&key).await.is_err());
+    let _held = locker.acquire_unsupervised(&key).await.unwrap();
+    assert!(locker.try_guard(&key).await.is_err());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let inspect = format!("http://{}/locks", listener.local_addr().unwrap());
     let app = Router::new().route_service("/locks", InspectService::new(locker));
@@ -230,7 +234,7 @@ async fn doctor_command_reports_stray_whitespace_or_quotes_in_a_key_prefix() {
     assert!(!report.contains("prefix"), "{report}");
     for prefix in ["shop:\n", "shop\r\n", "\"shop:\"", " shop:"] {
         let locker = tolerant_locker(&redis.url(), prefix);
-        let guard = locker.acquire(&LockKey::new("order:42").unwrap()).await.unwrap();
+        let guard = locker.acquire_unsupervised(&LockKey::new("order:42").unwrap()).await.unwrap();
         assert!(redis.get(&format!("{prefix}order:42")).await.is_some(), "the key stays as it is");
         let report = doctor("shop:").await;
         assert!(report.contains(&format!("holds a lock with the prefix {prefix:?}")), "{report}");

@@ -3,6 +3,7 @@
 use axum::Router;
 use axum::routing::get;
 use test_support::doubles::key;
+use test_support::guards::Guards;
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -21,8 +22,8 @@ async fn serve(app: Router) -> (u16, Running<()>) {
 async fn cli_finds_the_inspect_endpoint_from_an_address_without_scheme_or_path() {
     let redis = RedisServer::start().await;
     let (locker, order) = (patient_locker(&redis.url()), key("order:42"));
-    let _held = locker.acquire(&order).await.unwrap();
-    assert!(locker.try_acquire(&order).await.is_err());
+    let _held = locker.acquire_unsupervised(&order).await.unwrap();
+    assert!(locker.try_guard(&order).await.is_err());
     let page_at = |path| Router::new().route_service(path, InspectService::new(locker.clone()));
     let (root, _root) = serve(page_at("/")).await;
     let (usual, _usual) = serve(page_at("/debug/locks").route("/", get(async || "{}"))).await;

@@ -11,6 +11,7 @@ use redis::Commands;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, secs};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -129,7 +130,7 @@ async fn jobs_command_prints_one_row_per_job_with_its_state() {
     );
 
     let by_hand = instance(&redis, "console");
-    let _held = by_hand.acquire_all(&[key("report:7"), LockKey::of_job("new")]).await.unwrap();
+    let _held = by_hand.keep_all(&[key("report:7"), LockKey::of_job("new")]).await.unwrap();
     let rows = rows(&redis).await;
     assert_eq!(rows[2], "new|name|held|-|-|-|-|console");
     assert_eq!(rows[4], format!("report:7|key|failed,held|{tick}|1|recently|-|console"));
@@ -278,7 +279,7 @@ async fn list_command_shows_locks_of_running_jobs_but_not_job_state_keys() {
     until_recorded(&redis, "shop:job::bills:record", "running").await;
     until_recorded(&redis, "shop:job:::report:7:record", "running").await;
     store(&redis, &format!("job::bills:{OLD}"), FINISHED).await;
-    let _held = locker.acquire(&key("job:bills:7")).await.unwrap();
+    let _held = locker.acquire_unsupervised(&key("job:bills:7")).await.unwrap();
     redis.rival_takes("shop:perl::job::mail:7").await;
 
     for prefix in ["shop:", ""] {

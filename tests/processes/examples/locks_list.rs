@@ -27,11 +27,12 @@ async fn list_command_omits_wait_queues_fencing_counters_and_cached_values() {
     let (holder, mut guards, mut waiters) = (instance(), Vec::new(), Vec::new());
     // One waiter makes a queue as short as a token, and three make a longer one.
     for (name, instances) in [("order:1", 1), ("order:2", 2), ("queue:mail", 3), ("{eu}:3", 1)] {
-        let guard = holder.acquire(&key(name)).await.unwrap();
+        let guard = holder.acquire_unsupervised(&key(name)).await.unwrap();
         guard.held().fencing_token().await.unwrap();
         guards.push(guard);
         for locker in (0..instances).map(|_| instance()) {
-            waiters.push(Running::start(async move { locker.acquire(&key(name)).await.is_ok() }));
+            waiters
+                .push(Running::start(async move { locker.acquire_unsupervised(&key(name)).await.is_ok() }));
         }
     }
     eventually("the queues", secs(30), async || redis.keys("shop:queue:*shop:*").await.len() == 4).await;

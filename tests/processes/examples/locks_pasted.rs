@@ -4,6 +4,7 @@ use std::process::Command;
 
 use axum::Router;
 use test_support::examples::example;
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, tolerant, tolerant_locker};
 use test_support::process::output_of;
 use test_support::redis_server::RedisServer;
@@ -76,7 +77,7 @@ async fn key_from_list_a_log_or_redis_cli_is_shown_and_released_in_the_form_of_l
     let long = "ü".repeat(120);
     for (bytes, listed) in KEYS.into_iter().chain([(long.as_bytes(), &*long)]) {
         let key = key(bytes);
-        let guard = locker.acquire(&key).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key).await.unwrap();
         assert!(streams(&mut locks(&redis, &["list"])).0.contains(&format!("  {listed}  ")), "{listed}");
         let (logged, scanned) = (plain.shown_key(&key), in_redis_cli(&redis, "shop:*"));
         let in_json = serde_json::to_string(&logged).unwrap();
@@ -84,7 +85,7 @@ async fn key_from_list_a_log_or_redis_cli_is_shown_and_released_in_the_form_of_l
 
         for pasted in [listed.to_owned(), key.to_string(), format!("\"{logged}\""), logged, in_json, scanned]
         {
-            let guard = locker.acquire(&key).await.unwrap();
+            let guard = locker.acquire_unsupervised(&key).await.unwrap();
             let (shown, _) = streams(&mut locks(&redis, &["show", "--", &pasted]));
             assert_eq!(field(&shown, "key"), listed, "{pasted}");
             assert_eq!(field(&shown, "digest"), locker.shown_key(&key), "{pasted}");
@@ -140,7 +141,7 @@ async fn long_key_with_a_backslash_is_refused_unless_its_unescaped_form_names_a_
         let start = format!("{{{}", "x".repeat(254));
         let (text, unescaped) = (format!("{start}{escape}"), key(format!("{start}{byte}").as_bytes()));
         assert_eq!(text.len(), 257);
-        let _shortened = locker.acquire(&key(text.as_bytes())).await.unwrap();
+        let _shortened = locker.acquire_unsupervised(&key(text.as_bytes())).await.unwrap();
         for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"]] {
             let refused = output_of(&mut locks(&redis, arguments));
             assert_eq!((refused.status.code(), &*refused.stdout), (Some(2), &b""[..]), "{refused:?}");
@@ -150,7 +151,7 @@ async fn long_key_with_a_backslash_is_refused_unless_its_unescaped_form_names_a_
         let (_, notes) = digest(&text);
         assert!(notes.contains("over 256 bytes") && notes.contains(&locker.shown_key(&unescaped)), "{notes}");
 
-        let _unescaped = locker.acquire(&unescaped).await.unwrap();
+        let _unescaped = locker.acquire_unsupervised(&unescaped).await.unwrap();
         let (shown, notes) = streams(&mut locks(&redis, &["show", &text]));
         assert_eq!(field(&shown, "digest"), locker.shown_key(&unescaped));
         assert!(notes.contains(OTHER_SPELLING), "{notes}");
@@ -223,7 +224,7 @@ async fn hint_of_release_shows_the_lock_if_it_is_pasted_into_a_shell() {
     let redis = RedisServer::start().await;
     let (url, locker) = (redis.url(), tolerant_locker(&redis.url(), "shop"));
     for (bytes, listed) in KEYS {
-        let guard = locker.acquire(&key(bytes)).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key(bytes)).await.unwrap();
         let (shown, _) = streams(&mut locks(&redis, &["show", "--", listed]));
         for token in ["other", &field(&shown, "token")[..8]] {
             let error = failure(&mut locks(&redis, &["release", "--yes", "--", listed, token])).await;
@@ -254,7 +255,7 @@ async fn hint_repeats_the_options_of_the_command_but_no_password() {
 async fn digest_in_place_of_a_key_is_pointed_out_with_a_command_that_shows_the_key() {
     let redis = RedisServer::start().await;
     let (locker, order) = (tolerant_locker(&redis.url(), "shop"), key(b"order:42"));
-    let _guard = locker.acquire(&order).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&order).await.unwrap();
     let logged = locker.shown_key(&order);
     for text in [logged.clone(), format!("{logged}/2"), format!("\"{logged}\""), format!("key={logged}\n")] {
         for arguments in [&["show", &text][..], &["release", &text, "token", "--yes"], &["digest", &text]] {
@@ -294,7 +295,7 @@ async fn id_from_a_url_finds_its_lock_but_an_escaped_colon_separates_no_parts() 
     let locker = tolerant_locker(&redis.url(), "shop");
     for (id, text) in [("müller", "order:m%C3%BCller"), ("a b:c", "shop:order:a%20b%3ac")] {
         let key = LockKey::from_parts(["order", id]).unwrap();
-        let _guard = locker.acquire(&key).await.unwrap();
+        let _guard = locker.acquire_unsupervised(&key).await.unwrap();
         assert_eq!(field(&streams(&mut locks(&redis, &["show", text])).0, "digest"), locker.shown_key(&key));
         assert!(digest(text).1.contains(&locker.shown_key(&key)), "{text}");
     }
@@ -322,8 +323,8 @@ async fn digest_of_an_id_from_a_request_also_names_the_digest_that_logs_have() {
 async fn plain_key_of_an_instance_is_printed_in_the_form_of_list() {
     let redis = RedisServer::start().await;
     let (locker, key) = (plain_locker(&redis), key("order:müller".as_bytes()));
-    let _held = locker.acquire(&key).await.unwrap();
-    locker.try_acquire(&key).await.unwrap_err();
+    let _held = locker.acquire_unsupervised(&key).await.unwrap();
+    locker.try_guard(&key).await.unwrap_err();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let inspect = format!("http://{}/locks", listener.local_addr().unwrap());
     let app = Router::new().route_service("/locks", InspectService::new(locker));

@@ -22,7 +22,7 @@ async fn cli_shows_and_releases_a_key_typed_with_or_without_escaping() {
     ] {
         let key = LockKey::from_parts(parts).unwrap();
         for typed in [parts.join(":"), format!("shop:{}", parts.join(":")), key.to_string()] {
-            let guard = locker.acquire(&key).await.unwrap();
+            let guard = locker.acquire_unsupervised(&key).await.unwrap();
             let shown = output(&mut locks(&redis, &["show", &typed])).await;
             assert_eq!(shown[0], format!("key        {key}"), "{typed}");
             let token = shown.last().unwrap().strip_prefix("token").unwrap().trim();

@@ -206,7 +206,7 @@ async fn lock_key_and_fencing_counter_share_a_cluster_slot_for_ids_with_braces()
     for prefix in ["a{b:", "a}b:", "{}:"] {
         let locker = tolerant_locker(&redis.url(), prefix);
         for id in ["42", "a{b}c", "{}", "}{"] {
-            let guard = locker.acquire(&lock_key!("order", id).unwrap()).await.unwrap();
+            let guard = locker.acquire_unsupervised(&lock_key!("order", id).unwrap()).await.unwrap();
             guard.held().fencing_token().await.unwrap();
             guard.release().await.unwrap();
         }

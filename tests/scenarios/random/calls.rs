@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use http::Request;
 use test_support::doubles::{key, owner};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use tokio::time::{sleep, timeout};
 use tower::ServiceExt;
 use tower_redis_lock::inspect::HeldEntry;
@@ -84,7 +85,7 @@ impl<D: LockStore + Clone> Call<D> {
         let key = locker.inspect().held().iter().find(is_held)?.key();
         let max_wait = [ms(1), secs(60)][random.usize(..2)];
         ledger.note(&name, format_args!("waits {max_wait:?} for {key:?}, and is never polled again"));
-        let mut future = async move { drop(locker.acquire_within(&key, max_wait).await) }.boxed();
+        let mut future = async move { drop(locker.guard_within(&key, max_wait).await) }.boxed();
         (&mut future).now_or_never().is_none().then_some(future)
     }
 
@@ -130,7 +131,7 @@ impl<D: LockStore + Clone> Call<D> {
                 let places = test_support::doubles::key(name).at_most(3.try_into().unwrap()).places();
                 // With time for the rule that gives places back.
                 let patient = locker.settings().to_builder().max_wait(ms(300)).build().unwrap();
-                if let Ok(guards) = locker.with_settings(patient).acquire_all(&places).await {
+                if let Ok(guards) = locker.with_settings(patient).keep_all(&places).await {
                     work_on(guards.held().to_vec(), IfDropped::Released).await;
                 }
             }

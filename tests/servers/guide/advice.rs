@@ -47,8 +47,8 @@ async fn log_feature_of_tracing_sends_refusals_and_losses_to_a_logger_of_the_log
 
     let redis = RedisServer::start().await;
     let key = lock_key!("order", 42).unwrap();
-    let _guard = locker(&redis.url()).acquire(&key).await.unwrap();
-    assert!(locker(&redis.url()).acquire(&key).await.unwrap_err().is_busy());
+    let _guard = locker(&redis.url()).acquire_unsupervised(&key).await.unwrap();
+    assert!(locker(&redis.url()).acquire_unsupervised(&key).await.unwrap_err().is_busy());
     redis.command::<()>(&["DEL", "p:order:42"]).await;
     // The caller's thread logs the refusal, and the background task logs the loss.
     for line in ["lock not acquired", "lock lost"] {

@@ -26,7 +26,7 @@ async fn runs(redis: &RedisServer, key: &LockKey) -> bool {
 async fn text_with_the_prefix_locks_a_key_with_a_doubled_prefix() {
     let redis = RedisServer::start().await;
     let locker = instance(&redis, "shop:prod:");
-    let _guard = locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&lock_key!("order", 42).unwrap()).await.unwrap();
     for from_text in [LockKey::without_escaping, LockKey::exact] {
         assert!(!runs(&redis, &from_text("order:42").unwrap()).await);
         let key = from_text("shop:prod:order:42").unwrap();
@@ -38,12 +38,12 @@ async fn text_with_the_prefix_locks_a_key_with_a_doubled_prefix() {
 #[tokio::test]
 async fn held_key_contains_the_prefix_and_names_its_lock_only_for_the_same_prefix() {
     let (redis, built) = (RedisServer::start().await, lock_key!("order", 42).unwrap());
-    let guard = instance(&redis, "shop:prod:").acquire(&built).await.unwrap();
+    let guard = instance(&redis, "shop:prod:").acquire_unsupervised(&built).await.unwrap();
     let held = guard.held().key();
     assert_eq!(held.as_bytes(), b"shop:prod:order:42");
     assert_ne!(*held, built);
     assert!(!runs(&redis, held).await);
-    let _other = instance(&redis, "shop:test:").acquire(held).await.unwrap();
+    let _other = instance(&redis, "shop:test:").acquire_unsupervised(held).await.unwrap();
     assert!(redis.get("shop:test:shop:prod:order:42").await.is_some());
 }
 
@@ -54,7 +54,7 @@ async fn key_built_from_the_id_is_always_busy_but_one_rebuilt_from_text_is_not()
         [("42", false, false), ("müller", true, false), ("o'brien", true, false), (&long, true, true)];
     for (id, runs_by_display, runs_by_bytes) in cases {
         let key = lock_key!("customer", id).unwrap();
-        let _guard = instance(&redis, "shop:prod:").acquire(&key).await.unwrap();
+        let _guard = instance(&redis, "shop:prod:").acquire_unsupervised(&key).await.unwrap();
         assert!(!runs(&redis, &lock_key!("customer", id).unwrap()).await, "{id}");
         assert_eq!(
             runs(&redis, &LockKey::without_escaping(key.to_string()).unwrap()).await,
@@ -73,7 +73,7 @@ async fn key_built_from_the_id_is_always_busy_but_one_rebuilt_from_text_is_not()
 async fn key_rebuilt_from_text_has_lost_its_limit() {
     let redis = RedisServer::start().await;
     let limited = lock_key!("exports", 7).unwrap().at_most(2.try_into().unwrap());
-    let _guard = instance(&redis, "shop:prod:").acquire(&limited).await.unwrap();
+    let _guard = instance(&redis, "shop:prod:").acquire_unsupervised(&limited).await.unwrap();
     assert!(!runs(&redis, &LockKey::without_escaping(limited.as_bytes()).unwrap()).await);
     assert!(runs(&redis, &limited).await);
 }
@@ -81,7 +81,7 @@ async fn key_rebuilt_from_text_has_lost_its_limit() {
 #[tokio::test]
 async fn joined_constant_excludes_a_job_only_if_it_was_built_from_parts() {
     let (redis, job) = (RedisServer::start().await, lock_key!("billing", "customer", 7).unwrap());
-    let _guard = instance(&redis, "shop:prod:").acquire(&job).await.unwrap();
+    let _guard = instance(&redis, "shop:prod:").acquire_unsupervised(&job).await.unwrap();
     let joined = |constant| {
         let extractor = JoinedKey::new(constant).and(lock_key!(7).unwrap());
         extractor.extract(&mut post("/").into_parts().0).unwrap().into_key().unwrap().unwrap()

@@ -43,7 +43,7 @@ async fn log_lines_about_another_programs_key_say_that_it_may_hold_data() {
     redis.command::<()>(&["SET", "p:order:42", r#"{"total":90}"#]).await;
     redis.command::<()>(&["HSET", "p:job::bills:record", "total", "90"]).await;
     let locker = locker(&redis.url());
-    assert!(locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap_err().is_busy());
+    assert!(locker.acquire_unsupervised(&lock_key!("order", 42).unwrap()).await.unwrap_err().is_busy());
     let work = |_run| ready(Ok::<_, Infallible>(()));
     let _job = Running::start(locker.run_on_schedule("bills", due_at([this_second()]), work));
 

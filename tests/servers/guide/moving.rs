@@ -60,8 +60,8 @@ pub(super) async fn first_tick_run_on(redis: &RedisServer, schedule: Schedule) -
 async fn changing_only_the_url_gives_two_holders_and_repeats_a_tick() {
     let (old, new) = servers().await;
     let (key, tick) = (lock_key!("order", 42).unwrap(), this_second());
-    let first = locker(&old.url()).acquire(&key).await.unwrap();
-    let second = locker(&new.url()).acquire(&key).await.unwrap();
+    let first = locker(&old.url()).acquire_unsupervised(&key).await.unwrap();
+    let second = locker(&new.url()).acquire_unsupervised(&key).await.unwrap();
     assert!(first.held().is_held() && second.held().is_held());
     for redis in [&old, &new] {
         assert_eq!(first_tick_run_on(redis, due_at([tick])).await, tick);
@@ -73,15 +73,15 @@ async fn after_failover_held_locks_and_finished_ticks_remain_and_only_new_instan
     let (old, new) = servers().await;
     let (old_instance, new_instance) = (locker(&old.url()), locker(&new.url()));
     let (held, free) = (lock_key!("order", 1).unwrap(), lock_key!("order", 2).unwrap());
-    let _guard = old_instance.acquire(&held).await.unwrap();
+    let _guard = old_instance.acquire_unsupervised(&held).await.unwrap();
     let finished = first_tick_run_on(&old, due_at([this_second()])).await;
 
     replicate_and_fail_over(&old, &new).await;
 
-    assert!(new_instance.acquire(&held).await.unwrap_err().is_busy());
-    let refusal = old_instance.acquire(&free).await.unwrap_err();
+    assert!(new_instance.acquire_unsupervised(&held).await.unwrap_err().is_busy());
+    let refusal = old_instance.acquire_unsupervised(&free).await.unwrap_err();
     assert!(matches!(refusal, AcquireError::Store(_)), "{refusal}");
-    new_instance.acquire(&free).await.unwrap().release().await.unwrap();
+    new_instance.acquire_unsupervised(&free).await.unwrap().release().await.unwrap();
     let next = this_second() + secs(3);
     assert_eq!(first_tick_run_on(&new, due_at([finished, next])).await, next);
 }
@@ -92,13 +92,13 @@ async fn old_server_grants_a_held_lock_after_its_restart_unless_it_is_configured
     replicate_and_fail_over(&old, &new).await;
     old.restart().await;
     let key = lock_key!("order", 42).unwrap();
-    let _held = locker(&new.url()).acquire(&key).await.unwrap();
-    locker(&old.url()).acquire(&key).await.unwrap().release().await.unwrap();
+    let _held = locker(&new.url()).acquire_unsupervised(&key).await.unwrap();
+    locker(&old.url()).acquire_unsupervised(&key).await.unwrap().release().await.unwrap();
 
     let replicaof = format!("replicaof 127.0.0.1 {}\n", new.addr().port());
     std::fs::write(path_of(&old, "redis.conf").await, replicaof).unwrap();
     old.restart().await;
-    let refusal = locker(&old.url()).acquire(&lock_key!("order", 1).unwrap()).await.unwrap_err();
+    let refusal = locker(&old.url()).acquire_unsupervised(&lock_key!("order", 1).unwrap()).await.unwrap_err();
     assert!(matches!(refusal, AcquireError::Store(_)), "{refusal}");
 }
 

@@ -113,19 +113,22 @@ async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {
 
     let key = LockKey::from_parts(["order", "42"]).unwrap();
     let hold = async |locker: &Locker| {
-        let guard = locker.acquire(&key).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key).await.unwrap();
         guard.held().fencing_token().await.unwrap();
         tokio::time::sleep(ms(700)).await;
         guard.release().await.unwrap();
     };
     tokio::join!(hold(&here), hold(&here), hold(&elsewhere));
     let limited = key.clone().at_most(NonZeroU8::new(3).unwrap());
-    let places = [here.acquire(&limited).await.unwrap(), elsewhere.acquire(&limited).await.unwrap()];
+    let places = [
+        here.acquire_unsupervised(&limited).await.unwrap(),
+        elsewhere.acquire_unsupervised(&limited).await.unwrap(),
+    ];
     for place in places {
         place.held().hold_at_least(ms(100));
         place.release().await.unwrap();
     }
-    let guard = here.acquire(&key).await.unwrap();
+    let guard = here.acquire_unsupervised(&key).await.unwrap();
     let holder = elsewhere.holder(&key).await.unwrap().unwrap();
     elsewhere.force_release(&key, holder.token().unwrap()).await.unwrap();
     guard.held().lost().await;

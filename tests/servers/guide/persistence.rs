@@ -85,12 +85,12 @@ async fn restart_keeps_locks_and_job_records_with_aof_or_after_a_clean_shutdown_
     for (options, end, restored) in cases {
         let mut redis = RedisServer::start_with(options).await;
         let holder = locker(&redis.url());
-        let released = holder.acquire(&lock_key!("released").unwrap()).await.unwrap();
+        let released = holder.acquire_unsupervised(&lock_key!("released").unwrap()).await.unwrap();
         if options == SNAPSHOTS {
             redis.command::<()>(&["SAVE"]).await;
         }
         released.release().await.unwrap();
-        let guard = holder.acquire(&lock_key!("held").unwrap()).await.unwrap();
+        let guard = holder.acquire_unsupervised(&lock_key!("held").unwrap()).await.unwrap();
         assert!(job_runs(&redis).await);
         let finished = first_tick_run_on(&redis, due_at([this_second()])).await;
 
@@ -127,8 +127,8 @@ async fn restart_with_aof_and(default_user: &str) -> Replayed {
     // With a waiter, the release and the acquisition each write the lock and its queue.
     let instance = || redis_locker(&url, "p:", ttl_and_wait(secs(600), secs(60)).command_timeout(secs(60)));
     let (first, second, order) = (instance(), instance(), lock_key!("order").unwrap());
-    let guard = first.acquire(&order).await.unwrap();
-    let (next, ()) = tokio::join!(second.acquire(&order), async {
+    let guard = first.acquire_unsupervised(&order).await.unwrap();
+    let (next, ()) = tokio::join!(second.acquire_unsupervised(&order), async {
         eventually("a waiter", secs(60), async || admin.exists("p:queue:{p:order}").await.unwrap()).await;
         guard.release().await.unwrap();
     });

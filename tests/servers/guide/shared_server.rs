@@ -117,7 +117,7 @@ async fn forced_release_deletes_another_programs_data_that_has_the_name_of_a_loc
     let redis = RedisServer::start().await;
     let (locker, key) = (locker(&redis.url()), lock_key!("order", 42).unwrap());
     redis.command::<()>(&["SET", "p:order:42", r#"{"total":90}"#]).await;
-    assert!(locker.acquire(&key).await.unwrap_err().is_busy());
+    assert!(locker.acquire_unsupervised(&key).await.unwrap_err().is_busy());
     let holder = locker.holder(&key).await.unwrap().unwrap();
     assert!(redis.get("p:order:42").await.is_some());
     locker.force_release(&key, holder.token().unwrap()).await.unwrap();

@@ -95,7 +95,7 @@ async fn uploads_for_one_key_on_one_http2_connection_all_get_200() {
 async fn waiting_upload_does_not_block_an_unlocked_route_on_its_http2_connection() {
     let (redis, gate) = (RedisServer::start().await, Gate::new());
     let (locker, arrivals) = (patient_locker(&redis.url()), gate.clone());
-    let holder = locker.acquire(&key("k")).await.unwrap();
+    let holder = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let arrive = move |request: axum::extract::Request| {
         let gate = arrivals.clone();
         async move {

@@ -26,7 +26,7 @@ fn forced(recorded: &Recorded, outcome: &str) -> f64 {
 async fn holder_query_on_redis_reports_whether_this_process_holds_the_lock() {
     let redis = RedisServer::start().await;
     let (here, there) = (operator(&redis), operator(&redis));
-    let guard = here.acquire(&key("order:42")).await.unwrap();
+    let guard = here.acquire_unsupervised(&key("order:42")).await.unwrap();
     let [ours, theirs] =
         [&here, &there].map(|locker| async { locker.holder(&key("order:42")).await.unwrap().unwrap() });
     let (ours, theirs) = (ours.await, theirs.await);
@@ -68,7 +68,7 @@ async fn forced_release_retried_after_a_lost_reply_returns_the_correct_result() 
     let service = operator(&redis);
     let mut guards = Vec::new();
     for _ in 0..3 {
-        guards.push(service.acquire(&export).await.unwrap());
+        guards.push(service.acquire_unsupervised(&export).await.unwrap());
     }
     let second = service.holder(guards[1].held().key()).await.unwrap().unwrap().token().unwrap().clone();
     for (token, expected, left) in

@@ -7,6 +7,7 @@ use test_support::doubles::UnlessBusy;
 use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{secs, within};
+use test_support::guards::Guards;
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -18,7 +19,7 @@ async fn no_wait_skips_the_work_if_the_lock_is_held_and_fails_if_redis_is_down()
     let (locker, other) = (tolerant_locker(&redis.url(), "p:"), tolerant_locker(&redis.url(), "p:"));
     for k in [key("k"), key("k").at_most(NonZeroU8::MIN)] {
         let try_inside = async |_| {
-            assert!(other.try_acquire(&k).await.unwrap_err().is_busy());
+            assert!(other.try_guard(&k).await.unwrap_err().is_busy());
             (
                 locker.no_wait().with_lock_scoped(&k, async |_| ()).await.unless_busy().unwrap(),
                 other.no_wait().with_lock_scoped(&k, async |_| ()).await.unless_busy().unwrap(),
@@ -43,7 +44,7 @@ async fn leadership_changed_reports_each_gain_and_loss_of_leadership() {
     let redis = RedisServer::start().await;
     let (locker, k) = (tolerant_locker(&redis.url(), "p:"), key("k"));
     let changed = async |was| within("a change", secs(30), locker.leadership_changed(&k, was)).await;
-    let guard = locker.acquire(&k).await.unwrap();
+    let guard = locker.acquire_unsupervised(&k).await.unwrap();
     let own = locker.with_name("relay");
     let leader = Running::start(own.run_as_leader(&key("k"), |_| pending::<std::io::Result<_>>()));
     assert!(!locker.is_leader(&k), "an ordinary holder does not lead");

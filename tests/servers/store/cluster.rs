@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use test_support::cluster::{Cluster, KEYS};
 use test_support::doubles::{Tune, key};
 use test_support::eventually::{eventually, eventually_some, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::instances::{acquire_when_available, unless_store_failed};
 use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker, ttl_and_wait};
 use test_support::proxy::Proxy;
@@ -35,7 +36,7 @@ const REPORTED: Duration = secs(20);
 
 fn acquire(locker: &Locker, name: &str) -> impl Future<Output = LockGuard> + use<> {
     let (locker, key) = (locker.clone(), key(name));
-    async move { locker.acquire(&key).await.unwrap() }
+    async move { locker.acquire_unsupervised(&key).await.unwrap() }
 }
 
 /// Acquires and releases the lock until `end`. Returns the times that this took, the longest one last.
@@ -45,7 +46,8 @@ fn load(locker: &Locker, name: &str, end: Instant) -> Running<Vec<Duration>> {
         let mut times = Vec::new();
         while Instant::now() < end {
             let start = Instant::now();
-            let guard = locker.acquire(&key).await.unwrap_or_else(|error| panic!("{key}: {error}"));
+            let guard =
+                locker.acquire_unsupervised(&key).await.unwrap_or_else(|error| panic!("{key}: {error}"));
             // The lock of a frozen master cannot be released, and is free on the next one or expires there.
             let _unconfirmed = guard.release().await;
             times.push(start.elapsed());
@@ -80,7 +82,7 @@ async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     );
     // The first handshake of a store could wait until after the election.
     quiet.check().await.unwrap();
-    let held = busy.acquire(&key("{b}held")).await.unwrap();
+    let held = busy.acquire_unsupervised(&key("{b}held")).await.unwrap();
     cluster.fail_over_quickly().await;
     // Shows how long a lock takes on this machine without a failure.
     let server = RedisServer::start().await;
@@ -93,12 +95,12 @@ async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     tokio::time::sleep(ms(500)).await;
 
     cluster.nodes[0].pause().await;
-    let refused = quiet.acquire(&key("b")).await;
+    let refused = quiet.acquire_unsupervised(&key("b")).await;
     let Err(AcquireError::Store(error)) = refused else { panic!("{refused:?}") };
     assert!(!error.is_outage(), "requests must not run without their lock: {error}");
     let start = Instant::now();
     redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(1)).command_timeout(ms(500)))
-        .acquire(&key("c"))
+        .acquire_unsupervised(&key("c"))
         .await
         .expect("a process that starts now")
         .release()
@@ -107,7 +109,7 @@ async fn frozen_cluster_master_delays_only_its_own_keys_until_the_failover() {
     let started = start.elapsed();
 
     let elected = elected(&cluster.nodes[3..]).await;
-    busy.acquire(&key("{b}new")).await.unwrap().release().await.unwrap();
+    busy.acquire_unsupervised(&key("{b}new")).await.unwrap().release().await.unwrap();
     let moved = elected.elapsed();
     let [own, second, third] = loads;
     let (second, third) = (second.end().await, third.end().await);
@@ -156,7 +158,8 @@ async fn full_coverage_cluster_recovers_from_a_killed_master_without_losing_lock
     for time in &mut times {
         let start = Instant::now();
         for name in KEYS {
-            let is_granted = async || unless_store_failed(locker.acquire(&key(name)).await).is_some();
+            let is_granted =
+                async || unless_store_failed(locker.acquire_unsupervised(&key(name)).await).is_some();
             eventually("a lock", secs(5), is_granted).await;
         }
         *time = start.elapsed();
@@ -225,14 +228,15 @@ async fn planned_failovers_of_all_masters_fail_no_request_and_cause_few_redirect
 async fn locks_and_their_notifications_survive_a_cluster_slot_migration() {
     let cluster = Cluster::without_replicas().await;
     let holder = redis_locker(&cluster.url(), "", ttl_and_wait(NOT_RENEWED, secs(20)));
-    let held = holder.acquire(&key("{b}held")).await.unwrap();
-    let awaited = holder.acquire(&key("{b}awaited")).await.unwrap();
+    let held = holder.acquire_unsupervised(&key("{b}held")).await.unwrap();
+    let awaited = holder.acquire_unsupervised(&key("{b}awaited")).await.unwrap();
     let first = awaited.held().fencing_token().await.unwrap();
     // Another process, which does not ask again by itself.
     let settings = tolerant().ttl(LONG).max_wait(secs(60)).retry(secs(60), secs(60));
     let store = RedisStore::new(&cluster.url()).unwrap();
     let waiter = Locker::builder(store, "").settings(settings.build().unwrap()).build().unwrap();
-    let waiting = Running::start(async move { waiter.acquire(&key("{b}awaited")).await.unwrap() });
+    let waiting =
+        Running::start(async move { waiter.acquire_unsupervised(&key("{b}awaited")).await.unwrap() });
     let load = load(&holder, "{b}new", Instant::now() + secs(2));
     // The watch begins after 250 ms.
     tokio::time::sleep(ms(500)).await;
@@ -253,7 +257,7 @@ async fn locks_and_their_notifications_survive_a_cluster_slot_migration() {
 async fn locks_are_acquired_while_the_keys_of_their_slot_are_moved() {
     let cluster = Cluster::without_replicas().await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(20)).command_timeout(secs(3)));
-    let old = locker.acquire(&key("b")).await.unwrap();
+    let old = locker.acquire_unsupervised(&key("b")).await.unwrap();
     cluster.start_moving_keys().await;
     let new = join_all((0..200).map(|number| acquire(&locker, &format!("{{b}}{number}")))).await;
     assert_eq!(cluster.nodes[1].command::<Vec<String>>(&["KEYS", "{b}*"]).await.len(), 200);
@@ -274,13 +278,16 @@ async fn semaphore_limit_is_enforced_while_its_cluster_slot_migrates() {
     let cluster = Cluster::without_replicas().await;
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, ms(0)));
     let limited = key("b").at_most(3.try_into().unwrap());
-    let first = locker.acquire(&limited).await.unwrap();
+    let first = locker.acquire_unsupervised(&limited).await.unwrap();
     cluster.start_moving_keys().await;
-    let others = [locker.acquire(&limited).await.unwrap(), locker.acquire(&limited).await.unwrap()];
-    let refused = locker.acquire(&limited).await;
+    let others = [
+        locker.acquire_unsupervised(&limited).await.unwrap(),
+        locker.acquire_unsupervised(&limited).await.unwrap(),
+    ];
+    let refused = locker.acquire_unsupervised(&limited).await;
     assert!(matches!(refused, Err(AcquireError::LimitReached(_))), "{refused:?}");
     first.release().await.unwrap();
-    locker.acquire(&limited).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&limited).await.unwrap().release().await.unwrap();
     cluster.finish_moving_keys().await;
     for other in others {
         other.release().await.unwrap();
@@ -384,7 +391,7 @@ async fn dead_cluster_node_does_not_delay_lock_loss_detection_on_other_nodes() {
 #[tokio::test]
 async fn lock_loss_is_detected_while_another_cluster_node_with_many_locks_hangs() {
     let (mut cluster, locker, _held) = with_many_locks_on_the_first_node().await;
-    let other = locker.acquire(&key("{c}")).await.unwrap();
+    let other = locker.acquire_unsupervised(&key("{c}")).await.unwrap();
     tokio::time::sleep(ms(500)).await;
     cluster.nodes[0].pause().await;
     let _: i64 = cluster.nodes[1].command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
@@ -397,10 +404,10 @@ async fn redis_url_of_one_node_finds_the_other_nodes() {
     let cluster = Cluster::shared().await;
     let locker = redis_locker(&cluster.nodes[0].url(), "", ttl_and_wait(NOT_RENEWED, secs(10)));
     // If Redis reports nothing, only the first key is read again before the renewal.
-    let _first = locker.acquire(&key("0")).await.unwrap();
+    let _first = locker.acquire_unsupervised(&key("0")).await.unwrap();
     for name in KEYS {
         let name = format!("{{{name}}}plain");
-        let held = locker.acquire(&key(&name)).await.unwrap();
+        let held = locker.acquire_unsupervised(&key(&name)).await.unwrap();
         tokio::time::sleep(ms(400)).await;
         for node in &cluster.nodes {
             let _moved = node.try_command::<i64>(&["DEL", &name]).await;
@@ -416,11 +423,11 @@ async fn locking_succeeds_after_all_cluster_seed_nodes_are_replaced_one_by_one()
     let hosts: Vec<_> = old.iter().map(|node| node.addr().to_string()).collect();
     let store = RedisStore::new(&format!("redis-cluster://{}", hosts.join(","))).unwrap();
     let locker = builder_on(store, "", tolerant().max_wait(secs(20))).build().unwrap();
-    let held = locker.acquire(&key("held")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     for replica in &*new {
         promote(replica).await;
         let name = KEYS[0];
-        locker.acquire(&key(name)).await.unwrap().release().await.unwrap();
+        locker.acquire_unsupervised(&key(name)).await.unwrap().release().await.unwrap();
     }
     for node in old {
         node.kill();
@@ -429,7 +436,7 @@ async fn locking_succeeds_after_all_cluster_seed_nodes_are_replaced_one_by_one()
         let _killed: i64 = node.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
     }
     for name in KEYS {
-        locker.acquire(&key(name)).await.unwrap().release().await.unwrap();
+        locker.acquire_unsupervised(&key(name)).await.unwrap().release().await.unwrap();
     }
     assert!(held.held().is_held());
     held.release().await.unwrap();
@@ -486,13 +493,13 @@ async fn cluster_master_restart_without_data_loses_only_the_locks_on_that_master
         node.config_set("cluster-require-full-coverage", "no").await;
     }
     let locker = redis_locker(&cluster.url(), "", ttl_and_wait(LONG, secs(10)));
-    let lost = locker.acquire(&key("b")).await.unwrap();
-    let kept = locker.acquire(&key("c")).await.unwrap();
+    let lost = locker.acquire_unsupervised(&key("b")).await.unwrap();
+    let kept = locker.acquire_unsupervised(&key("c")).await.unwrap();
     tokio::time::sleep(ms(500)).await;
     cluster.nodes[0].restart().await;
     let reason = within("the loss", secs(60), lost.held().lost()).await;
     assert_eq!(reason, LostReason::Deleted);
-    locker.acquire(&key("b")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("b")).await.unwrap().release().await.unwrap();
     assert!(kept.held().is_held());
 }
 
@@ -550,7 +557,7 @@ async fn node_that_does_not_know_the_user_fails_only_requests_for_its_own_keys()
     let end = Instant::now() + secs(3);
     let loads = ["c", "a"].map(|name| load(&locker, name, end));
     while Instant::now() < end {
-        let refused = locker.acquire(&key("b")).await;
+        let refused = locker.acquire_unsupervised(&key("b")).await;
         let Err(AcquireError::Store(error)) = refused else { panic!("{refused:?}") };
         assert_eq!((error.kind(), error.is_outage()), (StoreErrorKind::Auth, false), "{error}");
     }
@@ -584,7 +591,7 @@ async fn startup_check_passes_on_a_cluster_without_the_asking_command() {
 /// Acquires and releases a new lock in the slot of `name`. The error, and whether the lock was acquired.
 async fn lock_new_key(locker: &Locker, name: &str) -> Result<(), (StoreError, bool)> {
     let key = key(&format!("{{{name}}}{}", OwnerToken::random().as_str()));
-    match locker.acquire(&key).await {
+    match locker.acquire_unsupervised(&key).await {
         Ok(guard) => match guard.release().await {
             Err(LockError::Store(error)) => Err((error, true)),
             released => {
@@ -609,8 +616,8 @@ async fn check_refusing_masters(
     let locker = redis_locker(&url, "", ttl_and_wait(NOT_RENEWED, ms(0)).command_timeout(secs(3)));
     // If Redis reports nothing, only the first key is read again.
     let _first = acquire(&locker, &format!("{{a}}{}", OwnerToken::random().as_str())).await;
-    let _also_watched = locker.acquire(&key("{b}watched")).await;
-    let watched = locker.acquire(&key("{c}watched")).await.unwrap();
+    let _also_watched = locker.acquire_unsupervised(&key("{b}watched")).await;
+    let watched = locker.acquire_unsupervised(&key("{c}watched")).await.unwrap();
     for _ in 0..50 {
         let (error, _) = lock_new_key(&locker, "b").await.expect_err("the first master refuses it");
         assert!(!error.is_outage(), "{refuse:?}: {error}");
@@ -658,7 +665,7 @@ async fn all_keys_can_be_locked_after_a_cluster_node_restarts_as_standalone() {
     let mut cluster = Cluster::without_replicas().await;
     let locker = tolerant_locker(&cluster.nodes[0].url(), "");
     for name in KEYS {
-        locker.acquire(&key(name)).await.unwrap().release().await.unwrap();
+        locker.acquire_unsupervised(&key(name)).await.unwrap().release().await.unwrap();
     }
     cluster.nodes[1..].iter_mut().for_each(RedisServer::kill);
     cluster.nodes[0].restart_with_data(&["--cluster-enabled", "no"]).await;
@@ -691,14 +698,14 @@ async fn nodes_that_moved_to_another_cluster_receive_no_lock_commands() {
     // Meanwhile, other nodes are asked whether it was replaced.
     masters[0].pause().await;
     for _ in 0..3 {
-        assert!(unless_store_failed(locker.try_acquire(&key(KEYS[0])).await).is_none());
+        assert!(unless_store_failed(locker.try_guard(&key(KEYS[0])).await).is_none());
     }
     masters[0].resume();
     for replica in &*replicas {
         assert_eq!(replica.calls().await.get("set"), None);
     }
     eventually("the first master to grant locks again", secs(20), async || {
-        unless_store_failed(locker.try_acquire(&key(KEYS[0])).await).is_some()
+        unless_store_failed(locker.try_guard(&key(KEYS[0])).await).is_some()
     })
     .await;
 }

@@ -133,7 +133,7 @@ async fn silently_cut_connection_is_replaced_although_all_requests_are_cancelled
     let mut number = 0;
     eventually("a lock", secs(60), async || {
         number += 1;
-        timeout(ms(200), locker.acquire(&key(&format!("k{number}"))))
+        timeout(ms(200), locker.acquire_unsupervised(&key(&format!("k{number}"))))
             .await
             .is_ok_and(|result| unless_store_failed(result).is_some())
     })
@@ -248,7 +248,7 @@ async fn connections_with_unanswered_acquire_commands_are_closed_after_the_lock_
     for round in 0..8 {
         let name = format!("k{round}");
         proxy.swallow_replies_to("SET", 1);
-        let guard = locker.acquire(&key(&name)).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key(&name)).await.unwrap();
         let _: i64 = redis.command(&["DEL", &name]).await;
         until_lost(&guard).await;
     }
@@ -309,7 +309,7 @@ async fn delayed_acquire_command_that_arrives_after_a_lock_loss_leaves_no_lock()
     proxy.delay_commands(secs(6));
     let late = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await }
+        async move { locker.acquire_unsupervised(&key("k")).await }
     });
     sleep(ms(200)).await;
     proxy.delay_commands(ms(0));
@@ -334,10 +334,10 @@ async fn lock_is_renewed_and_released_although_the_server_accepts_no_more_connec
     let redis = RedisServer::start().await;
     let settings = ttl_and_wait(secs(9), secs(20)).build().unwrap();
     let locker = Locker::builder(store_at(&redis.url()), "").settings(settings).build().unwrap();
-    let renewed = locker.acquire(&key("renewed")).await.unwrap();
+    let renewed = locker.acquire_unsupervised(&key("renewed")).await.unwrap();
     let dropped = locker
         .with_settings(ttl_and_wait(secs(300), secs(20)).build().unwrap())
-        .acquire(&key("dropped"))
+        .acquire_unsupervised(&key("dropped"))
         .await
         .unwrap();
     let mut admin = fill(&redis).await;

@@ -9,6 +9,7 @@ use futures_util::future::{join, join_all};
 use test_support::cluster::Cluster;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::instances::acquire_when_available;
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinels;
@@ -47,7 +48,7 @@ fn is_answered(result: Result<LockGuard, AcquireError>) -> bool {
 /// Waits until a lock on the first master is acquired with one attempt, used and released.
 async fn until_locks_work(locker: &Locker) {
     let lock = async || {
-        let guard = locker.try_acquire(&key(&format!("{{b}}{}", fastrand::u64(..)))).await?;
+        let guard = locker.try_guard(&key(&format!("{{b}}{}", fastrand::u64(..)))).await?;
         guard.held().fencing_token().await?;
         guard.release().await
     };
@@ -67,7 +68,7 @@ async fn locking_recovers_after_a_high_latency_redis_server_hangs_and_resumes() 
         let locker = checked(tls, "redis://*", &[redis.announced()], &[]).await;
         until_locks_work(&locker).await;
         redis.pause().await;
-        let is_down = async || matches!(locker.acquire(&key("k")).await, Err(AcquireError::Store(error)) if error.is_outage());
+        let is_down = async || matches!(locker.acquire_unsupervised(&key("k")).await, Err(AcquireError::Store(error)) if error.is_outage());
         eventually("an outage", secs(20), is_down).await;
         sleep(secs(1)).await;
         redis.resume();
@@ -84,7 +85,7 @@ async fn high_latency_redis_reports_contention_and_lock_loss_with_few_reconnects
     redis.rival_takes("p:k").await;
     let before = redis.connections_received().await;
     for _ in 0..8 {
-        let is_held = async || is_answered(locker.try_acquire(&key("k")).await);
+        let is_held = async || is_answered(locker.try_guard(&key("k")).await);
         eventually("the holder", secs(10), is_held).await;
     }
     assert!(redis.connections_received().await - before < 8);
@@ -143,7 +144,7 @@ async fn semaphore_of_60_admits_exactly_60_of_65_requests_over_a_slow_link() {
     let settings = LockSettings::builder().command_timeout(secs(5)).build().unwrap();
     let locker = Locker::builder(store, "p:").settings(settings).build().unwrap();
     let key = key("k").at_most(NonZeroU8::new(60).unwrap());
-    let guards = join_all((0..65).map(|_| locker.acquire(&key))).await;
+    let guards = join_all((0..65).map(|_| locker.acquire_unsupervised(&key))).await;
     assert_eq!(guards.iter().flatten().count(), 60);
 }
 
@@ -151,7 +152,7 @@ async fn semaphore_of_60_admits_exactly_60_of_65_requests_over_a_slow_link() {
 async fn hanging_credentials_provider_fails_the_acquire_without_counting_as_an_outage() {
     let redis = RedisServer::start().await;
     let store = RedisStore::builder(&redis.url()).credentials(std::future::pending).build().unwrap();
-    let error = Locker::new(store, "p:").unwrap().acquire(&key("k")).await.unwrap_err();
+    let error = Locker::new(store, "p:").unwrap().acquire_unsupervised(&key("k")).await.unwrap_err();
     assert!(
         matches!(&error, AcquireError::Store(error) if !error.is_outage() && error.to_string().contains("credentials")),
         "{error}"
@@ -167,7 +168,7 @@ async fn request_waits_for_a_slow_tls_reconnect_after_its_idle_connection_was_cl
     let is_held = async || {
         let _killed: i64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;
         sleep(ROUND_TRIP).await;
-        is_answered(locker.acquire(&key("k")).await)
+        is_answered(locker.acquire_unsupervised(&key("k")).await)
     };
     eventually("an answer of the server", secs(20), is_held).await;
 }

@@ -12,6 +12,7 @@ use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs, within};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
@@ -138,7 +139,7 @@ impl Setup {
 
     /// Fails if the call waits, because `max_wait` is a minute.
     async fn check_is_refused_at_once(&self) {
-        let result = within("the refusal", secs(20), self.locker.acquire(&key("k"))).await;
+        let result = within("the refusal", secs(20), self.locker.acquire_unsupervised(&key("k"))).await;
         let Err(AcquireError::Store(error)) = result else { panic!("{result:?}") };
         assert_eq!((error.kind(), error.is_outage()), (StoreErrorKind::Auth, true), "{error}");
     }
@@ -169,7 +170,7 @@ async fn short_login_failure_with_proceed_gives_409_if_another_instance_holds_th
 async fn short_login_failure_delays_the_lock_of_a_free_key() {
     for_each_fault(secs(60), async |setup, fault| {
         setup.disconnect(fault, SHORT).await;
-        let _guard = setup.locker.acquire(&key("k")).await.unwrap();
+        let _guard = setup.locker.acquire_unsupervised(&key("k")).await.unwrap();
         assert!(setup.servers[0].get("p:k").await.is_some(), "{fault:?}");
     })
     .await;
@@ -179,7 +180,7 @@ async fn short_login_failure_delays_the_lock_of_a_free_key() {
 async fn short_login_failure_delays_the_locks_of_several_keys() {
     for_each_fault(secs(60), async |setup, fault| {
         setup.disconnect(fault, SHORT).await;
-        let _guards = setup.locker.acquire_all(&[key("a"), key("b"), key("c")]).await.unwrap();
+        let _guards = setup.locker.keep_all(&[key("a"), key("b"), key("c")]).await.unwrap();
         assert_eq!(setup.servers[0].keys("p:[abc]").await.len(), 3, "{fault:?}");
     })
     .await;
@@ -198,10 +199,11 @@ async fn run_once_retries_a_short_login_failure() {
 #[tokio::test]
 async fn fencing_token_retries_a_short_login_failure() {
     for_each_fault(secs(60), async |setup, fault| {
-        let earlier = tolerant_locker(&setup.servers[0].url(), "p:").acquire(&key("k")).await.unwrap();
+        let earlier =
+            tolerant_locker(&setup.servers[0].url(), "p:").acquire_unsupervised(&key("k")).await.unwrap();
         let lower = earlier.held().fencing_token().await.unwrap();
         earlier.release().await.unwrap();
-        let guard = setup.locker.acquire(&key("k")).await.unwrap();
+        let guard = setup.locker.acquire_unsupervised(&key("k")).await.unwrap();
         setup.disconnect(fault, SHORT).await;
         assert!(guard.held().fencing_token().await.unwrap() > lower, "{fault:?}");
     })

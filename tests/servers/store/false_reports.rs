@@ -40,7 +40,7 @@ async fn waiter_sends_under_30_scripts_a_second_despite_spurious_notifications()
         let redis = RedisServer::start().await;
         redis.rival_takes("p:k").await;
         let locker = instance(&reporting(&redis, condition));
-        let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
+        let waiter = Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) });
         sleep(secs(1)).await;
         let scripts = async || redis.calls().await.get("eval").copied().unwrap_or_default();
         let (before, began) = (scripts().await, Instant::now());
@@ -60,7 +60,7 @@ async fn waiter_sends_few_scripts_per_holder_change_despite_spurious_notificatio
         let redis = RedisServer::start().await;
         redis.rival_takes("p:k").await;
         let locker = instance(&reporting(&redis, condition));
-        let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
+        let waiter = Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) });
         sleep(secs(1)).await;
         let scripts = async || redis.calls().await.get("eval").copied().unwrap_or_default();
         let (before, began) = (scripts().await, Instant::now());
@@ -82,7 +82,7 @@ async fn holder_detects_a_deleted_lock_within_1_s_despite_spurious_notifications
     for condition in [FAILED_SET_NX, EACH_READ] {
         let redis = RedisServer::start().await;
         // Its first renewal is due after 40 s at the earliest.
-        let guard = instance(&reporting(&redis, condition)).acquire(&key("k")).await.unwrap();
+        let guard = instance(&reporting(&redis, condition)).acquire_unsupervised(&key("k")).await.unwrap();
         sleep(ms(800)).await;
         let () = redis.command(&["DEL", "p:k"]).await;
         let began = Instant::now();

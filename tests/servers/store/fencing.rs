@@ -70,7 +70,7 @@ async fn fencing_tokens_keep_increasing_after_redis_restarts_without_data() {
 async fn fencing_token_call_succeeds_after_a_redis_stall_longer_than_the_command_timeout() {
     let mut redis = RedisServer::start().await;
     let locker = instance(&redis.url());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     redis.pause().await;
     let stall = async {
         tokio::time::sleep(locker.settings().command_timeout() + ms(200)).await;

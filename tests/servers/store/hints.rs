@@ -86,7 +86,7 @@ async fn check_changed_password(url: &str, servers: &[RedisServer]) {
     lock_once(&store, &key("{b}first")).await.unwrap();
     let locker = prefixed_locker_builder(store, "{b}", tolerant()).build().unwrap();
     let () = servers[0].command(&["ACL", "SETUSER", "app", "resetpass", ">new"]).await;
-    let _guard = locker.acquire(&key("k")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let errors =
         |kind| recorded.sum("tower_lock_store_errors_total", &[("operation", "watch"), ("kind", kind)]);
     eventually("an error of the watch", secs(30), async || errors("auth") + errors("connect") > 0.0).await;
@@ -118,7 +118,7 @@ async fn fencing_token_in_a_migrating_slot_names_the_migration_and_no_permission
     let misleading = ["TIME", "+time", "ACL", "proxy", "disagree"];
     let in_handler = async {
         let locker = locker.with_settings(tolerant().build().unwrap());
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         format!("{:?}", guard.held().fencing_token().await.unwrap_err())
     };
     let url = cluster.url();

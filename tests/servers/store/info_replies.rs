@@ -27,7 +27,7 @@ fn text(info: &str) -> Verdict {
 
 async fn until_refused(locker: &Locker) {
     eventually("the refusal", secs(60), async || {
-        matches!(locker.acquire(&key("k")).await, Err(AcquireError::Store(error)) if error.allows_two_holders())
+        matches!(locker.acquire_unsupervised(&key("k")).await, Err(AcquireError::Store(error)) if error.allows_two_holders())
     })
     .await;
 }
@@ -117,7 +117,7 @@ async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_stor
             .check(Check::new(b"p:"))
             .await
             .unwrap();
-        eventually("a lock", secs(30), async || locker.acquire(&key("k")).await.is_ok()).await;
+        eventually("a lock", secs(30), async || locker.acquire_unsupervised(&key("k")).await.is_ok()).await;
 
         works.store(true, Ordering::Relaxed);
         until_refused(&locker).await;

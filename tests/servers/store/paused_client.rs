@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::take_turn;
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -26,7 +27,7 @@ async fn process_pause_while_acquiring_a_held_lock_returns_contended_not_a_redis
     // Even a timeout of zero lasts for a timer's tick, in which a nearby server can answer.
     proxy.delay_replies(ms(20));
 
-    let mut request = pin!(locker.try_acquire(&key));
+    let mut request = pin!(locker.try_guard(&key));
     assert!(request.as_mut().now_or_never().is_none());
     std::thread::sleep(TIMEOUT + ms(100));
     let result = request.await;

@@ -10,6 +10,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{ms, secs, within};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::lockers::waiting_locker;
 use test_support::redis_server::RedisServer;
 use test_support::twemproxy::Twemproxy;
@@ -22,10 +23,16 @@ async fn check_works(url: &str) {
     tokio::try_join!(first.check(), second.check()).unwrap();
     for number in 0..10 {
         let key = key(&format!("k{number}"));
-        let guard = first.acquire(&key).await.unwrap();
+        let guard = first.acquire_unsupervised(&key).await.unwrap();
         guard.held().fencing_token().await.unwrap();
-        assert!(matches!(second.acquire(&key).await, Err(AcquireError::Contended(_))));
-        second.acquire(&key.at_most(NonZeroU8::new(2).unwrap())).await.unwrap().release().await.unwrap();
+        assert!(matches!(second.acquire_unsupervised(&key).await, Err(AcquireError::Contended(_))));
+        second
+            .acquire_unsupervised(&key.at_most(NonZeroU8::new(2).unwrap()))
+            .await
+            .unwrap()
+            .release()
+            .await
+            .unwrap();
         guard.release().await.unwrap();
     }
 }
@@ -49,7 +56,7 @@ async fn locking_succeeds_through_a_proxy_that_allows_only_set_eval_and_evalsha(
 async fn locking_succeeds_if_the_hello_command_is_never_answered() {
     let redis = RedisServer::start().await;
     let url = front(&redis, |words, _| if words[0] == "HELLO" { Verdict::Hang } else { Verdict::Pass });
-    waiting_locker(&url, ms(0)).acquire(&key("k")).await.unwrap().release().await.unwrap();
+    waiting_locker(&url, ms(0)).acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -92,8 +99,10 @@ async fn lock_takeover_is_detected_if_hello_without_a_version_selects_resp2() {
     });
     let locker = waiting_locker(&url, ms(0));
     // Without reports, only the first key is read at intervals.
-    let (_first, guard) =
-        (locker.acquire(&key("a")).await.unwrap(), locker.acquire(&key("k")).await.unwrap());
+    let (_first, guard) = (
+        locker.acquire_unsupervised(&key("a")).await.unwrap(),
+        locker.acquire_unsupervised(&key("k")).await.unwrap(),
+    );
     sleep(secs(1)).await;
     redis.rival_takes("p:k").await;
     within("the loss", secs(10), guard.held().lost()).await;
@@ -112,7 +121,7 @@ async fn stale_get_replies_from_a_replica_cause_no_reconnect_storm() {
         );
     let locker = waiting_locker(&url, ms(0));
     for _ in 0..50 {
-        locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+        locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     }
     assert!(redis.connections_received().await < 10);
 }
@@ -128,10 +137,10 @@ async fn command_is_retried_on_a_new_connection_after_a_noauth_error() {
         _ => Verdict::Pass,
     });
     let locker = waiting_locker(&url, ms(0));
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     redis.rival_takes("p:k").await;
     expires.store(true, Ordering::SeqCst);
-    let error = locker.acquire(&key("k")).await.unwrap_err();
+    let error = locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     assert!(matches!(error, AcquireError::Contended(_)), "{error}");
 }
 
@@ -146,7 +155,7 @@ async fn user_without_client_tracking_permission_opens_few_cluster_connections()
     };
     let before = received().await;
     let keys: Vec<_> = (0..200).map(|number| key(&format!("k{number}"))).collect();
-    let guards = join_all(keys.iter().map(|key| locker.acquire(key))).await;
+    let guards = join_all(keys.iter().map(|key| locker.acquire_unsupervised(key))).await;
     sleep(secs(3)).await;
     assert!(guards.iter().all(Result::is_ok));
     let opened = received().await - before;
@@ -163,7 +172,7 @@ async fn locks_are_renewed_in_a_cluster_that_accepts_no_more_connections() {
     );
     locker.check().await.unwrap();
     join_all(cluster.nodes.iter().map(|node| node.config_set("maxclients", "1"))).await;
-    let guards = locker.acquire_all(&["{a}", "{b}", "{c}"].map(key)).await.unwrap();
+    let guards = locker.keep_all(&["{a}", "{b}", "{c}"].map(key)).await.unwrap();
     sleep(secs(10)).await;
     guards.release().await.unwrap();
 }
@@ -207,13 +216,13 @@ async fn hash_value_with_a_ttl_at_the_lock_key_counts_as_a_held_lock() {
     let () = redis.command(&["HSET", "p:k", "thread", "1"]).await;
     let () = redis.command(&["PEXPIRE", "p:k", "60000"]).await;
     let locker = waiting_locker(&redis.url(), ms(0));
-    let error = locker.acquire(&key("k")).await.unwrap_err();
+    let error = locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     assert!(
         matches!(&error, AcquireError::Contended(holder) if holder.remaining() > Some(secs(1))),
         "{error}"
     );
     let () = redis.command(&["PEXPIRE", "p:k", "100"]).await;
-    locker.acquire_within(&key("k"), secs(10)).await.unwrap().release().await.unwrap();
+    locker.guard_within(&key("k"), secs(10)).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
@@ -235,7 +244,7 @@ async fn lock_can_be_released_after_the_idle_timeout_while_redis_is_at_maxclient
         _ => Verdict::Pass,
     });
     let locker = waiting_locker(&url, ms(0));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     fills.store(true, Ordering::SeqCst);
     sleep(secs(5)).await;
     guard.release().await.unwrap();

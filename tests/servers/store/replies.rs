@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs, within};
+use test_support::guards::Guards;
 use test_support::lockers::redis_locker;
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -356,12 +357,12 @@ async fn large_foreign_value_at_the_lock_key_is_downloaded_only_by_the_first_acq
     let locker = redis_locker(&redis.url(), "", LockSettings::builder().command_timeout(secs(10)));
     for most in [LENGTH * 2, LENGTH / 10, LENGTH / 10] {
         let before = bytes_sent(&redis).await;
-        let refused = locker.try_acquire(&key("k")).await;
+        let refused = locker.try_guard(&key("k")).await;
         assert!(matches!(refused, Err(AcquireError::Contended(_))), "{refused:?}");
         let bytes = bytes_sent(&redis).await - before;
         assert!(bytes < most, "{bytes} bytes");
     }
-    locker.try_acquire(&key("free")).await.unwrap().release().await.unwrap();
+    locker.try_guard(&key("free")).await.unwrap().release().await.unwrap();
 }
 
 async fn bytes_sent(redis: &RedisServer) -> usize {

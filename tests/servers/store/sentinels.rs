@@ -56,14 +56,16 @@ async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() 
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("redis+sentinel://{},{}/m", silent.local_addr().unwrap(), group.hosts());
         let locker = redis_locker(&url, "", ttl_and_wait(secs(5), secs(10)));
-        let held = locker.acquire(&key("held")).await.unwrap();
+        let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
         // This lock does not expire during the test, so only its release removes it.
         let lasting = locker.with_settings(ttl_and_wait(secs(300), secs(10)).build().unwrap());
-        let (released, kept) =
-            (lasting.acquire(&key("released")).await.unwrap(), locker.acquire(&key("kept")).await.unwrap());
+        let (released, kept) = (
+            lasting.acquire_unsupervised(&key("released")).await.unwrap(),
+            locker.acquire_unsupervised(&key("kept")).await.unwrap(),
+        );
         kept.held().hold_at_least(secs(60));
         // This lock is not renewed during the test, so only a watch can notice its loss.
-        let watched = lasting.acquire(&key("watched")).await.unwrap();
+        let watched = lasting.acquire_unsupervised(&key("watched")).await.unwrap();
         for name in ["held", "released", "kept", "watched"] {
             group.replicas[0].until_key(name).await;
         }
@@ -78,7 +80,7 @@ async fn planned_failover_keeps_held_locks_and_uses_the_new_master_within_3_s() 
         eventually("a lock on the new master", secs(10), async || {
             number += 1;
             let name = format!("new{number}");
-            let guard = locker.acquire(&key(&name)).await.unwrap();
+            let guard = locker.acquire_unsupervised(&key(&name)).await.unwrap();
             let left = replica.try_command::<i64>(&["PTTL", &name]).await;
             // The old master still grants locks, which are lost when it is demoted.
             let _lost = guard.release().await;
@@ -117,8 +119,10 @@ async fn release_sent_to_the_old_master_is_repeated_once_the_new_master_accepts_
     let group = Sentinels::start().await;
     let locker =
         redis_locker(&format!("redis+sentinel://{}/m", group.hosts()), "", ttl_and_wait(secs(60), secs(10)));
-    let (guard, _other) =
-        (locker.acquire(&key("k")).await.unwrap(), locker.acquire(&key("other")).await.unwrap());
+    let (guard, _other) = (
+        locker.acquire_unsupervised(&key("k")).await.unwrap(),
+        locker.acquire_unsupervised(&key("other")).await.unwrap(),
+    );
     tokio::time::sleep(ms(500)).await; // until the locks are watched
     group.fail_over().await;
     let new = group.promoted().await;
@@ -257,15 +261,15 @@ async fn lock_that_was_not_replicated_is_reported_lost_when_its_master_was_kille
         redis_locker(&url, "", ttl_and_wait(secs(300), secs(30))),
         redis_locker(&url, "", ttl_and_wait(secs(300), secs(30))),
     );
-    let kept = first.acquire(&key("kept")).await.unwrap();
+    let kept = first.acquire_unsupervised(&key("kept")).await.unwrap();
     group.replicas[0].until_key("kept").await;
 
     group.replicas[0].pause().await;
     let _cut: i64 = group.master.command(&["CLIENT", "KILL", "TYPE", "replica"]).await;
-    let lost = first.acquire(&key("k")).await.unwrap();
+    let lost = first.acquire_unsupervised(&key("k")).await.unwrap();
     group.kill_master().await;
     group.replicas[0].resume();
-    let next = second.acquire(&key("k")).await.expect("the new master does not know the lock");
+    let next = second.acquire_unsupervised(&key("k")).await.expect("the new master does not know the lock");
     let reason = within("the loss", secs(10), lost.held().lost()).await;
     assert!(matches!(reason, LostReason::TakenOver | LostReason::Deleted), "{reason:?}");
     let _lost = lost.release().await;
@@ -321,7 +325,7 @@ async fn database_number_in_a_sentinel_url_is_selected_on_the_master() {
         "",
         ttl_and_wait(secs(30), secs(10)),
     );
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let keys: String = redis.command(&["INFO", "keyspace"]).await;
     assert!(keys.contains("db3:keys=1") && !keys.contains("db0"), "{keys}");
     guard.release().await.unwrap();

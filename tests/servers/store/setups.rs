@@ -109,7 +109,7 @@ async fn startup_check_passes_if_redis_allows_only_four_clients() {
     let redis = RedisServer::start_with(&["--maxclients", "4"]).await;
     let locker = waiting_locker(&redis.url(), ms(0));
     locker.check().await.unwrap();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 }
 
 /// As a load balancer that gives the watch another server, and all later connections the first one.

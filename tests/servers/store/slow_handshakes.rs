@@ -79,7 +79,7 @@ async fn lock_survives_a_stall_of_5_s_on_a_server_whose_maxclients_just_fits() {
         sleep(ms(500)).await;
         redis.pause().await;
         let other = key("other");
-        let (refused, ()) = tokio::join!(locker.acquire(&other), sleep(secs(5)));
+        let (refused, ()) = tokio::join!(locker.acquire_unsupervised(&other), sleep(secs(5)));
         refused.unwrap_err();
         redis.resume();
         let _served = acquire_when_available(&locker, &key("k")).await;

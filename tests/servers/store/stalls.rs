@@ -22,7 +22,7 @@ async fn check_no_loss_is_reported(release: impl AsyncFnOnce(&Locker, LockGuard)
     let locker = prefixed_locker_builder(RedisStore::new(&url).unwrap(), "p:", settings).build().unwrap();
     // Redis executes the delayed release only if it knows the script.
     locker.with_lock(&key("warm"), async |_| ()).await.unwrap();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
 
     redis.pause().await;
     let stall = async {
@@ -77,7 +77,7 @@ async fn waiters_keep_at_most_12_connections_open_during_repeated_redis_stalls()
         redis.pause().await;
         // One waiter arrives in each stall, so each of them has an unanswered attempt on another connection.
         let (locker, key) = (locker.clone(), key(&format!("k{number}")));
-        waiters.push(Running::start(async move { locker.acquire(&key).await.map(drop) }));
+        waiters.push(Running::start(async move { locker.acquire_unsupervised(&key).await.map(drop) }));
         sleep(ms(140)).await;
         redis.resume();
         sleep(ms(60)).await;

@@ -87,14 +87,14 @@ async fn open_connection_is_used_after_a_pause_although_certificates_for_new_one
     let store = RedisStore::builder(&format!("rediss://localhost:{port}/")).reload_certificates(read);
     let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store.build().unwrap(), "").settings(settings).build().unwrap();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 
     is_valid.store(false, Ordering::SeqCst);
     redis.pause().await;
-    assert!(locker.acquire(&key("late")).await.is_err());
+    assert!(locker.acquire_unsupervised(&key("late")).await.is_err());
     redis.resume();
     tokio::time::sleep(ms(1500)).await; // the runbook promises recovery within a second
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 }
 
 /// The only node of a cluster does not know its own host.
@@ -182,7 +182,7 @@ async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
     let settings =
         LockSettings::builder().ttl(secs(6)).command_timeout(secs(2)).max_wait(secs(30)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
-    let held = locker.acquire(&key("held")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     let stop = Arc::new(AtomicBool::new(false));
     let turns = Arc::new([const { AtomicUsize::new(0) }; 8]);
     let clients: Vec<_> = (0..8)
@@ -191,7 +191,7 @@ async fn no_request_fails_and_no_lock_is_lost_while_passwords_are_replaced() {
             let turns = Arc::clone(&turns);
             Running::start(async move {
                 while !stop.load(Ordering::Relaxed) {
-                    locker.acquire(&key).await.unwrap().release().await.unwrap();
+                    locker.acquire_unsupervised(&key).await.unwrap().release().await.unwrap();
                     turns[number].fetch_add(1, Ordering::SeqCst);
                     tokio::time::sleep(ms(1)).await;
                 }

@@ -7,6 +7,7 @@ use test_support::doubles::UnlessBusy;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::{Tune, key};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::proxy::{Connection, Proxy};
 use test_support::redis_server::{RedisServer, free_port};
@@ -41,7 +42,7 @@ async fn alert_instead_of_the_reply_to_a_release_counts_no_loss() {
     let (redis, recorded) = (RedisServer::start().await, Recorded::start());
     let proxy = Proxy::to(redis.addr()).await;
     let locker = locker_behind(&proxy).await;
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(5)).await;
     proxy.swallow(1);
     let (released, ()) = tokio::join!(guard.release(), alert_instead_of_the_reply(&proxy));
@@ -76,7 +77,7 @@ async fn alert_instead_of_the_reply_to_a_failed_acquisition_leaves_no_lock() {
         proxy.refuse();
         alert_instead_of_the_reply(&proxy).await;
     };
-    let (acquired, ()) = tokio::join!(locker.try_acquire(&key), fault);
+    let (acquired, ()) = tokio::join!(locker.try_guard(&key), fault);
     assert!(matches!(acquired, Err(AcquireError::Store(_))), "{acquired:?}");
     proxy.accept_again();
     redis.until_no_key("p:k", FREE_WITHIN).await;
@@ -117,7 +118,7 @@ async fn cancelled_acquire_command_that_reaches_redis_after_the_alert_leaves_no_
     let proxy = Proxy::to(redis.addr()).await;
     let locker = locker_behind(&proxy).await;
     proxy.hold_back("p:k", Connection::StaysOpen);
-    timeout(ms(100), locker.acquire(&key("k"))).await.unwrap_err();
+    timeout(ms(100), locker.acquire_unsupervised(&key("k"))).await.unwrap_err();
     sleep(ms(100)).await;
     proxy.close_all();
     check_late_token_is_removed(&redis, &proxy).await;

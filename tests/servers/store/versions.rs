@@ -8,7 +8,9 @@ use tower_redis_lock::LockKey;
 async fn uncontended_lock_and_release_run_one_script_and_cause_no_redis_error() {
     let server = RedisServer::start().await;
     let locker = tolerant_locker(&server.url(), "shop:");
-    let lock = async || locker.acquire(&LockKey::new("42").unwrap()).await.unwrap().release().await.unwrap();
+    let lock = async || {
+        locker.acquire_unsupervised(&LockKey::new("42").unwrap()).await.unwrap().release().await.unwrap()
+    };
     // Loads the script.
     lock().await;
     let mut admin = server.connection().await;

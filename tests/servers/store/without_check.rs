@@ -32,7 +32,7 @@ pub(super) fn locker_on(store: RedisStore) -> Locker {
 
 /// Acquires and releases `key`. Returns the error if the server is refused.
 pub(super) async fn refusal_of(locker: &Locker, key: &LockKey) -> Option<StoreError> {
-    match locker.acquire(key).await {
+    match locker.acquire_unsupervised(key).await {
         Ok(guard) => guard.release().await.map(|_| None).unwrap(),
         Err(AcquireError::Store(error)) if error.allows_two_holders() && !error.is_outage() => Some(error),
         Err(error) => panic!("{error}"),
@@ -135,7 +135,7 @@ async fn service_that_starts_during_an_outage_runs_no_handler_and_no_job_on_a_re
     let schedule = Schedule::every(secs(1)).unwrap();
     let _job = Running::start(locker.run_on_schedule("bills", schedule, move |_| work()));
     eventually("the refusal", secs(30), async || {
-        matches!(locker.acquire(&key("k")).await, Err(AcquireError::Store(error)) if error.allows_two_holders())
+        matches!(locker.acquire_unsupervised(&key("k")).await, Err(AcquireError::Store(error)) if error.allows_two_holders())
     })
     .await;
     let (before, asked, began) = (runs.load(Ordering::Relaxed), questions(&server).await, Instant::now());
@@ -176,7 +176,7 @@ async fn read_only_replica_that_hides_its_settings_is_not_taken_for_a_writable_o
     let server = RedisServer::start_with(&["--replicaof", "127.0.0.1", "1"]).await;
     server.command::<()>(&["ACL", "SETUSER", "blind", "on", ">secret", "~*", "+@all", "-info"]).await;
     let locker = default_locker(&format!("redis://blind:secret@{}", server.addr()), "p:");
-    let result = locker.acquire(&key("k")).await;
+    let result = locker.acquire_unsupervised(&key("k")).await;
     assert!(matches!(&result, Err(AcquireError::Store(error)) if !error.allows_two_holders()), "{result:?}");
 }
 
@@ -186,7 +186,7 @@ async fn check_that_finds_a_changed_setting_stops_the_locks_of_a_judged_store() 
     let locker = tolerant_locker(&server.url(), "p:");
     locker.check().await.unwrap();
     server.config_set("maxmemory-policy", "allkeys-lru").await;
-    let held = locker.acquire(&key("held")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     assert!(locker.check().await.unwrap_err().allows_two_holders());
     assert!(refusal_of(&locker, &key("k")).await.is_some());
     held.release().await.unwrap();

@@ -149,7 +149,7 @@ async fn lock_holder_reconnects_to_the_new_master_after_its_server_is_demoted() 
     let (old, new) = tokio::join!(writable(), writable());
     let address = Proxy::to(old.addr()).await;
     let locker = tolerant_locker(&address.url(), "p:");
-    let held = locker.acquire(&key("k")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("k")).await.unwrap();
     eventually("the watch", secs(15), async || {
         old.command::<String>(&["INFO", "clients"]).await.contains("tracking_clients:1")
     })

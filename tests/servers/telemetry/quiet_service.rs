@@ -6,6 +6,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, secs};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, tolerant};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -26,7 +27,7 @@ async fn until_gauge_is(recorded: &Recorded, gauge: &str, value: f64) {
 }
 
 async fn watched_lock(locker: &Locker, recorded: &Recorded) -> LockGuard {
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     until_gauge_is(recorded, WATCH_UP, 1.0).await;
     guard
 }
@@ -41,7 +42,7 @@ async fn no_gauge_keeps_a_bad_value_after_a_hung_redis_is_restarted() {
     sleep(secs(4)).await; // the watch sends a read, which outlasts the request
     drop(guard);
     sleep(secs(6)).await;
-    locker.try_acquire(&key("other")).await.unwrap_err();
+    locker.try_guard(&key("other")).await.unwrap_err();
     until_gauge_is(&recorded, STORE_UP, 0.0).await;
 
     redis.restart().await;
@@ -93,7 +94,7 @@ async fn store_up_stays_1_with_a_dead_redis_until_the_next_acquisition() {
     drop(guard);
     sleep(secs(3)).await;
     assert_eq!(recorded.sum(STORE_UP, &[]), 1.0);
-    locker.try_acquire(&key("other")).await.unwrap_err();
+    locker.try_guard(&key("other")).await.unwrap_err();
     until_gauge_is(&recorded, STORE_UP, 0.0).await;
 }
 

@@ -43,7 +43,7 @@ pub fn unless_store_failed(result: Result<LockGuard, AcquireError>) -> Option<Lo
 
 /// Acquires a lock, and tries again while the store fails.
 pub async fn acquire_when_available(locker: &Locker, key: &LockKey) -> LockGuard {
-    let acquire = async || unless_store_failed(locker.acquire(key).await);
+    let acquire = async || unless_store_failed(locker.acquire_unsupervised(key).await);
     eventually_some("the store to be available", secs(60), acquire).await
 }
 
@@ -70,7 +70,7 @@ impl Arrivals {
         let (locker, key, order) = (locker.clone(), self.key.clone(), Arc::clone(&self.order));
         let number = self.requests.len();
         self.requests.push(Running::start(async move {
-            let guard = locker.acquire(&key).await.unwrap();
+            let guard = locker.acquire_unsupervised(&key).await.unwrap();
             order.lock().push(number);
             // Handlers under 10 ms may pass the queue.
             sleep(ms(30)).await;

@@ -22,10 +22,9 @@ use self::flights::Flights;
 pub(crate) use self::flights::{Filled, Woken};
 pub(crate) use self::job_group::{JobGroup, StoreLimit};
 pub(crate) use self::limiter::{Limiter, Permit, Priority};
-use super::Engine;
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::hold::{Hold, is_of_current_work};
+use crate::lock::hold::Hold;
 use crate::store::OwnerToken;
 
 #[derive(Default)]
@@ -41,11 +40,4 @@ pub(crate) struct Jobs {
     /// The locks for the leader elections in which this process is currently the leader.
     /// `is_leader` searches this list, and `leadership_changed` waits for it to change.
     pub(crate) leaders: watch::Sender<Vec<Weak<Hold>>>,
-}
-
-impl Engine {
-    /// Whether the calling code runs under the lock with this token, and so must not wait for it.
-    pub(crate) fn is_held_by_caller(&self, token: &OwnerToken) -> bool {
-        is_of_current_work(token)
-    }
 }

@@ -4,8 +4,8 @@ use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::LockContext;
-use crate::lock::hold::is_of_current_work;
 use crate::lock::table::{IfHeld, WaitReason};
+use crate::lock::work::is_of_current_work;
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.

@@ -109,11 +109,11 @@ pub(super) async fn acquire_all(
         match result {
             Ok(locks) => {
                 debug_assert_eq!(locks.len(), keys.len(), "a call returns one lock for each key");
-                let Some(reason) = locks.iter().find_map(|lock| lock.held().lost_reason()) else {
+                let Some(reason) = locks.iter().find_map(|lock| lock.hold().lost_reason()) else {
                     return Ok(locks.into());
                 };
                 release(locks).await;
-                return Err(AcquireError::Lost(reason));
+                return Err(AcquireError::lost_before_work(reason));
             }
             Err(interruption) => options.restart(interruption, context.engine.clock.now())?,
         }
@@ -209,7 +209,7 @@ impl Several<'_> {
 
     async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<Reference, AcquireError> {
         let options = AcquireOptions { since: self.now(), ..options };
-        Ok(acquire(self.locker, key, options, StartDelay::LeaveToCaller).await?.into_reference())
+        acquire(self.locker, key, options, StartDelay::LeaveToCaller).await
     }
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.

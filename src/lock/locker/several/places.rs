@@ -17,8 +17,8 @@ use super::{Refused, Several, may_pass, release};
 use crate::error::LockError;
 use crate::key::LockKey;
 use crate::lock::engine::LockContext;
-use crate::lock::hold::HeldLock;
 use crate::lock::table::STEP_EVERY;
+use crate::lock::work::HeldLock;
 
 /// The place number used for the *gate*: an extra lock that lets only one call at a time wait for
 /// several places of a semaphore. Without the gate, two calls could each get some of the places
@@ -81,7 +81,7 @@ impl Several<'_> {
         };
         match lock {
             Ok(lock) => {
-                let held = lock.held().clone();
+                let held = HeldLock::watching(lock.hold());
                 self.locks.put(gate_index, lock);
                 Ok(Some(held))
             }
@@ -121,7 +121,7 @@ impl Several<'_> {
             return Ok(());
         }
         match self.acquire_one(limited.clone(), self.options).await {
-            Ok(lock) => match named.iter().find(|index| self.keys[**index].prefixed == *lock.held().key()) {
+            Ok(lock) => match named.iter().find(|index| self.keys[**index].prefixed == *lock.hold().key()) {
                 Some(index) => self.locks.put(*index, lock),
                 None => release(vec![lock]).await,
             },

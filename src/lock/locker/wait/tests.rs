@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, Moment};
 use crate::key::LockKey;
-use crate::lock::{KeeperMode, Locker};
+use crate::lock::{KeeperMode, LockSettings, Locker};
 use crate::store::custom::*;
 use crate::store::queue::Suspension;
 use crate::store::{Holder, OwnerToken, StoreError};
@@ -68,8 +68,10 @@ async fn wait(held_for: Duration, position: u8, suspension: Suspension) -> (Dura
     let free_at = clock.now() + held_for;
     let store =
         Suspended { clock: clock.clone(), free_at, position, suspension, attempts: Arc::clone(&attempts) };
-    let locker = Locker::builder(store, "p:").keeper(KeeperMode::Task).clock(clock.clone()).build().unwrap();
-    let _guard = locker.acquire_within(&LockKey::new("k").unwrap(), Duration::from_mins(1)).await.unwrap();
+    let settings = LockSettings::builder().max_wait(Duration::from_mins(1)).build().unwrap();
+    let locker =
+        Locker::builder(store, "p:").settings(settings).keeper(KeeperMode::Task).clock(clock.clone());
+    let _guard = locker.build().unwrap().acquire_unsupervised(&LockKey::new("k").unwrap()).await.unwrap();
     (clock.now().since(free_at), attempts.load(Ordering::Relaxed))
 }
 

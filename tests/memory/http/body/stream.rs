@@ -129,7 +129,7 @@ async fn trailers_long_after_the_last_byte_are_sent_over_http_2() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn body_dropped_after_any_frame_releases_the_lock_once() {
+async fn body_dropped_after_any_frame_leaves_the_lock_to_expire() {
     for frames in 0..4 {
         let Stream { store, recorded, sender, mut body } = stream(quick()).await;
         for _ in 0..frames {
@@ -138,10 +138,10 @@ async fn body_dropped_after_any_frame_releases_the_lock_once() {
         }
         assert!(is_locked(&store));
         drop(body);
-        sender.data("is discarded");
-        drop(sender);
-        until_released(&store, &recorded).await;
-        assert_eq!((store.count(Op::Release), store.count(Op::CleanUp)), (1, 0));
+        assert!(is_locked(&store));
+        tokio::time::sleep(secs(3)).await;
+        assert!(!is_locked(&store));
+        assert_eq!((store.count(Op::Release), recorded.releases("skipped")), (0, 1.0));
     }
 }
 

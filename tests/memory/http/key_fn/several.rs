@@ -201,7 +201,10 @@ async fn held_locks_collected_from_guards_can_be_passed_to_a_handler_directly() 
         locks.iter().filter(|held| held.is_held()).map(|held| held.key().to_string()).collect()
     }
     let locker = locker(ScriptedStore::new(), quick());
-    let (from, to) = (locker.acquire(&key("b")).await.unwrap(), locker.acquire(&key("a")).await.unwrap());
+    let (from, to) = (
+        locker.acquire_unsupervised(&key("b")).await.unwrap(),
+        locker.acquire_unsupervised(&key("a")).await.unwrap(),
+    );
     let locks: HeldLocks = [&from, &to].iter().map(|guard| guard.held().clone()).collect();
     assert_eq!(transfer(locks).await, ["b", "a"]);
 }

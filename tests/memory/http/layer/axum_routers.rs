@@ -283,7 +283,7 @@ async fn handler_does_not_get_the_outer_lock_if_the_inner_layer_does_not_lock_th
 #[tokio::test(start_paused = true)]
 async fn handler_that_returns_a_lock_error_answers_409_if_held_and_400_for_an_invalid_key() {
     async fn refund(State(locker): State<Locker>, order: String) -> Result<&'static str, Rejection> {
-        let guard = locker.acquire(&LockKey::from_parts(["order", &order])?).await?;
+        let guard = locker.acquire_unsupervised(&LockKey::from_parts(["order", &order])?).await?;
         guard.release().await?;
         Ok("refunded")
     }

@@ -15,6 +15,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use test_support::service::{TestBody, by_path, done, post, send};
 use tokio::time::sleep;
@@ -144,7 +145,7 @@ async fn lowest_of_several_limits_decides_how_many_requests_run() {
     }
     for keys in [[of(5), of(2)], [of(2), of(5)]] {
         let locker = new();
-        let guards = join_all((0..8).map(|_| locker.acquire_all(&keys))).await;
+        let guards = join_all((0..8).map(|_| locker.keep_all(&keys))).await;
         assert_eq!(guards.iter().flatten().count(), 2, "one key, listed with two limits");
     }
 }

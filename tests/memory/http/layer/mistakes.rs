@@ -198,7 +198,8 @@ async fn handler_that_acquires_the_lock_of_its_layer_again_is_logged() {
     let layers = new();
     for handlers in [layers.clone(), new()] {
         let traced = Traced::start(LevelFilter::INFO);
-        let handler = async move || handlers.acquire(&key("42")).await.map(drop).map_err(Rejection::from);
+        let handler =
+            async move || handlers.acquire_unsupervised(&key("42")).await.map(drop).map_err(Rejection::from);
         let locks = LockLayer::new(layers.clone(), |_: &Parts| key("42"));
         let app = Router::new().route("/", get(handler).route_layer(locks));
         assert_eq!(status(&app, "/").await, StatusCode::CONFLICT);
@@ -211,7 +212,7 @@ async fn reacquiring_a_lock_inside_its_own_work_logs_an_error() {
     let locker = locker(ScriptedStore::new(), quick());
     let notified = quick().on_lost(OnLost::Notify).build().unwrap();
     let notified = locker.with_settings(notified);
-    let again = async || locker.acquire(&key("account")).await.map(drop).unwrap_err();
+    let again = async || locker.acquire_unsupervised(&key("account")).await.map(drop).unwrap_err();
     for how in ["inside another lock", "several locks", "OnLost::Notify"] {
         let traced = Traced::start(LevelFilter::ERROR);
         match how {
@@ -234,7 +235,7 @@ async fn reacquiring_a_lock_inside_its_own_work_logs_an_error() {
 async fn calling_hold_at_least_after_the_release_logs_the_misuse() {
     let traced = Traced::start(LevelFilter::INFO);
     let locker = locker(ScriptedStore::new(), quick());
-    let guard = locker.acquire(&key("42")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("42")).await.unwrap();
     let held = guard.held().clone();
     guard.release().await.unwrap();
     held.hold_at_least(secs(60));
@@ -248,7 +249,7 @@ async fn work_that_releases_its_own_lock_logs_no_misuse_warning() {
     store.next(Op::Release, [Act::LateReply(ms(5))]);
     let locker = locker(store, quick());
     for _ in 0..2 {
-        let guard = locker.acquire(&key("42")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("42")).await.unwrap();
         let held = guard.held().clone();
         let work = async move {
             sleep(ms(1)).await;
@@ -279,7 +280,7 @@ async fn acquiring_a_semaphore_again_while_holding_it_logs_no_warning() {
     let three = key("export").at_most(NonZeroU8::new(3).unwrap());
     let work = async |_held| {
         let mut more = Vec::new();
-        while let Ok(place) = locker.acquire(&three).await {
+        while let Ok(place) = locker.acquire_unsupervised(&three).await {
             more.push(place);
         }
         more.len()
@@ -296,18 +297,19 @@ async fn refusal_by_a_local_job_or_semaphore_is_not_logged_as_held_by_another_pr
         locker.run_once(&key("job"), secs(3600), async |_held| Ok::<_, ()>(())).await.unwrap().unwrap();
     }
     let one = key("export").at_most(NonZeroU8::MIN);
-    let _export = locker.acquire(&one).await.unwrap();
-    locker.acquire(&one).await.unwrap_err();
+    let _export = locker.acquire_unsupervised(&one).await.unwrap();
+    locker.acquire_unsupervised(&one).await.unwrap_err();
     assert!(!traced.text().contains("another process"), "{}", traced.text());
 }
 
 #[tokio::test(start_paused = true)]
 async fn fencing_token_call_after_the_release_fails_with_a_released_error() {
-    let guard = locker(ScriptedStore::new(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(ScriptedStore::new(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     let held = guard.held().clone();
     guard.release().await.unwrap();
     let error = held.fencing_token().await.unwrap_err();
-    assert!(error.to_string().contains("was released") && !matches!(error, LockError::Lost(_)), "{error:?}");
+    assert!(matches!(error, LockError::Lost(tower_redis_lock::LostReason::Released)), "{error:?}");
+    assert!(error.to_string().contains("was released before: stop this work"), "{error}");
 }
 
 #[tokio::test]

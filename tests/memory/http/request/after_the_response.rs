@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout};
 use tower::ServiceExt;
 use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, LockSettings, OnDisconnect, ReleaseMode};
 
-use crate::lock::hold::cut::{TTL, expires, setup};
+use crate::lock::work::cut::{TTL, expires, setup};
 
 async fn call(route: MethodRouter, method: Method) -> Response {
     let request = Request::builder().method(method).body(Body::empty()).unwrap();
@@ -82,36 +82,59 @@ async fn handle_that_is_never_dropped_keeps_its_lock_for_max_hold_and_one_ttl() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn dropped_stream_runs_to_its_end_unless_the_method_is_safe_or_the_layer_stops() {
+async fn dropped_stream_is_not_polled_again_and_is_cut_unless_the_method_is_safe_or_the_layer_stops() {
     use OnDisconnect::{RunToEnd, Stop};
-    for (method, mode, finishes) in
+    for (method, mode, is_cut) in
         [(Method::POST, RunToEnd, true), (Method::GET, RunToEnd, false), (Method::POST, Stop, false)]
     {
         for layers in [&["a"][..], &["a", "b"]] {
-            let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
+            let (log, gate, (store, locker)) = (Logged::start(), Gate::new(), setup(LockSettings::builder()));
             let layer = |name| LockLayer::new(locker.clone(), key(name)).on_disconnect(mode);
             let route = layers.iter().fold(stream(&gate), |route, name| route.layer(layer(name)));
             drop(call(route, method.clone()).await);
-            sleep(if finishes { TTL - secs(1) } else { ms(1) }).await;
-            assert_eq!(store.held_keys().len(), if finishes { layers.len() } else { 0 }, "{method} {mode:?}");
             gate.open_for(3);
             sleep(ms(1)).await;
-            assert_eq!(
-                (store.held_keys(), gate.arrived()),
-                (vec![], if finishes { 3 } else { 1 }),
-                "{method} {mode:?}"
-            );
+            let busy = if is_cut { layers.len() } else { 0 };
+            assert_eq!((store.held_keys().len(), gate.arrived()), (busy, 1), "{method} {mode:?}");
+            assert_eq!(log.lines_with("choose OnDisconnect::Stop").len(), busy, "{}", log.text());
+            sleep(TTL).await;
+            assert_eq!(store.held_keys(), []);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn stream_that_outlasts_a_ttl_after_its_client_left_is_cut() {
-    let (log, (_, locker)) = (Logged::start(), setup(LockSettings::builder()));
-    drop(call(stream(&Gate::new()).layer(LockLayer::new(locker.clone(), key("k"))), Method::POST).await);
+async fn streams_that_are_left_together_use_up_no_permits_and_block_no_other_key() {
+    for way in ["plain", "handle in the stream", "run in the stream", "call in the stream"] {
+        let (_, locker) = setup(LockSettings::builder());
+        let own = locker.with_settings(LockSettings::builder().max_wait(TTL).build().unwrap());
+        let handler = async move |lock: HeldLock| {
+            let lock = (way != "plain").then_some(lock);
+            Body::from_stream(once(async move {
+                match (way, &lock) {
+                    ("run in the stream", Some(lock)) => drop(lock.run(pending::<()>()).await),
+                    ("call in the stream", _) => drop(own.with_lock(&key("row"), |_| pending::<()>()).await),
+                    _ => pending().await,
+                }
+                Ok::<_, Infallible>("")
+            }))
+        };
+        let route = any(handler).layer(LockLayer::new(locker, key("k").at_most(3.try_into().unwrap())));
+        for _ in 0..if way == "plain" { 1100 } else { 4 } {
+            assert_eq!(call(route.clone(), Method::POST).await.status(), 200, "{way}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn body_of_known_length_is_cut_a_ttl_after_its_client_left() {
+    let (_, locker) = setup(LockSettings::builder());
+    let handler = async || {
+        ([("content-length", "4")], Body::from_stream(once(pending::<Result<String, Infallible>>())))
+    };
+    drop(call(any(handler).layer(LockLayer::new(locker.clone(), key("k"))), Method::POST).await);
     sleep(TTL + ms(1)).await;
     assert!(expires(&locker, &key("k")).await);
-    assert_eq!(log.lines_with("choose OnDisconnect::Stop").len(), 1, "{}", log.text());
 }
 
 #[tokio::test(start_paused = true)]

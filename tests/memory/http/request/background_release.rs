@@ -9,6 +9,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use tokio::time::Instant;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
@@ -107,7 +108,7 @@ async fn next_request_is_not_refused_if_the_release_is_not_answered() {
 #[tokio::test(start_paused = true)]
 async fn next_request_gets_200_while_a_failed_semaphore_release_is_retried() {
     let (store, key) = (ScriptedStore::new(), key("k").at_most(2.try_into().unwrap()));
-    let _other = locker(store.clone(), quick()).acquire(&key).await.unwrap();
+    let _other = locker(store.clone(), quick()).acquire_unsupervised(&key).await.unwrap();
     tokio::time::sleep(ms(10)).await;
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(5))]);
     let locker = locker(store, quick());
@@ -162,7 +163,7 @@ async fn cleanup_of_a_late_handover_does_not_delete_the_newly_acquired_lock() {
     let store = ScriptedStore::distant(ms(10));
     let locker = locker(store.clone(), quick().max_wait(ms(1))).with_owner(OwnerLabel::new("pod-1").unwrap());
     assert_eq!(send(&locker, &key("k")).await, StatusCode::OK);
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     tokio::time::sleep(secs(2)).await;
     let holder = locker.holder(&key("k")).await.unwrap().unwrap();
     assert_eq!(holder.token().unwrap().label(), Some("pod-1"));
@@ -175,7 +176,7 @@ async fn request_for_a_lock_held_elsewhere_gets_409_in_bounded_time_during_relea
     store.always(Op::Release, Act::LoseReply);
     let (ours, theirs) = (locker(store.clone(), quick().command_timeout(ms(100))), locker(store, quick()));
     assert_eq!(send_with(ReleaseMode::BeforeResponse, &ours, &key("k")).await, StatusCode::OK);
-    let (_other, start) = (theirs.acquire(&key("k")).await.unwrap(), Instant::now());
+    let (_other, start) = (theirs.acquire_unsupervised(&key("k")).await.unwrap(), Instant::now());
     assert_eq!(send(&ours, &key("k")).await, StatusCode::CONFLICT);
     assert!(start.elapsed() <= ms(300), "{:?}", start.elapsed());
 }
@@ -198,7 +199,7 @@ async fn next_request_gets_200_after_a_handover_to_a_cancelled_request() {
     store.always(Op::HandOver, Act::Slow(ms(10)));
     let locker = locker(store, quick());
     assert_eq!(send(&locker, &key).await, StatusCode::OK);
-    tokio::time::timeout(ms(1), locker.acquire_within(&key, secs(1))).await.unwrap_err();
+    tokio::time::timeout(ms(1), locker.guard_within(&key, secs(1))).await.unwrap_err();
     assert_eq!(send(&locker, &key).await, StatusCode::OK);
 }
 

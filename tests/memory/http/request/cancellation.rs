@@ -228,7 +228,7 @@ async fn outer_timeout_cancels_a_waiting_or_running_request_and_leaves_no_lock()
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_layer_inside_the_lock_layer_excludes_the_lock_wait_and_releases_the_lock() {
+async fn timeout_layer_inside_the_lock_layer_excludes_the_lock_wait_and_leaves_the_lock_to_expire() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let rival = store.rival_takes(&key("/k"));
     let service = ServiceBuilder::new()
@@ -244,7 +244,9 @@ async fn timeout_layer_inside_the_lock_layer_excludes_the_lock_wait_and_releases
     store.free_as(&key("/k"), &rival);
     let error: BoxError = request.end().await.map(drop).unwrap_err();
     assert!(error.is::<tower::timeout::error::Elapsed>(), "{error:?}");
-    assert!(store.is_free(&key("/k")), "before the error is returned");
+    assert!(!store.is_free(&key("/k")));
+    tokio::time::sleep(secs(3)).await;
+    assert!(store.is_free(&key("/k")));
     recorded.check_settled(1).await;
 }
 

@@ -13,6 +13,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, yield_now};
 use tower::ServiceExt;
@@ -100,7 +101,7 @@ fn lock_left_unreleased_at_runtime_shutdown_is_logged_no_longer_counted_as_held_
         (0.0, 0.0, 1.0)
     );
     assert_eq!(recorded.sum("tower_lock_handlers_detached_total", &[("outcome", "abandoned")]), 1.0);
-    drop(one_thread().block_on(locker.acquire_within(&key("k"), secs(20))).unwrap());
+    drop(one_thread().block_on(locker.guard_within(&key("k"), secs(20))).unwrap());
 }
 
 #[test]

@@ -169,14 +169,14 @@ async fn inner_service_is_polled_for_readiness_only_while_the_lock_is_held() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lock_loss_before_the_inner_service_is_ready_gets_500() {
+async fn lock_loss_before_the_inner_service_is_ready_gets_503() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let (inner, service) = manually_ready(&store);
     let late = Running::start(async move { send(&service, post("/k")).await });
     inner.gate.until_started(1).await;
     store.take_over(&key("/k"));
     let answer = late.end().await;
-    assert!(matches!(answer.rejection, Some(Rejection::LockLost(LostReason::TakenOver))), "{answer:?}");
+    assert!(matches!(answer.rejection, Some(Rejection::StoreUnavailable { .. })), "{answer:?}");
     assert_eq!(recorded.sum(HANDLERS_ABORTED, &[]), 0.0, "no handler was running");
     recorded.check_settled(1).await;
 }
@@ -296,7 +296,7 @@ async fn fail_open_request_gets_503_if_its_acquire_times_out_while_the_store_ans
     let locker = locker(store.clone(), quick());
     let layer = LockLayer::new(locker.clone(), by_path).on_store_error(OnStoreError::Proceed);
     let service = layer.layer(service_fn(|_: Request<TestBody>| async { done() }));
-    let other = locker.acquire(&key("other")).await.unwrap();
+    let other = locker.acquire_unsupervised(&key("other")).await.unwrap();
     store.always(Op::Acquire, Act::Hang);
     let release = async {
         sleep(ms(1)).await;

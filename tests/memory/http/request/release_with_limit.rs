@@ -49,7 +49,7 @@ async fn other_process_is_not_starved_of_a_semaphore_by_a_process_that_locks_man
 #[tokio::test(start_paused = true)]
 async fn request_with_a_short_max_wait_gets_200_while_a_semaphore_release_is_retried() {
     let (store, key) = (ScriptedStore::new(), limited(2));
-    let _other = locker(store.clone(), quick()).acquire(&key).await.unwrap();
+    let _other = locker(store.clone(), quick()).acquire_unsupervised(&key).await.unwrap();
     sleep(ms(10)).await;
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect), Act::Slow(ms(50))]);
     let app = app(&locker(store, quick().max_wait(ms(20))), &key, ReleaseMode::Background, ms(0));

@@ -9,17 +9,19 @@ use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any};
 use axum::{Extension, Router};
+use futures_util::FutureExt;
 use futures_util::stream::{self, repeat};
 use http::{Method, StatusCode};
+use http_body_util::BodyExt;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{ms, secs};
 use tokio::time::{sleep, timeout};
-use tower::ServiceExt;
+use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 use tower_http::timeout::TimeoutLayer;
 use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, LockSettings, OnDisconnect, Rejection};
 
-use crate::lock::hold::cut::{expires, setup};
+use crate::lock::work::cut::{expires, setup};
 
 async fn call(route: MethodRouter, method: Method) -> Response {
     let request = Request::builder().method(method).body(Body::empty()).unwrap();
@@ -75,6 +77,49 @@ async fn timeout_layer_inside_the_lock_is_a_cut_but_a_rejection_of_the_crate_is_
 }
 
 #[tokio::test(start_paused = true)]
+async fn timeout_of_tower_or_tonic_is_a_cut_but_another_error_or_status_is_not() {
+    let ways = [
+        ("Elapsed", "", "", true),
+        ("another error", "", "", false),
+        ("head", "1", "Timeout%20expired", true),
+        ("head", "1", "client%20gave%20up", false),
+        ("trailers", "4", "", true),
+        ("trailers", "1", "Timeout%20expired", true),
+        ("trailers", "1", "", false),
+        ("trailers", "14", "Timeout%20expired", false),
+    ];
+    for (way, code, message, is_timeout) in ways {
+        for method in [Method::POST, Method::GET] {
+            let (_, locker) = setup(LockSettings::builder());
+            let handler = service_fn(move |_: Request| async move {
+                let status = [("grpc-status", code), ("grpc-message", message)].into_response();
+                let trailers = status.headers().clone();
+                match way {
+                    "Elapsed" => pending().await,
+                    "head" => Ok(status),
+                    "trailers" => {
+                        let end = sleep(secs(2)).map(|()| Some(Ok(trailers)));
+                        Ok(Response::new(Body::new(
+                            Body::from_stream(stream::empty::<Result<String, Infallible>>())
+                                .with_trailers(end),
+                        )))
+                    }
+                    _ => Err(BoxError::from("request timed out")),
+                }
+            });
+            let locks = LockLayer::new(locker.clone(), key("k"));
+            let service = ServiceBuilder::new().layer(locks).timeout(secs(1)).service(handler);
+            let request = Request::builder().method(&method).body(Body::empty()).unwrap();
+            if let Ok(response) = service.oneshot(request).await {
+                response.collect().await.unwrap();
+            }
+            let is_cut = is_timeout && method == Method::POST;
+            assert_eq!(expires(&locker, &key("k")).await, is_cut, "{way} {code} {message} {method}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn handles_in_the_extensions_of_a_response_keep_no_lock() {
     let copy = async |request: Request, next: Next| {
         let extensions = request.extensions().clone();
@@ -107,9 +152,10 @@ async fn stop_in_the_extensions_of_a_response_frees_the_lock_of_that_stream() {
 }
 
 #[tokio::test]
-async fn stream_that_never_waits_does_not_block_its_thread_after_its_client_has_left() {
+async fn body_that_never_waits_does_not_block_its_thread_after_its_client_has_left() {
     let (store, locker) = setup(LockSettings::builder());
-    let endless = async || Body::from_stream(repeat(Ok::<_, Infallible>("item")));
+    let length = [("content-length", u64::MAX.to_string())];
+    let endless = async move || (length, Body::from_stream(repeat(Ok::<_, Infallible>("item"))));
     drop(call(any(endless).layer(LockLayer::new(locker, key("k"))), Method::POST).await);
     sleep(ms(20)).await;
     assert_eq!(store.held_keys(), [key("k")]);

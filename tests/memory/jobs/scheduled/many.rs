@@ -208,7 +208,7 @@ async fn jobs_waiting_for_a_held_key_do_not_count_toward_max_concurrent() {
     let service = shortly_before_the_tick();
     let (rival, mut guards) = (service.locker(), Vec::new());
     for tenant in 0..40 {
-        guards.push(rival.acquire(&key(&format!("t{tenant}"))).await.unwrap());
+        guards.push(rival.acquire_unsupervised(&key(&format!("t{tenant}"))).await.unwrap());
     }
     let tenants = [Tenants::start(service.locker(), 50, &nightly().max_concurrent(1), secs(1))];
     service.until(TICK + secs(15)).await;

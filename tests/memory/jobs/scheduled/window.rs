@@ -58,7 +58,7 @@ async fn no_job_or_leader_starts_after_the_shutdown_signal_and_the_job_runs_else
         let leaving = service.start(&nightly().max_tries(1), hangs);
         leaving.store_does(Act::Distant(ms(10)));
         let (locker, leader) =
-            (leaving.locker.clone(), service.locker().acquire(&key("outbox")).await.unwrap());
+            (leaving.locker.clone(), service.locker().acquire_unsupervised(&key("outbox")).await.unwrap());
         let standby = Running::start(locker.run_as_leader(&key("outbox"), async |_| Err("elected")));
         // A request keeps the server from ending.
         let server = |_stop| pending::<Result<(), ()>>();

@@ -8,6 +8,7 @@ use std::time::Duration;
 use test_support::doubles::key;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, ttl_and_wait};
 use test_support::process::output_of;
 use tokio::runtime::{Builder, Runtime};
@@ -31,7 +32,7 @@ fn until_free(store: &MemoryStore) {
 /// Acquires a lock that does not expire during the test.
 fn acquire_long(locker: &Locker, runtime: &Runtime) -> LockGuard {
     let locker = locker.with_settings(LockSettings::default());
-    runtime.block_on(locker.acquire(&key("k"))).unwrap()
+    runtime.block_on(locker.acquire_unsupervised(&key("k"))).unwrap()
 }
 
 #[test]
@@ -47,7 +48,7 @@ fn guard_dropped_on_a_thread_without_a_runtime_releases_its_lock() {
 async fn guard_dropped_outside_a_runtime_releases_its_lock_without_a_background_thread() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Task).with_settings(LockSettings::default());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     std::thread::spawn(move || drop(guard)).join().expect("no panic in the drop");
     eventually("the lock to be free", secs(5), async || store.is_empty()).await;
 }
@@ -76,7 +77,7 @@ fn guard_dropped_after_its_runtime_ended_does_not_panic_without_a_background_thr
     // The next runtime that acquires a lock finishes the release.
     let runtime = one_thread();
     runtime.block_on(async {
-        let other = locker.acquire(&key("other")).await.unwrap();
+        let other = locker.acquire_unsupervised(&key("other")).await.unwrap();
         eventually("the first lock to be free", secs(5), async || store.len() == 1).await;
         other.release().await.unwrap();
     });
@@ -102,7 +103,7 @@ fn new_runtime_acquires_a_lock_dropped_after_its_runtime_ended_without_a_backgro
     let guard = acquire_long(&locker, &runtime);
     drop(runtime);
     drop(guard);
-    drop(one_thread().block_on(locker.acquire_within(&key("k"), secs(5))).unwrap());
+    drop(one_thread().block_on(locker.guard_within(&key("k"), secs(5))).unwrap());
 }
 
 #[test]
@@ -112,11 +113,11 @@ fn release_task_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
     let locker = Locker::builder(store.clone(), "").keeper(KeeperMode::Task).build().unwrap();
     let runtime = one_thread();
     runtime.block_on(async {
-        drop(locker.acquire(&key("k")).await.unwrap());
+        drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
         eventually("the release to be sent", secs(5), async || store.count(Op::Release) == 1).await;
     });
     drop(runtime);
-    drop(one_thread().block_on(locker.acquire_within(&key("k"), secs(5))).unwrap());
+    drop(one_thread().block_on(locker.guard_within(&key("k"), secs(5))).unwrap());
 }
 
 #[test]
@@ -129,11 +130,11 @@ fn cleanup_task_interrupted_by_runtime_shutdown_resumes_on_a_new_runtime() {
         Locker::builder(store.clone(), "").settings(settings).keeper(KeeperMode::Task).build().unwrap();
     let runtime = one_thread();
     runtime.block_on(async {
-        locker.acquire(&key("k")).await.unwrap_err();
+        locker.acquire_unsupervised(&key("k")).await.unwrap_err();
         eventually("the cleanup to be sent", secs(5), async || store.count(Op::CleanUp) == 1).await;
     });
     drop(runtime);
-    drop(one_thread().block_on(locker.acquire_within(&key("k"), secs(5))).unwrap());
+    drop(one_thread().block_on(locker.guard_within(&key("k"), secs(5))).unwrap());
 }
 
 #[test]
@@ -143,7 +144,7 @@ fn guard_owned_by_a_task_releases_its_lock_when_the_runtime_is_dropped() {
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let (inside, is_inside) = std::sync::mpsc::channel();
     runtime.spawn(async move {
-        let _guard = locker.acquire(&key("k")).await.unwrap();
+        let _guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         inside.send(()).unwrap();
         std::future::pending::<()>().await;
     });
@@ -159,7 +160,7 @@ fn lock_is_still_renewed_and_released_after_the_last_locker_was_dropped() {
     let runtime = one_thread();
     let guard = {
         let locker = locker_with_keeper(&store, KeeperMode::Thread);
-        runtime.block_on(locker.acquire(&key("k"))).unwrap()
+        runtime.block_on(locker.acquire_unsupervised(&key("k"))).unwrap()
     };
     std::thread::sleep(TTL * 2);
     assert!(guard.held().is_held(), "the background thread still renews");
@@ -174,7 +175,10 @@ fn check_stays_held_during(store: &MemoryStore, work: impl FnOnce() + Send) {
         let work = threads.spawn(work);
         let runtime = one_thread();
         while !work.is_finished() {
-            assert!(runtime.block_on(rival.acquire(&key("k"))).is_err(), "another runtime acquired the lock");
+            assert!(
+                runtime.block_on(rival.acquire_unsupervised(&key("k"))).is_err(),
+                "another runtime acquired the lock"
+            );
             std::thread::sleep(ms(5));
         }
         work.join().expect("the work");
@@ -186,7 +190,7 @@ fn lock_is_kept_while_work_blocks_the_only_thread_for_two_ttls() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Thread);
     let runtime = one_thread();
-    let guard = runtime.block_on(locker.acquire(&key("k"))).unwrap();
+    let guard = runtime.block_on(locker.acquire_unsupervised(&key("k"))).unwrap();
     check_stays_held_during(&store, || {
         runtime.block_on(async {
             std::thread::sleep(TTL * 2);
@@ -201,7 +205,7 @@ fn locks_are_kept_while_work_blocks_all_threads_for_two_ttls() {
     let store = MemoryStore::new();
     let locker = locker_with_keeper(&store, KeeperMode::Thread);
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let guard = runtime.block_on(locker.acquire(&key("k"))).unwrap();
+    let guard = runtime.block_on(locker.acquire_unsupervised(&key("k"))).unwrap();
     check_stays_held_during(&store, || {
         let blocked: Vec<_> = (0..2).map(|_| runtime.spawn(async { std::thread::sleep(TTL * 2) })).collect();
         for worker in blocked {
@@ -221,7 +225,7 @@ async fn release_while_other_threads_acquire_does_not_deadlock() {
             one_thread().block_on(async {
                 for _ in 0..2_000 {
                     let max_wait = if waits { secs(60) } else { ms(0) };
-                    if let Ok(guard) = locker.acquire_within(&key, max_wait).await {
+                    if let Ok(guard) = locker.guard_within(&key, max_wait).await {
                         guard.release().await.unwrap();
                     }
                 }
@@ -245,7 +249,7 @@ fn runtime_that_ends_during_a_release_does_not_block_other_threads() {
             let k = key(&round.to_string());
             let first = one_thread();
             first.block_on(async {
-                drop(locker.acquire(&k).await.unwrap());
+                drop(locker.acquire_unsupervised(&k).await.unwrap());
                 tokio::time::sleep(ms(2)).await;
             });
             let stop = Arc::new(AtomicBool::new(false));
@@ -254,7 +258,7 @@ fn runtime_that_ends_during_a_release_does_not_block_other_threads() {
                 move || {
                     let other = one_thread();
                     while !stop.load(Ordering::Relaxed) {
-                        let _held = other.block_on(locker.try_acquire(&k));
+                        let _held = other.block_on(locker.try_guard(&k));
                     }
                 }
             });

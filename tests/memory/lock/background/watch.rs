@@ -7,6 +7,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::LostReason;
@@ -16,7 +17,7 @@ use tower_redis_lock::telemetry::names::{LOST, WAKEUPS, WATCH_UP};
 async fn check_noticed_at_once(lose: impl FnOnce(&ScriptedStore), expected: LostReason) {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(300)).await;
     assert!(store.is_watched(&key("k")));
     assert_eq!(recorded.sum(WATCH_UP, &[]), 1.0);
@@ -46,7 +47,7 @@ async fn thousand_locks_acquired_together_all_get_key_change_notifications() {
     let keys: Vec<_> = (0..1_000).map(|index| key(&format!("k{index}"))).collect();
     let mut guards = Vec::new();
     for key in &keys {
-        guards.push(locker.acquire(key).await.unwrap());
+        guards.push(locker.acquire_unsupervised(key).await.unwrap());
     }
     sleep(ms(300)).await;
     let unwatched = keys.iter().filter(|key| !store.is_watched(key)).count();
@@ -56,7 +57,7 @@ async fn thousand_locks_acquired_together_all_get_key_change_notifications() {
 #[tokio::test(start_paused = true)]
 async fn briefly_held_lock_does_not_subscribe_to_key_change_notifications() {
     let store = ScriptedStore::with_watch();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(200)).await;
     guard.release().await.unwrap();
     sleep(secs(5)).await;
@@ -66,7 +67,7 @@ async fn briefly_held_lock_does_not_subscribe_to_key_change_notifications() {
 #[tokio::test(start_paused = true)]
 async fn spurious_key_change_notification_does_not_lose_the_lock() {
     let store = ScriptedStore::with_watch();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(300)).await;
     for _ in 0..50 {
         store.push(Change::Key(key("k")));
@@ -88,7 +89,7 @@ async fn burst_of_flush_notifications_causes_a_bounded_number_of_lock_reads() {
     let locker = locker(store.clone(), quick());
     let mut guards = Vec::new();
     for index in 0..LOCKS {
-        guards.push(locker.acquire(&key(&format!("k{index}"))).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&key(&format!("k{index}"))).await.unwrap());
     }
     sleep(ms(300)).await;
     let before = store.looks();
@@ -103,7 +104,7 @@ async fn burst_of_flush_notifications_causes_a_bounded_number_of_lock_reads() {
 #[tokio::test(start_paused = true)]
 async fn lock_still_gets_key_change_notifications_after_renewals() {
     let store = ScriptedStore::with_watch();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     sleep(secs(20)).await;
     // Redis also reports renewals of this process.
     store.push(Change::Key(key("k")));
@@ -119,7 +120,7 @@ async fn waiter_wakes_when_another_process_releases() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let rival = store.rival_takes(&key("k"));
     let locker = locker(store.clone(), quick().max_wait(secs(60)).retry(secs(20), secs(20)));
-    let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
+    let waiter = Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) });
     eventually("the waiter to watch", secs(5), async || store.is_watched(&key("k"))).await;
     let start = Instant::now();
     store.free_as(&key("k"), &rival);
@@ -134,14 +135,14 @@ async fn broken_key_watch_falls_back_to_renewals_for_loss_detection_and_polling_
     let (store, recorded, logged) = (ScriptedStore::with_watch(), Recorded::start(), Logged::start());
     store.break_watch();
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(300)).await;
     assert_eq!(recorded.sum(WATCH_UP, &[]), 0.0);
     let start = Instant::now();
     let rival = store.take_over(&key("k"));
     assert_eq!(guard.held().lost().await, LostReason::TakenOver);
     assert!(start.elapsed() > ms(100) && start.elapsed() <= secs(1), "{:?}", start.elapsed());
-    let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
+    let waiter = Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) });
     sleep(secs(2)).await;
     let freed = Instant::now();
     store.free_as(&key("k"), &rival);
@@ -154,7 +155,7 @@ async fn broken_key_watch_falls_back_to_renewals_for_loss_detection_and_polling_
 #[tokio::test(start_paused = true)]
 async fn key_watch_reconnects_and_detects_a_lock_deleted_while_it_was_down() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(300)).await;
     store.break_watch();
     eventually("the watch to be closed", secs(5), async || recorded.sum(WATCH_UP, &[]) == 0.0).await;
@@ -164,7 +165,7 @@ async fn key_watch_reconnects_and_detects_a_lock_deleted_while_it_was_down() {
     assert_eq!(guard.held().lost().await, LostReason::Deleted);
     assert!(start.elapsed() <= ms(600), "{:?}", start.elapsed());
 
-    let again = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let again = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     eventually("the key to be watched", secs(5), async || store.is_watched(&key("k"))).await;
     store.delete(&key("k"));
     again.held().lost().await;
@@ -175,7 +176,8 @@ async fn key_watch_reconnects_and_detects_a_lock_deleted_while_it_was_down() {
 async fn lock_losses_are_detected_within_a_second_after_a_long_outage() {
     for _ in 0..10 {
         let store = ScriptedStore::with_watch();
-        let guard = locker(store.clone(), quick().ttl(secs(900))).acquire(&key("k")).await.unwrap();
+        let guard =
+            locker(store.clone(), quick().ttl(secs(900))).acquire_unsupervised(&key("k")).await.unwrap();
         sleep(ms(300)).await;
         store.break_watch();
         store.delete(&key("k"));
@@ -192,7 +194,7 @@ async fn notification_connection_is_closed_after_a_minute_without_watched_keys()
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick());
     for (pause, watches) in [(secs(50), 1), (secs(70), 1), (secs(1), 2)] {
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         sleep(secs(5)).await;
         assert!(store.is_watched(&key("k")));
         assert_eq!((store.watches(), recorded.sum(WATCH_UP, &[])), (watches, 1.0));
@@ -213,11 +215,11 @@ async fn release_wakes_a_waiter_even_if_a_local_holder_watches_the_same_key() {
         let locker = locker.clone();
         async move {
             let start = Instant::now();
-            (locker.acquire(&key("k")).await.is_ok(), start.elapsed())
+            (locker.acquire_unsupervised(&key("k")).await.is_ok(), start.elapsed())
         }
     });
     sleep(ms(10)).await;
-    let held = locker.try_acquire(&key("k")).await.unwrap();
+    let held = locker.try_guard(&key("k")).await.unwrap();
     sleep(secs(1)).await;
     held.release().await.unwrap();
     let (acquired, waited) = waiter.end().await;
@@ -231,7 +233,7 @@ async fn burst_of_key_change_notifications_causes_only_rate_limited_reads() {
     let keys: Vec<_> = (0..10).map(|index| key(&format!("k{index}"))).collect();
     let mut guards = Vec::new();
     for key in &keys {
-        guards.push(locker.acquire(key).await.unwrap());
+        guards.push(locker.acquire_unsupervised(key).await.unwrap());
     }
     sleep(ms(300)).await;
     let before = store.looks();
@@ -258,8 +260,8 @@ async fn key_watch_whose_reads_keep_failing_retries_at_a_limited_rate() {
     store.rival_takes(&key("k"));
     let locker = locker(store.clone(), quick().max_wait(secs(40)));
     let (name, other) = (key("k"), key("held"));
-    let _held = locker.acquire(&other).await.unwrap();
-    let (refused, ()) = tokio::join!(locker.acquire(&name), async {
+    let _held = locker.acquire_unsupervised(&other).await.unwrap();
+    let (refused, ()) = tokio::join!(locker.acquire_unsupervised(&name), async {
         for _ in 0..10 {
             sleep(secs(1)).await;
             store.push(Change::All);
@@ -274,7 +276,7 @@ async fn key_watch_whose_reads_keep_failing_retries_at_a_limited_rate() {
 async fn notification_health_gauge_is_not_set_while_all_key_reads_fail() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     store.panic_at_looks();
-    let _held = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let _held = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     sleep(secs(1)).await;
     assert!(store.looks() > 0);
     assert!(recorded.sum(WATCH_UP, &[]).is_nan());
@@ -302,7 +304,7 @@ async fn watch_up_becomes_nan_if_the_watch_breaks_at_any_time_after_the_last_rel
 async fn watch_up_becomes_nan_if_the_last_release_is_reported_after_the_watch_has_closed() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(300)).await;
     store.push(Change::Closed);
     drop(guard);
@@ -356,7 +358,7 @@ async fn watch_up_stays_1_when_the_minute_after_a_failure_ends_if_the_watch_has_
     locker.with_lock(&key("k"), |_| sleep(secs(1))).await.unwrap();
     sleep(secs(30)).await;
     store.time_out_looks_after(None);
-    let _held = locker.acquire(&key("k")).await.unwrap();
+    let _held = locker.acquire_unsupervised(&key("k")).await.unwrap();
     for _ in 0..120 {
         sleep(secs(1)).await;
         assert_eq!(recorded.sum(WATCH_UP, &[]), 1.0);

@@ -19,7 +19,7 @@ async fn acquisition_dropped_after_any_poll_leaves_no_lock() {
             let (store, recorded) = (ScriptedStore::new(), Recorded::start());
             store.next(Op::Acquire, [act]);
             let locker = locker(store.clone(), quick());
-            let ended = drop_after(polls, locker.acquire(&key("/k"))).await;
+            let ended = drop_after(polls, locker.acquire_unsupervised(&key("/k"))).await;
             let outcome = match &ended {
                 Some(Ok(_)) => "acquired",
                 Some(Err(_)) => "error",
@@ -46,7 +46,7 @@ async fn acquire_retry_cancelled_after_any_poll_leaves_no_lock() {
             let locker = locker(store.clone(), quick().max_wait(secs(5)).retry(ms(10), ms(10)));
             let acquire = async {
                 let name = key("/k");
-                let guard = locker.acquire(&name);
+                let guard = locker.acquire_unsupervised(&name);
                 let freed = async {
                     while store.count(Op::Acquire) < 1 {
                         tokio::task::yield_now().await;
@@ -73,7 +73,7 @@ async fn lock_of_a_cancelled_acquisition_is_cleaned_up_after_the_outage_ends() {
     store.always(Op::CleanUp, DOWN);
     store.always(Op::Release, DOWN);
     let locker = locker(store.clone(), quick());
-    assert!(drop_after(1, locker.acquire(&key("/k"))).await.is_none());
+    assert!(drop_after(1, locker.acquire_unsupervised(&key("/k"))).await.is_none());
     tokio::time::sleep(secs(1)).await;
     assert!(!store.is_free(&key("/k")));
     store.always(Op::Release, Act::Do);
@@ -91,7 +91,7 @@ async fn cleanup_of_a_cancelled_acquisition_does_not_release_another_owners_lock
     let rival = store.rival_takes(&key("/k"));
     store.next(Op::Acquire, [Act::Pend(3)]);
     let locker = locker(store.clone(), quick());
-    assert!(drop_after(1, locker.acquire(&key("/k"))).await.is_none());
+    assert!(drop_after(1, locker.acquire_unsupervised(&key("/k"))).await.is_none());
     tokio::time::sleep(secs(5)).await;
     assert_eq!(store.free_as(&key("/k"), &rival), tower_redis_lock::store::Release::Released);
     recorded.check_settled(1).await;
@@ -106,7 +106,7 @@ async fn release_cancelled_after_any_poll_still_releases_the_lock_exactly_once()
             let (store, recorded) = (ScriptedStore::new(), Recorded::start());
             store.next(Op::Release, [act]);
             let locker = locker(store.clone(), quick());
-            let guard = locker.acquire(&key("/k")).await.unwrap();
+            let guard = locker.acquire_unsupervised(&key("/k")).await.unwrap();
             let ended = drop_after(polls, guard.release()).await;
             check_clean(&what, &store, &recorded, 1).await;
             if ended.is_none() {
@@ -150,7 +150,7 @@ async fn with_lock_dropped_after_any_poll_releases_the_lock() {
 async fn dropped_fencing_token_call_can_be_repeated() {
     let store = ScriptedStore::new();
     store.next(Op::Fence, [Act::PendReply(2), Act::Pend(2)]);
-    let guard = locker(store.clone(), quick()).acquire(&key("/k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("/k")).await.unwrap();
     assert!(drop_after(1, guard.held().fencing_token()).await.is_none());
     assert!(drop_after(1, guard.held().fencing_token()).await.is_none());
     let number = guard.held().fencing_token().await.unwrap();
@@ -160,7 +160,7 @@ async fn dropped_fencing_token_call_can_be_repeated() {
 #[tokio::test(start_paused = true)]
 async fn cancelling_a_wait_for_lock_loss_leaves_the_lock_held() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
-    let guard = locker(store.clone(), quick()).acquire(&key("/k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("/k")).await.unwrap();
     for _ in 0..100 {
         assert!(drop_after(1, guard.held().lost()).await.is_none());
         assert!(drop_after(1, guard.held().run(std::future::pending::<()>())).await.is_none());
@@ -176,13 +176,13 @@ async fn ten_thousand_cancelled_acquisitions_send_few_commands_and_are_all_clean
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Acquire, Act::Slow(ms(10)));
     let locker = locker(store.clone(), quick().ttl(secs(30)));
-    let held = locker.acquire(&key("held")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     for number in 0..CLIENTS {
-        drop_after(1, locker.acquire(&key(&number.to_string()))).await;
+        drop_after(1, locker.acquire_unsupervised(&key(&number.to_string()))).await;
     }
     assert!(store.count(Op::Acquire) < CLIENTS / 5, "{} attempts", store.count(Op::Acquire));
     let start = Instant::now();
-    locker.acquire(&key("next")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("next")).await.unwrap().release().await.unwrap();
     assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
     eventually("all keys to be free", secs(3), async || store.memory().len() == 1).await;
     assert_eq!(recorded.sum(CLEANUPS, &[("outcome", "dropped")]), 0.0);

@@ -3,6 +3,7 @@
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{eventually, secs};
+use test_support::guards::Guards;
 use tokio::time::sleep;
 use tower_redis_lock::{LockSettings, LostReason};
 
@@ -18,7 +19,7 @@ async fn lock_set_by_a_delayed_acquire_command_is_removed_within_2_s() {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), LockSettings::builder());
         store.next(Op::Acquire, [Act::HoldBack]);
-        locker.try_acquire(&key("k")).await.unwrap_err();
+        locker.try_guard(&key("k")).await.unwrap_err();
         sleep(secs(delay)).await;
         check_is_removed_within_2_s(&store).await;
     }
@@ -29,7 +30,7 @@ async fn cleanup_of_a_lost_acquire_command_stops_retrying_after_the_ttl() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
-    locker.try_acquire(&key("k")).await.unwrap_err();
+    locker.try_guard(&key("k")).await.unwrap_err();
     sleep(secs(33)).await;
     let commands = store.commands();
     sleep(secs(60)).await;
@@ -43,7 +44,7 @@ async fn delayed_acquire_command_that_arrives_after_lock_loss_and_cleanup_leaves
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder().max_hold(secs(1)));
     store.next(Op::Acquire, [Act::HoldBack]);
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(guard.held().lost().await, LostReason::MaxHold);
     drop(guard);
     sleep(secs(3)).await;

@@ -3,7 +3,3 @@
 mod release;
 mod renewal;
 mod token_of_running_work;
-pub(crate) mod cut;
-mod enclosing;
-mod handles;
-mod detached;

@@ -17,7 +17,7 @@ use tower_redis_lock::{LockError, LockGuard, Locker};
 async fn dropped_guard_releases_its_lock_exactly_once() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    drop(locker.acquire(&key("k")).await.unwrap());
+    drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
     eventually("the lock to be free", secs(5), async || store.is_free(&key("k"))).await;
     assert_eq!((store.count(Op::Release), store.count(Op::CleanUp)), (1, 0));
     recorded.check_settled(1).await;
@@ -27,7 +27,7 @@ async fn dropped_guard_releases_its_lock_exactly_once() {
 #[tokio::test(start_paused = true)]
 async fn clone_of_held_lock_does_not_prevent_the_release() {
     let store = ScriptedStore::new();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     let held = guard.held().clone();
     drop(guard);
     eventually("the lock to be free", secs(5), async || store.is_free(&key("k"))).await;
@@ -37,7 +37,7 @@ async fn clone_of_held_lock_does_not_prevent_the_release() {
 #[tokio::test(start_paused = true)]
 async fn guard_moved_into_a_task_holds_the_lock_until_the_task_ends() {
     let store = ScriptedStore::new();
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     let work = tokio::spawn(async move {
         sleep(secs(20)).await;
         guard.release().await
@@ -51,7 +51,7 @@ async fn guard_moved_into_a_task_holds_the_lock_until_the_task_ends() {
 #[tokio::test(start_paused = true)]
 async fn release_after_another_owner_took_the_lock_is_an_error_and_changes_nothing() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     let rival = store.take_over(&key("k"));
     assert!(matches!(guard.release().await, Err(LockError::Lost(_))));
     assert_eq!(store.free_as(&key("k"), &rival), tower_redis_lock::store::Release::Released);
@@ -62,7 +62,7 @@ async fn release_after_another_owner_took_the_lock_is_an_error_and_changes_nothi
 #[tokio::test(start_paused = true)]
 async fn release_of_a_deleted_lock_is_not_retried() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     store.delete(&key("k"));
     let start = Instant::now();
     assert!(matches!(guard.release().await, Err(LockError::Lost(_))));
@@ -77,7 +77,10 @@ async fn unanswered_release_returns_after_command_timeout_and_continues_in_backg
     for act in [Act::Hang, Act::LoseReply] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());
         store.next(Op::Release, [act]);
-        let guard = locker(store.clone(), quick().command_timeout(ms(400))).acquire(&key("k")).await.unwrap();
+        let guard = locker(store.clone(), quick().command_timeout(ms(400)))
+            .acquire_unsupervised(&key("k"))
+            .await
+            .unwrap();
         let start = Instant::now();
         assert!(matches!(guard.release().await, Err(LockError::Store(_))), "{act:?}");
         assert!(start.elapsed() <= ms(402), "{:?}", start.elapsed());
@@ -89,7 +92,7 @@ async fn unanswered_release_returns_after_command_timeout_and_continues_in_backg
 
 async fn held_while_releases_fail(store: &ScriptedStore) -> (Locker, LockGuard) {
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     for op in [Op::Release, Op::CleanUp] {
         store.always(op, Act::Fail(StoreErrorKind::Connect));
     }
@@ -105,7 +108,7 @@ async fn lock_whose_release_failed_is_free_when_the_store_works_again() {
     assert!(!store.is_free(&key("k")));
     store.always(Op::Release, Act::Do);
     eventually("the next attempt in the background", secs(5), async || store.is_free(&key("k"))).await;
-    drop(locker.acquire(&key("k")).await.unwrap());
+    drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
     eventually("the cleanup to be counted", secs(5), async || {
         recorded.sum(CLEANUPS, &[("outcome", "removed")]) == 1.0
     })
@@ -118,7 +121,7 @@ async fn lock_whose_release_always_fails_expires() {
     let (locker, guard) = held_while_releases_fail(&store).await;
     drop(guard);
     sleep(secs(3)).await;
-    assert!(locker.acquire(&key("k")).await.is_ok(), "free after the ttl");
+    assert!(locker.acquire_unsupervised(&key("k")).await.is_ok(), "free after the ttl");
     sleep(secs(60)).await;
     let tries = store.commands();
     sleep(secs(60)).await;
@@ -132,7 +135,7 @@ async fn release_confirmed_after_the_lease_expired_is_counted_as_late() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Renew, Act::Hang);
     store.next(Op::Release, [Act::LateReply(secs(1))]);
-    let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(2500)).await;
     guard.release().await.unwrap();
     assert_eq!(recorded.releases("late"), 1.0);
@@ -144,7 +147,7 @@ async fn dropped_release_is_finished_in_the_background() {
     for act in [Act::Pend(3), Act::PendReply(3), Act::Hang, Act::LoseReply] {
         let (store, recorded) = (ScriptedStore::new(), Recorded::start());
         store.next(Op::Release, [act]);
-        let guard = locker(store.clone(), quick()).acquire(&key("k")).await.unwrap();
+        let guard = locker(store.clone(), quick()).acquire_unsupervised(&key("k")).await.unwrap();
         let release = tokio::time::timeout(ms(0), guard.release());
         assert!(release.await.is_err(), "{act:?}: not finished yet");
         eventually("the lock to be free", secs(5), async || store.is_free(&key("k"))).await;
@@ -179,7 +182,7 @@ async fn guard_releases_during_a_panic() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
     for in_a_drop in [false, true] {
-        panic_with(locker.acquire(&key("k")).await.unwrap(), in_a_drop);
+        panic_with(locker.acquire_unsupervised(&key("k")).await.unwrap(), in_a_drop);
         eventually("the lock to be free", secs(5), async || store.is_free(&key("k"))).await;
     }
     recorded.check_settled(2).await;
@@ -214,7 +217,7 @@ async fn released_locks_leave_nothing_in_the_store() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     for number in 0..5000 {
-        drop(locker.acquire(&key(&format!("k{number}"))).await.unwrap());
+        drop(locker.acquire_unsupervised(&key(&format!("k{number}"))).await.unwrap());
     }
     eventually("all locks to be free", secs(30), async || store.memory().is_empty()).await;
     assert_eq!(store.count(Op::Release), 5000);
@@ -226,7 +229,7 @@ async fn releases_beyond_the_queue_limit_of_100_000_are_skipped_and_their_locks_
     let locker = locker(store.clone(), quick().ttl(secs(600)));
     let mut guards = Vec::new();
     for number in 0..100_010 {
-        guards.push(locker.acquire(&key(&number.to_string())).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&key(&number.to_string())).await.unwrap());
     }
     drop(guards);
     sleep(secs(60)).await;
@@ -240,7 +243,7 @@ async fn release_that_fails_with_a_permission_error_is_sent_only_once() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.always(Op::Release, Act::Fail(StoreErrorKind::NoPermission));
     let locker = locker(store.clone(), quick());
-    drop(locker.acquire(&key("k")).await.unwrap());
+    drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
     sleep(secs(60)).await;
     // The probe releases its own locks.
     let token = store.calls(Op::Acquire)[0].token.clone();
@@ -254,13 +257,13 @@ async fn release_is_retried_after_an_unexpected_reply() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(30)).max_wait(secs(10)));
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Protocol)]);
-    assert!(locker.acquire(&key("k")).await.unwrap().release().await.is_err());
+    assert!(locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.is_err());
     eventually("the lock to be free", secs(1), async || store.is_free(&key("k"))).await;
 
     store.next(Op::HandOver, [Act::Fail(StoreErrorKind::Protocol)]);
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let name = key("k");
-    let (next, released) = tokio::join!(locker.acquire(&name), async {
+    let (next, released) = tokio::join!(locker.acquire_unsupervised(&name), async {
         sleep(ms(10)).await;
         guard.release().await
     });
@@ -273,7 +276,7 @@ async fn acquire_with_a_lost_reply_is_cleaned_up_even_if_the_release_fails() {
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
     store.next(Op::Acquire, [Act::LoseReply]);
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Connect)]);
-    assert!(locker.acquire(&key("k")).await.unwrap().release().await.is_err());
+    assert!(locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.is_err());
     eventually("a cleanup in the order of the attempts", secs(1), async || store.count(Op::CleanUp) == 1)
         .await;
     assert!(store.is_free(&key("k")));
@@ -286,12 +289,14 @@ async fn dropped_guards_are_released_promptly_while_another_cluster_node_is_dead
     let locker = locker(store.clone(), quick().ttl(secs(60)));
     let cancelled = (0..10_000).map(|number| {
         let locker = locker.clone();
-        Running::start(async move { locker.acquire(&key(&format!("dead:{number}"))).await.is_err() })
+        Running::start(
+            async move { locker.acquire_unsupervised(&key(&format!("dead:{number}"))).await.is_err() },
+        )
     });
     let cancelled = cancelled.collect();
     for number in 0..100 {
         let name = key(&number.to_string());
-        drop(locker.acquire(&name).await.unwrap());
+        drop(locker.acquire_unsupervised(&name).await.unwrap());
         let start = Instant::now();
         while !store.is_free(&name) {
             sleep(ms(10)).await;
@@ -309,7 +314,7 @@ async fn release_whose_future_is_no_longer_polled_still_completes_before_the_loc
     let limited = key("limited").at_most(2.try_into().unwrap());
     for (name, place) in [(key("k"), key("k")), (limited, key("limited"))] {
         store.next(Op::Release, [Act::Pend(1)]);
-        let mut release = Box::pin(locker.acquire(&name).await.unwrap().release());
+        let mut release = Box::pin(locker.acquire_unsupervised(&name).await.unwrap().release());
         assert!(futures_util::poll!(&mut release).is_pending());
         sleep(secs(15)).await;
         assert!(store.is_free(&place), "{name:?}");
@@ -322,7 +327,7 @@ async fn release_is_retried_after_an_authentication_error() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().ttl(secs(30)));
     store.next(Op::Release, [Act::Fail(StoreErrorKind::Auth); 3]);
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap_err();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap_err();
     sleep(secs(2)).await;
     assert!(store.is_free(&key("k")));
 }

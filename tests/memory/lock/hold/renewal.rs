@@ -19,7 +19,7 @@ const DEADLINE: Duration = ms(3000 - 32);
 
 async fn held(store: &ScriptedStore, settings: LockSettingsBuilder) -> (Locker, LockGuard) {
     let locker = locker(store.clone(), settings);
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     (locker, guard)
 }
 
@@ -60,7 +60,7 @@ async fn released_lock_is_not_renewed() {
     let store = ScriptedStore::new();
     let (locker, guard) = held(&store, quick()).await;
     guard.release().await.unwrap();
-    drop(locker.acquire(&key("k")).await.unwrap());
+    drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
     sleep(secs(30)).await;
     assert_eq!(store.count(Op::Renew), 0);
     assert_eq!(store.count(Op::Release), 2);
@@ -276,14 +276,14 @@ async fn fencing_token_is_constant_for_one_holder_and_greater_for_the_next_holde
     assert_eq!(store.count(Op::Fence), 1);
     guard.release().await.unwrap();
 
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert!(guard.held().fencing_token().await.unwrap() > first);
-    let late = locker.acquire(&key("other")).await.unwrap();
+    let late = locker.acquire_unsupervised(&key("other")).await.unwrap();
     store.take_over(&key("other"));
     assert!(matches!(late.held().fencing_token().await, Err(LockError::Lost(_))));
 
     store.next(Op::Fence, [Act::Fail(StoreErrorKind::NoPermission)]);
-    let again = locker.acquire(&key("again")).await.unwrap();
+    let again = locker.acquire_unsupervised(&key("again")).await.unwrap();
     assert!(matches!(again.held().fencing_token().await, Err(LockError::Store(_))));
     assert!(again.held().fencing_token().await.is_ok(), "the next call succeeds");
 }
@@ -308,7 +308,7 @@ async fn three_thousand_locks_are_renewed_at_different_times() {
     let locker = locker(store.clone(), quick());
     let mut guards = Vec::new();
     for number in 0..3000 {
-        guards.push(locker.acquire(&key(&format!("k{number}"))).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&key(&format!("k{number}"))).await.unwrap());
     }
     let start = Instant::now();
     sleep(secs(20)).await;
@@ -387,7 +387,7 @@ async fn fencing_token_is_not_retried_during_a_known_outage() {
     for op in [Op::Acquire, Op::Fence] {
         store.always(op, Act::Fail(StoreErrorKind::OutOfMemory));
     }
-    locker.acquire(&key("other")).await.unwrap_err();
+    locker.acquire_unsupervised(&key("other")).await.unwrap_err();
     sleep(secs(1)).await;
     assert!(matches!(guard.held().fencing_token().await, Err(LockError::Store(_))));
     assert_eq!(store.count(Op::Fence), 1);

@@ -27,7 +27,7 @@ async fn check_stays_with<T>(store: &ScriptedStore, last_share: T) {
 async fn lock_past_max_hold_is_not_deleted_until_its_guard_is_dropped() {
     for on_lost in [OnLost::Abort, OnLost::Notify] {
         let store = ScriptedStore::new();
-        let guard = losing_locker(&store, on_lost).acquire(&key("k")).await.unwrap();
+        let guard = losing_locker(&store, on_lost).acquire_unsupervised(&key("k")).await.unwrap();
         assert_eq!(guard.held().lost().await, LostReason::MaxHold);
         check_stays_with(&store, guard).await;
     }

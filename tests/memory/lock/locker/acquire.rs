@@ -8,6 +8,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::Instant;
 use tower_redis_lock::store::StoreErrorKind;
@@ -36,7 +37,7 @@ fn store_error(error: &AcquireError) -> Option<StoreErrorKind> {
 async fn free_lock_costs_one_command_to_acquire_and_one_to_release() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert!(guard.held().is_held());
     assert_eq!(guard.held().key(), &key("k"));
     assert!(!store.is_free(&key("k")));
@@ -51,7 +52,10 @@ async fn lockers_with_different_prefixes_do_not_share_locks() {
     let lockers = ["a:", "b:"].map(|prefix| {
         test_support::doubles::prefixed_locker_builder(store.clone(), prefix, quick()).build().unwrap()
     });
-    let guards = [lockers[0].acquire(&key("k")).await.unwrap(), lockers[1].acquire(&key("k")).await.unwrap()];
+    let guards = [
+        lockers[0].acquire_unsupervised(&key("k")).await.unwrap(),
+        lockers[1].acquire_unsupervised(&key("k")).await.unwrap(),
+    ];
     assert_eq!(guards.map(|guard| guard.held().key().to_string()), ["a:k", "b:k"]);
 }
 
@@ -61,7 +65,7 @@ async fn acquiring_a_held_lock_without_waiting_fails_after_one_attempt() {
     store.rival_takes(&key("k"));
     for locker in [locker(store.clone(), waiting(0)), locker(store.clone(), waiting(9000).max_attempts(1))] {
         let (start, before) = (Instant::now(), store.count(Op::Acquire));
-        let error = locker.acquire(&key("k")).await.unwrap_err();
+        let error = locker.acquire_unsupervised(&key("k")).await.unwrap_err();
         assert!(contended(&error), "{error:?}");
         assert_eq!(start.elapsed(), ms(0));
         assert_eq!(store.count(Op::Acquire), before + 1);
@@ -75,7 +79,7 @@ async fn try_acquire_makes_one_attempt_with_any_settings() {
     let store = ScriptedStore::new();
     store.rival_takes(&key("k"));
     let start = Instant::now();
-    assert!(contended(&locker(store.clone(), waiting(9000)).try_acquire(&key("k")).await.unwrap_err()));
+    assert!(contended(&locker(store.clone(), waiting(9000)).try_guard(&key("k")).await.unwrap_err()));
     assert_eq!((start.elapsed(), store.count(Op::Acquire)), (ms(0), 1));
 }
 
@@ -85,7 +89,7 @@ async fn waiter_is_refused_exactly_after_max_wait() {
     store.rival_takes(&key("k"));
     for wait in [1, 200, 1000, 7777] {
         let start = Instant::now();
-        let error = locker(store.clone(), waiting(wait)).acquire(&key("k")).await.unwrap_err();
+        let error = locker(store.clone(), waiting(wait)).acquire_unsupervised(&key("k")).await.unwrap_err();
         let waited = start.elapsed();
         assert!(contended(&error), "{error:?}");
         assert!(waited >= ms(wait) && waited <= ms(wait) + TICK, "{waited:?} of {wait} ms");
@@ -101,7 +105,7 @@ async fn waiter_acquires_a_lock_that_is_released_within_max_wait() {
     let locker = locker(store.clone(), waiting(2000).retry(ms(50), ms(100)));
     let start = Instant::now();
     let waiter = Running::start(async move {
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         let got = start.elapsed();
         guard.release().await.unwrap();
         got
@@ -121,7 +125,7 @@ async fn waiter_acquires_the_lock_of_a_dead_holder_when_it_expires() {
     let rival = store.rival_takes(&key("k"));
     let start = Instant::now();
     let patient = locker(store.clone(), quick().max_wait(secs(100)).retry(secs(30), secs(30)));
-    let guard = patient.acquire(&key("k")).await.unwrap();
+    let guard = patient.acquire_unsupervised(&key("k")).await.unwrap();
     let took = start.elapsed();
     assert!(took >= secs(60) && took <= secs(60) + ms(5), "{took:?} for a lock of 60 s");
     assert_eq!(store.free_as(&key("k"), &rival), tower_redis_lock::store::Release::NotOwned);
@@ -135,7 +139,7 @@ async fn acquire_fails_without_a_final_backoff_delay_after_max_attempts() {
     let locker = locker(store.clone(), waiting(60_000).retry(ms(200), ms(200)).max_attempts(3));
     for round in 1..20 {
         let start = Instant::now();
-        assert!(contended(&locker.acquire(&key("k")).await.unwrap_err()));
+        assert!(contended(&locker.acquire_unsupervised(&key("k")).await.unwrap_err()));
         assert_eq!(store.count(Op::Acquire), 3 * round);
         assert_eq!(
             store.calls(Op::Acquire).pop().unwrap().at,
@@ -152,8 +156,8 @@ async fn attempts_of_one_acquisition_use_one_token() {
     let store = ScriptedStore::new();
     store.rival_takes(&key("k"));
     let locker = locker(store.clone(), waiting(60_000).max_attempts(4));
-    locker.acquire(&key("k")).await.unwrap_err();
-    locker.acquire(&key("k")).await.unwrap_err();
+    locker.acquire_unsupervised(&key("k")).await.unwrap_err();
+    locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     let calls = store.calls(Op::Acquire);
     let numbers: Vec<_> = calls.iter().filter_map(|call| call.number).collect();
     assert_eq!(numbers, [1, 2, 3, 4, 1, 2, 3, 4]);
@@ -167,7 +171,7 @@ async fn dropped_waiter_sends_no_more_commands() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.rival_takes(&key("k"));
     let locker = locker(store.clone(), waiting(600_000).retry(secs(10), secs(10)));
-    let waiter = Running::start(async move { locker.acquire(&key("k")).await.map(drop) });
+    let waiter = Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) });
     eventually("the waiter to wait", secs(5), async || recorded.sum(WAITING, &[]) == 1.0).await;
     let asked = store.commands();
     drop(waiter);
@@ -194,7 +198,7 @@ async fn outage_and_contention_are_different_errors() {
         store.rival_takes(&key("k"));
         store.next(Op::Acquire, acts.iter().copied());
         let locker = locker(store.clone(), waiting(60_000).max_attempts(3));
-        let error = locker.acquire(&key("k")).await.unwrap_err();
+        let error = locker.acquire_unsupervised(&key("k")).await.unwrap_err();
         assert_eq!(store_error(&error), expected, "{acts:?}: {error:?}");
         assert_eq!(contended(&error), expected.is_none(), "{acts:?}");
         assert_eq!(error.source().is_some(), expected.is_some(), "the store's error is the source");
@@ -207,7 +211,7 @@ async fn outage_and_contention_are_different_errors() {
 async fn acquisition_succeeds_after_an_outage_shorter_than_max_wait() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Fail(StoreErrorKind::Connect), Act::Fail(StoreErrorKind::Loading)]);
-    let guard = locker(store.clone(), waiting(5000)).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), waiting(5000)).acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(store.count(Op::Acquire), 3);
     guard.release().await.unwrap();
 }
@@ -218,7 +222,7 @@ async fn permanent_error_is_returned_immediately() {
     for kind in [Auth, Moved, NoPermission, Tls, WrongType] {
         let store = ScriptedStore::new();
         store.always(Op::Acquire, Act::Fail(kind));
-        let error = locker(store.clone(), waiting(60_000)).acquire(&key("k")).await.unwrap_err();
+        let error = locker(store.clone(), waiting(60_000)).acquire_unsupervised(&key("k")).await.unwrap_err();
         assert_eq!((store_error(&error), store.count(Op::Acquire)), (Some(kind), 1));
     }
 }
@@ -229,7 +233,7 @@ async fn acquire_on_an_unresponsive_store_fails_within_max_wait_plus_one_command
     store.always(Op::Acquire, Act::Hang);
     let settings = waiting(1000).command_timeout(ms(400));
     let start = Instant::now();
-    let error = locker(store.clone(), settings).acquire(&key("k")).await.unwrap_err();
+    let error = locker(store.clone(), settings).acquire_unsupervised(&key("k")).await.unwrap_err();
     assert_eq!(store_error(&error), Some(StoreErrorKind::Timeout));
     assert!(start.elapsed() <= ms(1400) + TICK, "{:?}", start.elapsed());
 }
@@ -238,7 +242,7 @@ async fn acquire_on_an_unresponsive_store_fails_within_max_wait_plus_one_command
 async fn acquire_retry_after_a_lost_reply_recognises_its_own_token_and_succeeds() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     store.next(Op::Acquire, [Act::LoseReply]);
-    let guard = locker(store.clone(), waiting(5000)).acquire(&key("k")).await.unwrap();
+    let guard = locker(store.clone(), waiting(5000)).acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(store.count(Op::Acquire), 2);
     assert!(guard.held().remaining() > ms(2900), "a fresh ttl: {:?}", guard.held().remaining());
     guard.release().await.unwrap();
@@ -252,7 +256,7 @@ async fn lock_that_may_have_been_granted_is_cleaned_up_after_an_error() {
     for act in [Act::LoseReply, Act::Hang, Act::Fail(StoreErrorKind::Connect)] {
         let store = ScriptedStore::new();
         store.next(Op::Acquire, [act]);
-        let error = locker(store.clone(), waiting(0)).acquire(&key("k")).await.unwrap_err();
+        let error = locker(store.clone(), waiting(0)).acquire_unsupervised(&key("k")).await.unwrap_err();
         assert!(store_error(&error).is_some(), "never contention: {error:?}");
         eventually("a cleanup", secs(5), async || store.count(Op::CleanUp) == 1).await;
         assert!(store.is_free(&key("k")), "after {act:?}");
@@ -263,7 +267,7 @@ async fn lock_that_may_have_been_granted_is_cleaned_up_after_an_error() {
 async fn refused_acquisition_sends_no_cleanup_command() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Fail(StoreErrorKind::OutOfMemory)]);
-    locker(store.clone(), waiting(0)).acquire(&key("k")).await.unwrap_err();
+    locker(store.clone(), waiting(0)).acquire_unsupervised(&key("k")).await.unwrap_err();
     tokio::time::sleep(secs(60)).await;
     assert_eq!(store.commands(), 1);
 }
@@ -274,7 +278,7 @@ async fn waiting_does_not_shorten_the_lease() {
     let rival = store.rival_takes(&key("k"));
     let settings = LockSettings::builder().ttl(secs(1)).max_wait(secs(3)).retry(ms(10), ms(10));
     let locker = locker(store.clone(), settings);
-    let waiter = Running::start(async move { locker.acquire(&key("k")).await.unwrap() });
+    let waiter = Running::start(async move { locker.acquire_unsupervised(&key("k")).await.unwrap() });
     tokio::time::sleep(ms(1500)).await;
     store.free_as(&key("k"), &rival);
     let guard = waiter.end().await;
@@ -289,7 +293,7 @@ async fn lock_granted_with_a_slow_reply_has_a_shorter_lease_and_is_renewed_immed
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(ms(800))]);
     let locker = locker(store.clone(), LockSettings::builder().ttl(secs(1)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let left = guard.held().remaining();
     assert!(left <= ms(190), "{left:?} of 1 s, 800 ms after the attempt");
     eventually("a renewal", secs(5), async || store.count(Op::Renew) == 1).await;
@@ -304,13 +308,15 @@ async fn successful_acquire_reply_is_ignored_if_it_arrives_after_the_lease_expir
     let ttl = LockSettings::builder().ttl(secs(1));
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(ms(995))]);
-    let guard = locker(store.clone(), ttl.clone().max_wait(secs(5))).acquire(&key("k")).await.unwrap();
+    let guard =
+        locker(store.clone(), ttl.clone().max_wait(secs(5))).acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(store.count(Op::Acquire), 2, "tried again, with the same token");
     assert!(guard.held().remaining() > ms(950));
 
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::LateReply(ms(995))]);
-    let error = locker(store.clone(), ttl.max_wait(secs(0))).acquire(&key("k")).await.unwrap_err();
+    let error =
+        locker(store.clone(), ttl.max_wait(secs(0))).acquire_unsupervised(&key("k")).await.unwrap_err();
     assert_eq!(store_error(&error), Some(StoreErrorKind::Timeout), "{error:?}");
     eventually("a release", secs(5), async || store.count(Op::Release) == 1).await;
     assert!(store.is_free(&key("k")));
@@ -321,7 +327,7 @@ async fn contention_error_has_the_remaining_time_of_the_holder() {
     let store = ScriptedStore::new();
     store.rival_takes(&key("k"));
     tokio::time::sleep(secs(20)).await;
-    match locker(store, waiting(0)).acquire(&key("k")).await {
+    match locker(store, waiting(0)).acquire_unsupervised(&key("k")).await {
         Err(AcquireError::Contended(contended)) => assert_eq!(contended.remaining(), Some(secs(40))),
         other => panic!("{other:?}"),
     }
@@ -396,7 +402,7 @@ async fn waiters_of_many_instances_retry_at_different_times() {
     let waiters: Vec<_> = (0..INSTANCES)
         .map(|_| {
             let locker = locker(store.clone(), waiting(5000));
-            Running::start(async move { locker.acquire(&key("k")).await.map(drop) })
+            Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) })
         })
         .collect();
     for waiter in waiters {
@@ -424,5 +430,5 @@ async fn waiter_retries_and_acquires_after_the_holder_reports_a_ttl_of_duration_
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Refuse(Duration::MAX)]);
     let locker = locker(store, quick().max_wait(secs(5)));
-    drop(locker.acquire(&key("k")).await.expect("the lock at the second attempt"));
+    drop(locker.acquire_unsupervised(&key("k")).await.expect("the lock at the second attempt"));
 }

@@ -1,4 +1,4 @@
-//! `acquire_all`: the order of the locks, the common time limit, and failures of single locks.
+//! `with_locks`: the order of the locks, the common time limit, and failures of single locks.
 
 use std::future::pending;
 
@@ -7,6 +7,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{Tune, key, locker, prefixed_locker_builder, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::telemetry::names::LOST;
@@ -26,7 +27,7 @@ async fn check_all_free<const N: usize>(store: &ScriptedStore, names: [&str; N])
 async fn each_key_is_locked_once_and_has_its_own_fencing_token() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick());
-    let locks = locker.acquire_all(&keys(["c", "a", "c", "b", "a"])).await.unwrap();
+    let locks = locker.keep_all(&keys(["c", "a", "c", "b", "a"])).await.unwrap();
     let names: Vec<_> = locks.held().iter().map(|held| held.key().to_string()).collect();
     assert_eq!(names, ["c", "a", "c", "b", "a"]);
     let asked: Vec<_> = store.calls(Op::Acquire).into_iter().map(|call| call.token).collect();
@@ -39,7 +40,7 @@ async fn each_key_is_locked_once_and_has_its_own_fencing_token() {
     assert_eq!(store.count(Op::Release), 3);
     check_all_free(&store, ["a", "b", "c"]).await;
     recorded.check_settled(3).await;
-    locker.acquire_all(&[]).await.unwrap().release().await.unwrap();
+    locker.keep_all(&[]).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -75,7 +76,7 @@ async fn acquire_all_times_out_after_one_shared_max_wait_and_leaves_no_key_locke
         }
     });
     let start = Instant::now();
-    let error = locker.acquire_all(&keys(["a", "b", "c"])).await.unwrap_err();
+    let error = locker.keep_all(&keys(["a", "b", "c"])).await.unwrap_err();
     assert!(matches!(error, AcquireError::Contended(_)), "{error:?}");
     assert!((secs(1)..ms(1010)).contains(&start.elapsed()), "{:?}", start.elapsed());
     check_all_free(&store, ["a", "b"]).await;
@@ -92,7 +93,7 @@ async fn call_that_is_dropped_at_any_poll_leaves_no_lock() {
             store.always(Op::Acquire, act);
             let locker = locker(store.clone(), quick());
             let all = keys(["a", "b", "c"]);
-            let ended = drop_after(polls, locker.acquire_all(&all)).await.map(drop).is_some();
+            let ended = drop_after(polls, locker.keep_all(&all)).await.map(drop).is_some();
             check_all_free(&store, ["a", "b", "c"]).await;
             for gauge in ["tower_lock_held", "tower_lock_waiting"] {
                 eventually(gauge, secs(5), async || recorded.sum(gauge, &[]) == 0.0).await;
@@ -132,14 +133,17 @@ async fn acquire_all_fails_if_it_loses_one_lock_while_waiting_for_another() {
     let rival = store.rival_takes(&key("b"));
     let waiter = Running::start({
         let locker = locker(store.clone(), quick().max_wait(secs(20)));
-        async move { locker.acquire_all(&keys(["a", "b"])).await.map(drop) }
+        async move { locker.keep_all(&keys(["a", "b"])).await.map(drop) }
     });
     sleep(secs(1)).await;
     store.take_over(&key("a"));
     sleep(secs(4)).await;
     store.free_as(&key("b"), &rival);
     let error = waiter.end().await.unwrap_err();
-    assert!(matches!(error, AcquireError::Lost(LostReason::TakenOver)), "{error:?}");
+    assert!(
+        matches!(&error, AcquireError::Store(cause) if cause.to_string().contains("taken over")),
+        "{error:?}"
+    );
     check_all_free(&store, ["b"]).await;
 }
 
@@ -149,7 +153,7 @@ async fn acquire_all_leaks_no_lock_if_the_reply_for_its_second_key_is_lost() {
         let store = ScriptedStore::new();
         store.next(Op::Acquire, [Act::Do, Act::LoseReply]);
         let locker = locker(store.clone(), quick().max_wait(max_wait));
-        let result = locker.acquire_all(&keys(["a", "b"])).await;
+        let result = locker.keep_all(&keys(["a", "b"])).await;
         assert_eq!(result.is_ok(), is_acquired, "{result:?}");
         drop(result);
         for name in ["a", "b"] {
@@ -165,7 +169,7 @@ async fn key_listed_both_as_a_semaphore_and_as_a_plain_lock_is_locked_exclusivel
     let limited = key("k").at_most(std::num::NonZeroU8::new(3).unwrap());
     let _rival = store.rival_takes(&key("k"));
     for keys in [[limited.clone(), key("k")], [key("k"), limited]] {
-        assert!(matches!(locker.acquire_all(&keys).await, Err(AcquireError::Contended(_))));
+        assert!(matches!(locker.keep_all(&keys).await, Err(AcquireError::Contended(_))));
     }
 }
 
@@ -175,11 +179,11 @@ async fn calls_for_a_whole_semaphore_and_for_one_place_do_not_deadlock_on_a_shar
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(10)));
     let (exports, order) = (key("exports").at_most(std::num::NonZeroU8::new(2).unwrap()), key("order"));
-    let first = locker.acquire(&order).await.unwrap();
+    let first = locker.acquire_unsupervised(&order).await.unwrap();
     let start = |keys: Vec<LockKey>| {
         let locker = locker.clone();
         Running::start(
-            async move { locker.acquire_all(&keys).await?.release().await.map_err(|_| unreachable!()) },
+            async move { locker.keep_all(&keys).await?.release().await.map_err(|_| unreachable!()) },
         )
     };
     let alone = start([exports.places(), vec![order.clone()]].concat());
@@ -198,11 +202,11 @@ async fn error_names_the_key_that_is_held() {
     let limited = key("limited").at_most(1.try_into().unwrap());
     store.rival_takes(&key("b"));
     store.rival_takes(&key("limited"));
-    match locker.acquire_all(&keys(["c", "b", "a"])).await {
+    match locker.keep_all(&keys(["c", "b", "a"])).await {
         Err(AcquireError::Contended(holder)) => assert_eq!(holder.key(), Some(&key("b"))),
         other => panic!("{other:?}"),
     }
-    match locker.acquire_all(&[key("z"), limited.clone()]).await {
+    match locker.keep_all(&[key("z"), limited.clone()]).await {
         Err(AcquireError::LimitReached(holder)) => assert_eq!(holder.key(), Some(&limited)),
         other => panic!("{other:?}"),
     }
@@ -212,10 +216,10 @@ async fn error_names_the_key_that_is_held() {
 #[tokio::test(start_paused = true)]
 async fn key_with_and_without_the_prefix_is_locked_once() {
     let locker = prefixed_locker_builder(ScriptedStore::new(), "shop:", quick()).build().unwrap();
-    let held = locker.acquire(&key("b")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("b")).await.unwrap();
     let prefixed = held.held().key().clone();
     held.release().await.unwrap();
-    let locks = locker.acquire_all(&[prefixed, key("c"), key("b")]).await.unwrap();
+    let locks = locker.keep_all(&[prefixed, key("c"), key("b")]).await.unwrap();
     let names: Vec<_> = locks.held().iter().map(|held| held.key().to_string()).collect();
     assert_eq!(names, ["shop:b", "shop:c", "shop:b"]);
 }
@@ -231,7 +235,7 @@ async fn acquire_all_takes_the_remaining_free_keys_in_one_round_trip_after_max_w
         let bound = max_wait + ms(300) * 2;
         let locker = locker(ScriptedStore::distant(ms(150)), quick().max_wait(max_wait));
         let (keys, start) = (numbered(count), Instant::now());
-        let locks = locker.acquire_all(&keys).await.unwrap();
+        let locks = locker.keep_all(&keys).await.unwrap();
         assert!(start.elapsed() <= bound, "{count} keys, {max_wait:?}: {:?}", start.elapsed());
         assert!(locks.held().iter().map(|held| held.key()).eq(&keys));
     }
@@ -242,12 +246,12 @@ async fn acquire_all_past_max_wait_fails_on_a_held_key_or_2000_keys_and_leaves_n
     let store = ScriptedStore::distant(ms(150));
     let locker = locker(store.clone(), quick());
     store.rival_takes(&key("c"));
-    let error = locker.acquire_all(&keys(["a", "b", "c", "d"])).await.unwrap_err();
+    let error = locker.keep_all(&keys(["a", "b", "c", "d"])).await.unwrap_err();
     assert!(matches!(error, AcquireError::Contended(holder) if holder.key() == Some(&key("c"))));
     check_all_free(&store, ["a", "b", "d"]).await;
 
     let (keys, start) = (numbered(2000), Instant::now());
-    let error = locker.acquire_all(&keys).await.unwrap_err();
+    let error = locker.keep_all(&keys).await.unwrap_err();
     assert!(matches!(error, AcquireError::Store(error) if error.to_string().contains("max_wait")));
     assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
     sleep(secs(1)).await;
@@ -257,12 +261,12 @@ async fn acquire_all_past_max_wait_fails_on_a_held_key_or_2000_keys_and_leaves_n
 #[tokio::test(start_paused = true)]
 async fn cached_fencing_token_is_not_returned_after_the_lock_is_lost_or_released() {
     let store = ScriptedStore::new();
-    let locks = locker(store.clone(), quick()).acquire_all(&keys(["a", "b"])).await.unwrap();
+    let locks = locker(store.clone(), quick()).keep_all(&keys(["a", "b"])).await.unwrap();
     let (lost, released) = (locks.held()[0].clone(), locks.held()[1].clone());
     tokio::try_join!(lost.fencing_token(), released.fencing_token()).unwrap();
     store.delete(&key("a"));
     lost.lost().await;
     drop(locks);
     assert!(matches!(lost.fencing_token().await, Err(LockError::Lost(LostReason::Deleted))));
-    assert!(matches!(released.fencing_token().await, Err(LockError::Released)));
+    assert!(matches!(released.fencing_token().await, Err(LockError::Lost(LostReason::Released))));
 }

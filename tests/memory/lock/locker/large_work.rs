@@ -59,7 +59,10 @@ async fn methods_that_acquire_a_lock_run_work_of_64_kib() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn guards_run_work_of_64_kib() {
-    check(async |locker| locker.acquire(&key("k")).await.unwrap().held().run(large(())).await.is_ok()).await;
+    check(async |locker| {
+        locker.acquire_unsupervised(&key("k")).await.unwrap().held().run(large(())).await.is_ok()
+    })
+    .await;
     check(async |locker| locker.with_locks(&[key("k")], |_| large(())).await.is_ok()).await;
 }
 

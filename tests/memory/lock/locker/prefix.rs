@@ -32,7 +32,7 @@ async fn prefix_with_a_stray_character_is_refused_unless_any_prefix_is_allowed()
         assert!(error.contains("Locker::builder(store, prefix).allow_any_prefix()"), "{error}");
 
         let locker = builder(prefix.as_bytes()).allow_any_prefix().build().unwrap();
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         assert!(guard.held().key().as_bytes().starts_with(prefix.as_bytes()));
     }
     builder(b"shop\xff:").build().unwrap_err();

@@ -17,7 +17,7 @@ fn all_commands(store: &ScriptedStore, act: Act) {
 }
 
 async fn sees_outage(locker: &Locker, name: &str, patience: u64) -> bool {
-    let result = timeout(ms(patience), locker.acquire(&key(name))).await;
+    let result = timeout(ms(patience), locker.acquire_unsupervised(&key(name))).await;
     matches!(result, Ok(Err(AcquireError::Store(error))) if error.is_outage())
 }
 
@@ -79,7 +79,7 @@ async fn call_that_was_already_waiting_for_a_local_holder_when_the_store_failed_
     for fails_after in [1, 200, 900] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), LockSettings::builder());
-        let holder = locker.acquire(&key("k")).await.unwrap();
+        let holder = locker.acquire_unsupervised(&key("k")).await.unwrap();
         let fail = async {
             sleep(ms(fails_after)).await;
             all_commands(&store, Act::Fail(StoreErrorKind::Connect));

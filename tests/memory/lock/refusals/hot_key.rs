@@ -9,6 +9,7 @@ use test_support::doubles::UnlessBusy;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::process::output_of_this_test;
 use test_support::running::{Running, ends};
 use test_support::service::{by_path, done, post, proceeding, send};
@@ -74,7 +75,7 @@ async fn fifty_waiters_that_give_up_before_the_first_reply_send_one_attempt_each
     let store = ScriptedStore::distant(ms(150));
     let (locker, key) = (locker(store.clone(), LockSettings::builder().max_wait(ms(20))), key("k"));
     let rival = store.rival_takes(&key);
-    for result in join_all((0..50).map(|_| locker.acquire(&key))).await {
+    for result in join_all((0..50).map(|_| locker.acquire_unsupervised(&key))).await {
         let names_rival =
             matches!(&result, Err(AcquireError::Contended(holder)) if holder.token() == Some(&rival));
         assert!(names_rival, "{result:?}");
@@ -134,7 +135,7 @@ async fn two_thousand_attempts_that_time_out_together_need_under_25_mib() {
     let locker = locker(store.clone(), LockSettings::builder().max_waiters(1000));
     let keys = [key("k"), key("k").at_most(2.try_into().unwrap())];
     let before = peak_memory_in_mib();
-    let results = join_all((0..2000).map(|number| locker.try_acquire(&keys[number % 2]))).await;
+    let results = join_all((0..2000).map(|number| locker.try_guard(&keys[number % 2]))).await;
     assert!(results.iter().all(Result::is_err));
     assert_eq!(store.count(Op::Acquire), 2000);
     let used = peak_memory_in_mib() - before;
@@ -153,9 +154,9 @@ async fn lone_caller_that_is_no_longer_polled_does_not_delay_the_next_one() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Slow(ms(10))]);
     let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
-    let mut parked = Box::pin(locker.try_acquire(&key));
+    let mut parked = Box::pin(locker.try_guard(&key));
     assert!((&mut parked).now_or_never().is_none());
-    assert!(timeout(ms(1), locker.try_acquire(&key)).await.unwrap().is_ok());
+    assert!(timeout(ms(1), locker.try_guard(&key)).await.unwrap().is_ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -163,7 +164,7 @@ async fn call_runs_at_once_if_two_earlier_callers_are_no_longer_polled() {
     let store = ScriptedStore::new();
     store.next(Op::Acquire, [Act::Slow(ms(10)); 2]);
     let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
-    let mut parked = [(); 2].map(|()| Box::pin(locker.try_acquire(&key)));
+    let mut parked = [(); 2].map(|()| Box::pin(locker.try_guard(&key)));
     for call in &mut parked {
         assert!(call.now_or_never().is_none());
     }
@@ -231,6 +232,6 @@ async fn run_once_retries_for_its_max_wait_while_earlier_attempts_fail() {
 async fn burst_of_calls_gets_every_free_place_of_a_semaphore() {
     let locker = locker(ScriptedStore::distant(ms(2)), LockSettings::builder());
     let key = key("k").at_most(5.try_into().unwrap());
-    let results = join_all((0..20).map(|_| locker.try_acquire(&key))).await;
+    let results = join_all((0..20).map(|_| locker.try_guard(&key))).await;
     assert_eq!(results.iter().flatten().count(), 5);
 }

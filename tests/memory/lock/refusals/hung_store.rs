@@ -36,7 +36,7 @@ async fn twenty_requests_after_a_cancelled_one_get_503_or_proceed_if_the_store_h
         let store = ScriptedStore::new();
         hang(&store);
         let locker = locker(store, LockSettings::builder());
-        timeout(ms(10), locker.acquire(&key("/k"))).await.unwrap_err();
+        timeout(ms(10), locker.acquire_unsupervised(&key("/k"))).await.unwrap_err();
         assert_eq!(twenty_requests(locker, policy).await, [status; 20]);
     }
 }
@@ -46,7 +46,7 @@ async fn waiter_that_gives_up_behind_a_slow_grant_learns_that_this_process_holds
     let store = ScriptedStore::new();
     store.always(Op::Acquire, Act::LateReply(ms(300)));
     let (locker, key) = (locker(store, LockSettings::builder().max_wait(ms(200))), key("k"));
-    let (first, second) = tokio::join!(locker.acquire(&key), locker.acquire(&key));
+    let (first, second) = tokio::join!(locker.acquire_unsupervised(&key), locker.acquire_unsupervised(&key));
     assert!(first.is_ok());
     assert!(
         matches!(&second, Err(AcquireError::Contended(holder)) if holder.is_in_this_process()),
@@ -59,7 +59,7 @@ async fn twenty_requests_behind_a_hung_release_get_503_or_proceed() {
     for (policy, status) in [(OnStoreError::default(), 503), (OnStoreError::Proceed, 200)] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), LockSettings::builder());
-        let guard = locker.acquire(&key("/k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("/k")).await.unwrap();
         hang(&store);
         let (_, statuses) = tokio::join!(guard.release(), twenty_requests(locker, policy));
         assert_eq!(statuses, [status; 20]);

@@ -5,6 +5,7 @@ use test_support::doubles::UnlessBusy;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, Locker};
@@ -22,13 +23,14 @@ async fn after_each_cause(key: &LockKey, next: impl AsyncFn(&Locker, Cause)) {
         let store = ScriptedStore::new();
         // The rival's place expires first, so the store never names the leftover token.
         let rival = locker(store.clone(), LockSettings::builder().ttl(secs(20)));
-        let _place = if key.places().len() > 1 { Some(rival.acquire(key).await.unwrap()) } else { None };
+        let _place =
+            if key.places().len() > 1 { Some(rival.acquire_unsupervised(key).await.unwrap()) } else { None };
         let locker = locker(store.clone(), LockSettings::builder());
         store.next(Op::Acquire, [Act::LateReply(ms(10))]);
         for op in [Op::Release, Op::HandOver, Op::CleanUp] {
             store.always(op, Act::Slow(secs(4)));
         }
-        let mut earlier = Box::pin(locker.acquire(key));
+        let mut earlier = Box::pin(locker.acquire_unsupervised(key));
         assert!((&mut earlier).now_or_never().is_none());
         match cause {
             Cause::CancelledAttempt => drop(earlier),
@@ -84,7 +86,7 @@ async fn no_wait_runs_after_a_late_attempt_has_stored_an_own_token_again() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
-    locker.try_acquire(&key("k")).await.unwrap_err();
+    locker.try_guard(&key("k")).await.unwrap_err();
     sleep(ms(2100)).await;
     store.deliver_held_back().unwrap();
     assert_eq!(locker.no_wait().with_lock(&key("k"), async |_| ()).await.unless_busy().unwrap(), Some(()));
@@ -96,8 +98,10 @@ async fn no_wait_runs_if_the_attempt_that_won_the_race_is_cancelled() {
     store.always(Op::Acquire, Act::LateReply(ms(10)));
     let (locker, key) = (locker(store, LockSettings::builder()), key("k"));
     let no_wait = locker.no_wait();
-    let (_, second) =
-        tokio::join!(timeout(ms(5), locker.acquire(&key)), no_wait.with_lock(&key, async |_| ()));
+    let (_, second) = tokio::join!(
+        timeout(ms(5), locker.acquire_unsupervised(&key)),
+        no_wait.with_lock(&key, async |_| ())
+    );
     assert_eq!(second.unless_busy().unwrap(), Some(()));
 }
 
@@ -118,7 +122,7 @@ async fn call_is_busy_if_a_rival_holds_the_key_while_an_own_cleanup_hangs() {
     store.next(Op::Acquire, [Act::LateReply(ms(10))]);
     store.always(Op::CleanUp, Act::Hang);
     store.always(Op::Release, Act::Slow(secs(4)));
-    timeout(ms(5), locker.acquire(&key)).await.unwrap_err();
+    timeout(ms(5), locker.acquire_unsupervised(&key)).await.unwrap_err();
     assert_eq!(locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap(), None);
 }
 
@@ -128,7 +132,7 @@ async fn call_sends_two_attempts_if_a_late_attempt_has_stored_an_own_token_in_an
     let locker = locker(store.clone(), LockSettings::builder());
     let rival = store.rival_takes(&key("k"));
     store.next(Op::Acquire, [Act::HoldBack]);
-    let second_place = locker.acquire(&key("k").at_most(2.try_into().unwrap())).await.unwrap();
+    let second_place = locker.acquire_unsupervised(&key("k").at_most(2.try_into().unwrap())).await.unwrap();
     second_place.release().await.unwrap();
     store.free_as(&key("k"), &rival);
     sleep(ms(2100)).await;
@@ -172,7 +176,7 @@ async fn call_fails_within_four_timeouts_if_each_of_its_attempts_meets_a_new_lef
     let impatient_clients = async {
         loop {
             if store.count(Op::Acquire) % 2 == 1 {
-                timeout(ms(10), locker.try_acquire(&key)).await.unwrap_err();
+                timeout(ms(10), locker.try_guard(&key)).await.unwrap_err();
             }
             sleep(ms(1)).await;
         }
@@ -197,7 +201,7 @@ async fn call_is_busy_if_a_failover_brings_back_an_own_token_that_was_removed() 
     // All of this happens before the reply to the call's first attempt arrives, at 100 ms.
     let failover = async {
         sleep(ms(1)).await;
-        timeout(ms(10), locker.try_acquire(&key)).await.unwrap_err();
+        timeout(ms(10), locker.try_guard(&key)).await.unwrap_err();
         sleep(ms(80)).await;
         store.rival_takes_as(&key, store.calls(Op::Acquire)[1].token.clone());
         store.always(Op::Acquire, Act::Distant(ms(1)));
@@ -216,7 +220,8 @@ async fn no_wait_is_busy_if_a_full_semaphore_names_a_place_that_is_being_release
     // The local place expires first, so the store names its token.
     let rival = locker(store.clone(), LockSettings::builder().ttl(secs(60)));
     let locker = locker(store.clone(), LockSettings::builder());
-    let (own, _other) = (locker.acquire(&key).await.unwrap(), rival.acquire(&key).await.unwrap());
+    let (own, _other) =
+        (locker.acquire_unsupervised(&key).await.unwrap(), rival.acquire_unsupervised(&key).await.unwrap());
     store.always(Op::Release, Act::Slow(ms(300)));
     let locker = locker.with_settings(LockSettings::builder().command_timeout(ms(40)).build().unwrap());
     let no_wait = locker.no_wait();

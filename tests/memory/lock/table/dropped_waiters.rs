@@ -19,10 +19,10 @@ async fn holder_and_waiter(
     locker: &Locker,
     recorded: &Recorded,
 ) -> (LockGuard, Running<Result<LockGuard, AcquireError>>) {
-    let guard = locker.acquire(&key("/k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("/k")).await.unwrap();
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("/k")).await }
+        async move { locker.acquire_unsupervised(&key("/k")).await }
     });
     eventually("the waiter to wait", secs(5), async || recorded.sum(WAITING, &[]) == 1.0).await;
     (guard, waiter)
@@ -44,7 +44,7 @@ async fn waiter_dropped_at_any_time_during_a_handover_leaves_no_lock() {
             drop(waiter);
             let _ = release.end().await;
             check_clean(&what, &store, &recorded, 2).await;
-            let next = locker.acquire(&key("/k")).await;
+            let next = locker.acquire_unsupervised(&key("/k")).await;
             next.unwrap_or_else(|error| panic!("{what}: {error:?}")).release().await.unwrap();
         }
     }
@@ -91,13 +91,13 @@ async fn release_dropped_during_a_handover_leaves_the_lock_to_the_next_waiter() 
 async fn waiters_behind_a_dropped_one_acquire_the_lock() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("/k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("/k")).await.unwrap();
     let third_holds = Arc::new(Notify::new());
     let mut waiters: Vec<_> = (0..20)
         .map(|index| {
             let (locker, third_holds) = (locker.clone(), Arc::clone(&third_holds));
             Some(Running::start(async move {
-                let guard = locker.acquire(&key("/k")).await?;
+                let guard = locker.acquire_unsupervised(&key("/k")).await?;
                 if index == 2 {
                     third_holds.notify_one();
                     std::future::pending::<()>().await;
@@ -129,10 +129,10 @@ async fn lock_handed_over_to_a_dropped_waiter_with_a_longer_ttl_is_free_after_an
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
     let long = quick().ttl(secs(600)).max_wait(secs(60)).build().unwrap();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = Running::start({
         let locker = locker.with_settings(long);
-        async move { locker.acquire(&key("k")).await.map(drop) }
+        async move { locker.acquire_unsupervised(&key("k")).await.map(drop) }
     });
     sleep(ms(10)).await;
     store.next(Op::HandOver, [Act::LateReply(ms(100))]);

@@ -11,6 +11,6 @@ async fn endpoint_lists_a_held_lock() {
     let locker = Locker::new(MemoryStore::new(), "shop:").unwrap();
     let admin = Router::new().route_service("/debug/locks", InspectService::new(locker.clone()));
     let server = Server::start(admin).await;
-    let _guard = locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&lock_key!("order", 42).unwrap()).await.unwrap();
     assert_eq!(server.http.get("/debug/locks").await.json()["held_total"], 1);
 }

@@ -41,10 +41,6 @@ fn error_messages_include_the_cause_but_not_the_redis_address() {
         (LockError::from(store), "lock store did not confirm the command (timeout)"),
         (LostReason::Deleted.into(), "lock was lost: lock was deleted"),
         (AcquireError::ShuttingDown.into(), "lock was not acquired: locker is shutting down"),
-        (
-            AcquireError::Lost(LostReason::Expired).into(),
-            "lock was not acquired: lock was lost: lock expired",
-        ),
     ] {
         assert_eq!(error.to_string(), message);
         check_names_each_cause_once(error);

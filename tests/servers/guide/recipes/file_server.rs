@@ -83,7 +83,7 @@ async fn upload_of_4_mib_reaches_the_handler() {
 #[tokio::test(start_paused = true)]
 async fn write_or_move_gets_409_for_each_spelling_of_a_locked_path_and_a_read_gets_200() {
     let service = Service::starting_at(at(0, 0));
-    let _held = service.instance().acquire(&lock_key!("file", "docs/a").unwrap()).await.unwrap();
+    let _held = service.instance().acquire_unsupervised(&lock_key!("file", "docs/a").unwrap()).await.unwrap();
     for (method, path, destination, status) in [
         ("PUT", "/docs/a", "", 409),
         ("DELETE", "/docs//./%61", "", 409),

@@ -24,7 +24,7 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     Ok(())
 }
 
-/// The guide's relay, except that its batch gets the lock.
+/// Like the guide's relay, but its batch gets the lock, and a timeout frees that lock.
 async fn relay(db: Database, leader: Leadership) -> std::io::Result<TermEnd> {
     loop {
         timeout(Duration::from_secs(30), send_next_batch(&db, leader.held().clone())).await??;

@@ -8,6 +8,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::time::{sleep, timeout};
+use tower::BoxError;
 use tower_redis_lock::{KeyError, Leadership, Locker, TermEnd, lock_key};
 
 use super::{End, FastForward, Work, at};
@@ -18,9 +19,9 @@ fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
     Ok(())
 }
 
-async fn relay(db: Database, leader: Leadership) -> std::io::Result<TermEnd> {
+async fn relay(db: Database, leader: Leadership) -> Result<TermEnd, BoxError> {
     loop {
-        timeout(Duration::from_secs(30), send_next_batch(&db)).await??;
+        timeout(Duration::from_secs(30), leader.held().run(send_next_batch(&db))).await???;
         tokio::select! {
             () = sleep(Duration::from_secs(1)) => {}
             () = leader.shutting_down() => return Ok(leader.stand_by()),
@@ -77,7 +78,7 @@ async fn drain_ends_the_leader_loop_and_another_instance_takes_over() {
 }
 
 #[tokio::test]
-async fn leader_whose_batch_hangs_steps_down_and_batches_resume() {
+async fn leader_whose_batch_hangs_steps_down_and_batches_resume_a_ttl_later() {
     let service = FastForward::starting_at(at(0, 0)).await;
     for name in ["a", "b"] {
         start_relay(&service.instance(), Arc::new(name)).unwrap();
@@ -87,6 +88,9 @@ async fn leader_whose_batch_hangs_steps_down_and_batches_resume() {
     service.skip(secs(15)).await;
     assert_eq!(Work::started(), 1, "a slow batch was stopped early");
     service.skip(secs(15)).await;
+    sleep(secs(2)).await; // time for a standby to start too early
+    assert_eq!((Work::started(), &service.redis.get("shop:outbox").await), (1, &first_term));
+    service.skip(secs(30)).await;
     Work::until_started(2).await;
     assert_ne!(service.redis.get("shop:outbox").await, first_term);
     Work::end(End::Success);

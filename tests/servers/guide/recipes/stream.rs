@@ -1,16 +1,16 @@
-//! The stream in the documentation of `HeldLock`.
+//! The stream in the documentation of `OnDisconnect::Stop`.
 
 use std::cell::Cell;
 use std::convert::Infallible;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response, Sse, sse::Event};
-use axum::{Router, extract::Request, routing::post};
+use axum::{Extension, Router, extract::Request, routing::post};
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
-use tower_redis_lock::{HeldLock, LockLayer, Locker, RouteKey};
+use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RouteKey};
 
 use super::{End, Work};
 
@@ -23,7 +23,8 @@ async fn chat(lock: HeldLock) -> impl IntoResponse {
         record_usage().await;
         drop(lock); // holds the lock until here
     });
-    Sse::new(futures_util::stream::poll_fn(move |cx| events.poll_recv(cx)))
+    let events = futures_util::stream::poll_fn(move |cx| events.poll_recv(cx));
+    (Extension(OnDisconnect::Stop), Sse::new(events))
 }
 
 /// `End::Success` produces an event, and `End::Error` ends the stream.

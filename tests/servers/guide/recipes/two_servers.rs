@@ -43,6 +43,6 @@ async fn serve_until_stops_two_servers_gracefully_and_drains_only_its_own_locker
     };
     let (report, ()) = tokio::join!(locker.serve_until(Work::until_started(2), secs(300), servers), clients);
     assert_eq!(report.unwrap().stopped(), 0);
-    assert!(locker.with_name("clone").acquire(&key("k")).await.is_err());
-    assert!(separate.acquire(&key("k")).await.is_ok());
+    assert!(locker.with_name("clone").acquire_unsupervised(&key("k")).await.is_err());
+    assert!(separate.acquire_unsupervised(&key("k")).await.is_ok());
 }

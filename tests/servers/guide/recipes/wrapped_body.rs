@@ -31,7 +31,7 @@ async fn call_keeps_its_lock_if_cancelled_frees_it_after_a_panic_and_is_stopped_
     let call = start();
     Work::until_started(1).await;
     drop(call); // as tonic does if the client cancels
-    assert!(tolerant_locker(&redis.url(), "bank:").acquire(&key).await.unwrap_err().is_busy());
+    assert!(tolerant_locker(&redis.url(), "bank:").acquire_unsupervised(&key).await.unwrap_err().is_busy());
     Work::end(End::Success);
     redis.until_no_key("bank:account:7", secs(20)).await;
 

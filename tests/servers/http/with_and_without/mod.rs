@@ -123,9 +123,9 @@ async fn run(
         let mut settings = locker.settings().to_builder();
         match state {
             Key::Free => {}
-            Key::Busy => rival = Some(locker.acquire(&key).await.unwrap()),
+            Key::Busy => rival = Some(locker.acquire_unsupervised(&key).await.unwrap()),
             Key::StaysBusy => {
-                _lasting_rival = Some(locker.acquire(&key).await.unwrap());
+                _lasting_rival = Some(locker.acquire_unsupervised(&key).await.unwrap());
                 settings = settings.max_wait(ms(random.u64(..12)));
             }
         }
@@ -164,7 +164,7 @@ async fn run(
 
     _lasting_rival = None;
     if let Some((locker, _)) = layer {
-        drop(locker.acquire(&key).await.expect("the request releases its lock"));
+        drop(locker.acquire_unsupervised(&key).await.expect("the request releases its lock"));
     }
     let events = app.events();
     assert_eq!(events.started, events.handler_ended, "the handler outlives its lock: {layer:?}");

@@ -15,10 +15,10 @@ use tower_redis_lock::telemetry::names::STORE_DELAYED;
 async fn lock_granted_while_the_runtime_is_blocked_is_reacquired_with_a_fresh_ttl() {
     let redis = RedisServer::start().await;
     let locker = redis_locker(&redis.url(), "", ttl_and_wait(secs(10), ms(0)).command_timeout(secs(2)));
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     let k = key("k");
     let pause = async { std::thread::sleep(secs(10)) };
-    let (late, ()) = tokio::join!(locker.acquire(&k), pause);
+    let (late, ()) = tokio::join!(locker.acquire_unsupervised(&k), pause);
     // The lock from before the pause was taken back, so this is a new one.
     assert!(late.unwrap().held().remaining() > secs(5));
     eventually("the lock to be free", secs(5), async || locker.holder(&k).await.unwrap().is_none()).await;
@@ -42,10 +42,10 @@ async fn short_lived_runtimes_on_four_threads_are_not_mistaken_for_a_failover() 
             let slow = SlowDrop;
             tokio::spawn(async move { (slow, std::future::pending::<()>().await) });
         }
-        locker.acquire(&key(&name)).await.unwrap().release().await.unwrap();
+        locker.acquire_unsupervised(&key(&name)).await.unwrap().release().await.unwrap();
         // Some runtimes end with an attempt in flight.
         if fastrand::bool() {
-            drop(locker.acquire(&key(&name)).now_or_never());
+            drop(locker.acquire_unsupervised(&key(&name)).now_or_never());
         }
     };
     let run_thread = |thread| {

@@ -15,7 +15,7 @@ async fn overflowing_the_redis_tracking_table_causes_no_flood_of_reads() {
     let locker = tolerant_locker(&redis.url(), "");
     let mut guards = Vec::new();
     for index in 0..100 {
-        guards.push(locker.acquire(&key(&format!("k{index}"))).await.unwrap());
+        guards.push(locker.acquire_unsupervised(&key(&format!("k{index}"))).await.unwrap());
     }
     sleep(secs(1)).await;
     let looks = async || redis.calls().await.get("evalsha").copied().unwrap_or_default();
@@ -32,7 +32,7 @@ async fn deleted_lock_is_noticed_soon_after_a_temporary_authentication_failure()
     let store = RedisStore::new(&redis.url().replace("//", "//shop:secret@")).unwrap();
     let settings = tolerant().ttl(secs(600)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(500)).await;
     let () = redis.command(&["ACL", "SETUSER", "shop", "resetpass", ">other"]).await;
     let _: i64 = redis.command(&["CLIENT", "KILL", "TYPE", "normal"]).await;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, secs};
+use test_support::guards::Guards;
 use test_support::lockers::redis_locker;
 use test_support::proxy::{Connection, Proxy};
 use test_support::redis_server::RedisServer;
@@ -61,7 +62,7 @@ async fn failed_acquire_command_that_reaches_redis_after_its_connection_closed_l
     let locker = warm_locker(&proxy).await;
     proxy.hold_back("p:k", Connection::Closes);
     proxy.refuse();
-    locker.try_acquire(&key("k")).await.unwrap_err();
+    locker.try_guard(&key("k")).await.unwrap_err();
     proxy.accept_again();
     sleep(LATE).await;
     check_late_token_is_removed(&redis, &proxy).await;

@@ -10,6 +10,7 @@ use test_support::cluster::Cluster;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, eventually_some, ms, secs};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::instances::{acquire_when_available, take_turn};
 use test_support::lockers::{builder_on, patient_locker, redis_locker, ttl_and_wait};
 use test_support::proxy::{Connection, Proxy};
@@ -43,7 +44,9 @@ async fn fill(redis: &RedisServer) {
 
 fn request(locker: &Locker) -> Running<()> {
     let locker = locker.clone();
-    Running::start(async move { locker.acquire(&semaphore()).await.unwrap().release().await.unwrap() })
+    Running::start(async move {
+        locker.acquire_unsupervised(&semaphore()).await.unwrap().release().await.unwrap()
+    })
 }
 
 /// Waits until `count` processes are in the queue, and returns the token of the last one.
@@ -278,7 +281,7 @@ async fn cleanup_frees_places_on_both_nodes_of_a_migrating_slot() {
     let [source, target] = &cluster.nodes[..2] else { unreachable!("there are three masters") };
     let locker = redis_locker(&cluster.url(), "{b}", ttl_and_wait(secs(600), secs(60)));
     let limited = key("k").at_most(NonZeroU8::new(3).unwrap());
-    let guards = locker.acquire_all(&limited.places()).await.unwrap();
+    let guards = locker.keep_all(&limited.places()).await.unwrap();
     let mut names: Vec<String> = source.command(&["KEYS", "{b}*"]).await;
     names.retain(|name| !name.contains("queue") && !name.contains("place:0"));
     names.sort();
@@ -286,7 +289,7 @@ async fn cleanup_frees_places_on_both_nodes_of_a_migrating_slot() {
     for name in &names {
         let () = source.command(&["SET", name, "rival", "PX", "600000"]).await;
     }
-    let mut waiting = Box::pin(locker.acquire(&limited));
+    let mut waiting = Box::pin(locker.acquire_unsupervised(&limited));
     let queued = eventually_some("a queue entry", secs(20), async || {
         let queue = source.command::<Vec<String>>(&["KEYS", "*queue*"]).await.pop()?;
         Some(source.get(&queue).await?.lines().nth(1)?.rsplit(' ').next()?.to_owned())

@@ -68,7 +68,7 @@ async fn request_cancelled_in_a_store_wrapper_after_redis_granted_it_leaves_no_l
         builder_on(Audited(RedisStore::new(&redis.url()).unwrap()), "p:", tolerant()).build().unwrap();
     for key in [key("k"), key("k").at_most(3.try_into().unwrap())] {
         let locker = locker.clone();
-        let request = Running::start(async move { locker.acquire(&key).await.map(drop) });
+        let request = Running::start(async move { locker.acquire_unsupervised(&key).await.map(drop) });
         redis.until_key("p:k").await;
         sleep(ms(200)).await;
         drop(request);

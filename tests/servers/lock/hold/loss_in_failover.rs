@@ -11,6 +11,7 @@ use http::{Request, Response};
 use test_support::cluster::Cluster;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::instances::{acquire_when_available, instance, instance_on, take_turn};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -138,7 +139,7 @@ async fn no_work_starts_after_redis_data_loss_until_the_old_holder_has_noticed()
     let mut redis = start_server().await;
     let (holder, keys) =
         (instance_without_watch(&redis.url()), ["/request", "job", "leader", "fill"].map(key));
-    let old = holder.acquire_all(&keys).await.unwrap();
+    let old = holder.keep_all(&keys).await.unwrap();
     let overlaps = || old.held().iter().any(|held| held.is_held());
     let lockers = [(); 4].map(|()| instance(&redis.url()));
     for locker in &lockers {
@@ -177,7 +178,7 @@ async fn holder_keeps_its_lock_over_a_restart_with_an_append_only_file() {
     let mut redis = RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]).await;
     redis.use_connection_ids(200).await;
     let holder = instance(&redis.url());
-    let guard = holder.acquire(&key("k")).await.unwrap();
+    let guard = holder.acquire_unsupervised(&key("k")).await.unwrap();
     redis.restart_with_data(&[]).await;
     // This is delayed until held locks were looked at.
     take_turn(&holder, &key("other")).await;

@@ -15,7 +15,7 @@ async fn lock_past_max_hold_is_released_even_if_its_first_acquire_reply_was_lost
     let locker = redis_locker(&proxy.url(), "", settings.max_wait(secs(10)));
     proxy.swallow_replies_to("SET", 1);
     let name = key("k");
-    let (guard, ()) = tokio::join!(locker.acquire(&name), async {
+    let (guard, ()) = tokio::join!(locker.acquire_unsupervised(&name), async {
         redis.until_key("k").await;
         proxy.close_all();
     });

@@ -1,8 +1,9 @@
-//! `acquire_all`: the order of the locks, the common time limit, and failures of single locks.
+//! `with_locks`: the order of the locks, the common time limit, and failures of single locks.
 
 use test_support::doubles::key;
 use test_support::environment::load_factor;
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::lockers::redis_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -32,6 +33,6 @@ async fn acquire_all_of_16_keys_is_not_starved_by_single_key_clients() {
     for _ in 0..25 * load_factor() {
         sleep(ms(200)).await;
         let batch: Vec<_> = (0..16).map(|_| random_key()).collect();
-        patient.acquire_all(&batch).await.unwrap().release().await.unwrap();
+        patient.keep_all(&batch).await.unwrap().release().await.unwrap();
     }
 }

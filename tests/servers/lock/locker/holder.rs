@@ -5,6 +5,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::traced::Traced;
 use test_support::doubles::{key, owner};
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::lockers::tolerant;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -24,7 +25,7 @@ fn instance(redis: &RedisServer, name: &str) -> Locker {
 
 /// The holder that refuses an attempt.
 async fn held_by(locker: &Locker) -> Option<Holder> {
-    match locker.try_acquire(&key("k")).await {
+    match locker.try_guard(&key("k")).await {
         Err(AcquireError::Contended(contended)) => Some(contended),
         other => panic!("not contended: {other:?}"),
     }
@@ -35,7 +36,7 @@ async fn contention_error_and_log_name_the_holding_instance() {
     let (redis, traced) = (RedisServer::start().await, Traced::start(LevelFilter::DEBUG));
     let (a, b) = (instance(&redis, "orders-a"), instance(&redis, "orders-b"));
     for (holder, other, name) in [(&a, &b, "orders-a/req-81"), (&b, &a, "orders-b/req-81")] {
-        let guard = holder.with_owner(owner("req-81")).acquire(&key("k")).await.unwrap();
+        let guard = holder.with_owner(owner("req-81")).acquire_unsupervised(&key("k")).await.unwrap();
         let token = redis.get("k").await.unwrap();
         assert_eq!(&token[32..], format!(":{name}"));
 
@@ -87,10 +88,10 @@ async fn lock_that_was_handed_over_has_the_label_of_its_new_holder() {
     let (redis, recorded) = (RedisServer::start().await, Recorded::start());
     let locker = instance(&redis, "orders-a");
     let patient = locker.with_settings(tolerant().max_wait(secs(60)).build().unwrap());
-    let guard = locker.with_owner(owner("first")).acquire(&key("k")).await.unwrap();
+    let guard = locker.with_owner(owner("first")).acquire_unsupervised(&key("k")).await.unwrap();
     let first = redis.get("k").await.unwrap();
     let second = patient.with_owner(owner("second"));
-    let waiter = Running::start(async move { second.acquire(&key("k")).await });
+    let waiter = Running::start(async move { second.acquire_unsupervised(&key("k")).await });
     tokio::task::yield_now().await;
     guard.release().await.unwrap();
     let guard = waiter.end().await.unwrap();
@@ -110,8 +111,8 @@ async fn redis_notification_detects_the_loss_of_a_lock_with_an_owner_label() {
     let monitor = redis.monitor().await;
     let locker = instance(&redis, "orders-a");
     // If Redis reports nothing, only the first key is read again.
-    let _first = locker.acquire(&key("a")).await.unwrap();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let _first = locker.acquire_unsupervised(&key("a")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let read = async |times: usize| {
         eventually("the background task to read the key", secs(15), async || {
             monitor.commands_on("GET", "k").len() >= times

@@ -3,6 +3,7 @@
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::instances::{take_turn, unless_store_failed};
 use test_support::lockers::{tolerant, tolerant_locker};
 use test_support::proxy::Proxy;
@@ -24,11 +25,11 @@ async fn locking_recovers_from_an_outage_if_the_acl_allows_only_lock_keys() {
     let settings = tolerant().max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store, "shop:").settings(settings).build().unwrap();
     let key = key("order:42");
-    locker.acquire(&key).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key).await.unwrap().release().await.unwrap();
     proxy.refuse();
     proxy.close_all();
     eventually("the outage to be noticed", secs(30), async || {
-        let result = locker.acquire(&key).await;
+        let result = locker.acquire_unsupervised(&key).await;
         sleep(ms(300)).await;
         is_outage(&result)
     })
@@ -42,11 +43,11 @@ async fn locking_recovers_from_an_outage_if_the_acl_allows_only_lock_keys() {
 async fn redis_out_of_memory_counts_as_an_outage_until_memory_is_available() {
     let redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "");
-    let _held = locker.acquire(&key("held")).await.unwrap();
+    let _held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     redis.config_set("maxmemory", "1000").await;
     eventually("an outage", secs(10), async || {
-        assert!(locker.try_acquire(&key("held")).await.is_err());
-        is_outage(&locker.try_acquire(&key("free")).await)
+        assert!(locker.try_guard(&key("held")).await.is_err());
+        is_outage(&locker.try_guard(&key("free")).await)
     })
     .await;
     redis.config_set("maxmemory", "0").await;
@@ -63,18 +64,19 @@ async fn open_connections_keep_working_after_the_redis_password_changes() {
     let settings =
         LockSettings::builder().ttl(secs(6)).command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
-    let held = locker.acquire(&key("held")).await.unwrap();
+    let held = locker.acquire_unsupervised(&key("held")).await.unwrap();
     sleep(ms(2500)).await; // until it was renewed
 
     let () = redis.command(&["ACL", "SETUSER", "shop", "resetpass", ">other"]).await;
     proxy.freeze();
-    assert!(locker.acquire(&key("late")).await.is_err());
+    assert!(locker.acquire_unsupervised(&key("late")).await.is_err());
     proxy.unfreeze();
     let mut refused = 0;
     for number in 0..100 {
         sleep(ms(50)).await;
-        refused +=
-            usize::from(unless_store_failed(locker.acquire(&key(&format!("k{number}"))).await).is_none());
+        refused += usize::from(
+            unless_store_failed(locker.acquire_unsupervised(&key(&format!("k{number}"))).await).is_none(),
+        );
     }
     assert!(refused < 10, "{refused} of 100 acquisitions were refused");
     assert_eq!(held.held().lost_reason(), None);
@@ -88,14 +90,14 @@ async fn check_used_although_no_new_clients_are_accepted(user: &str) {
     let settings = LockSettings::builder().command_timeout(secs(1)).max_wait(ms(0)).build().unwrap();
     let store = RedisStore::new(&format!("redis://{user}{}/", proxy.addr())).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 
     let () = redis::cmd("CONFIG").arg(&["SET", "maxclients", "1"]).query_async(&mut admin).await.unwrap();
     proxy.freeze();
-    assert!(locker.acquire(&key("late")).await.is_err());
+    assert!(locker.acquire_unsupervised(&key("late")).await.is_err());
     proxy.unfreeze();
     sleep(ms(1500)).await; // the runbook promises recovery within a second
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]

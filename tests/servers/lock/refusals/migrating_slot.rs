@@ -84,12 +84,16 @@ async fn check_locks_work(slow: usize) {
     let migration = Migration::with_slow_node(slow).await;
     let settings = ttl_and_wait(secs(600), secs(60));
     let locker = builder_on(migration.store(), "{b}", settings).build().unwrap();
-    let early = locker.acquire(&key("early")).await.unwrap();
+    let early = locker.acquire_unsupervised(&key("early")).await.unwrap();
     migration.proxies[slow].delay_replies(ms(150));
     early.release().await.unwrap();
     let keys = [key("free"), key("twice"), key("twice"), key("limited").at_most(2.try_into().unwrap())];
-    join_all(keys.iter().map(async |key| locker.acquire(key).await.unwrap().release().await.unwrap())).await;
-    let cancelled = async |after| drop(timeout(ms(after), locker.acquire(&key(&format!("c{after}")))).await);
+    join_all(
+        keys.iter().map(async |key| locker.acquire_unsupervised(key).await.unwrap().release().await.unwrap()),
+    )
+    .await;
+    let cancelled =
+        async |after| drop(timeout(ms(after), locker.acquire_unsupervised(&key(&format!("c{after}")))).await);
     join_all([1, 50, 120, 400].map(cancelled)).await;
     migration.check_no_lock_stays().await;
 }
@@ -108,7 +112,7 @@ async fn locks_are_acquired_and_released_while_the_migrating_node_answers_150_ms
 async fn release_that_is_resent_on_a_new_connection_succeeds_while_its_slot_migrates() {
     let migration = Migration::with_slow_node(IMPORTING).await;
     let locker = builder_on(migration.store(), "{b}", ttl_and_wait(secs(600), secs(60))).build().unwrap();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     migration.proxies[IMPORTING].hold_back("EVAL", Connection::Closes);
     guard.release().await.unwrap();
     migration.check_no_lock_stays().await;
@@ -120,11 +124,11 @@ async fn call_fails_after_one_attempt_if_the_importing_node_hangs() {
     let (mut migration, recorded) = (Migration::with_slow_node(IMPORTING).await, Recorded::start());
     let settings = LockSettings::builder().max_wait(secs(0)).command_timeout(secs(3));
     let locker = builder_on(migration.store(), "{b}", settings).build().unwrap();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     // Lets the last query for the slot map become too old to show that the cluster works.
     tokio::time::sleep(secs(1)).await;
     migration.cluster.nodes[IMPORTING].pause().await;
-    let result = locker.acquire(&key("k")).await;
+    let result = locker.acquire_unsupervised(&key("k")).await;
     assert!(matches!(&result, Err(AcquireError::Store(error)) if !error.is_outage()), "{result:?}");
     assert_eq!(recorded.sum("tower_lock_store_errors_total", &[("operation", "acquire")]), 1.0);
 }

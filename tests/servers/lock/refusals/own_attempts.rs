@@ -8,6 +8,7 @@ use test_support::cluster::Cluster;
 use test_support::doubles::UnlessBusy;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::lockers::{redis_locker, tolerant, tolerant_locker};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -20,8 +21,8 @@ use tower_redis_lock::{LockSettings, LockSettingsBuilder, Locker};
 async fn warm_locker(url: &str, settings: LockSettingsBuilder) -> Locker {
     let locker = redis_locker(url, "{b}", settings.max_wait(Duration::ZERO));
     let patient = locker.with_settings(tolerant().build().unwrap());
-    let guard = patient.acquire(&key("warm")).await.unwrap();
-    tolerant_locker(url, "{b}").try_acquire(&key("warm")).await.unwrap_err();
+    let guard = patient.acquire_unsupervised(&key("warm")).await.unwrap();
+    tolerant_locker(url, "{b}").try_guard(&key("warm")).await.unwrap_err();
     guard.release().await.unwrap();
     locker
 }
@@ -41,9 +42,9 @@ async fn has_run(locker: Locker, method: Method) -> bool {
         Method::NoWait => {
             locker.no_wait().with_lock(&key, async |_| ()).await.unless_busy().unwrap().is_some()
         }
-        Method::TryAcquire => locker.try_acquire(&key).await.is_ok(),
+        Method::TryAcquire => locker.try_guard(&key).await.is_ok(),
         Method::RunOnce => locker.run_once(&key, secs(60), async |_| Ok::<_, ()>(())).await.unwrap().unwrap(),
-        Method::AcquireAll => locker.acquire_all(&[key]).await.is_ok(),
+        Method::AcquireAll => locker.keep_all(&[key]).await.is_ok(),
         Method::WithLock => locker.with_lock(&key, async |_| ()).await.is_ok(),
     }
 }
@@ -124,7 +125,7 @@ async fn requests_whose_timeout_outlasts_700_ms_of_clusterdown_do_not_run_unlock
         let () = cluster.nodes[0].command(&["CLUSTER", "ADDSLOTS", slot]).await;
         // For the locker, the outage ends with the first reply. The requests retry every 100 ms,
         // and after a stall they do so together, so their first reply can come that much later.
-        drop(locker.try_acquire(&key("other")).await.unwrap());
+        drop(locker.try_guard(&key("other")).await.unwrap());
         Instant::now()
     };
     let (answers, recovered) = tokio::join!(calls_20_ms_apart(request), recovery);

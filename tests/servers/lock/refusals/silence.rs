@@ -25,7 +25,7 @@ async fn connected(url: &str) -> Locker {
 async fn check_store_errors_while_paused(url: &str, server: &mut RedisServer) {
     let (locker, key) = (connected(url).await, key("k"));
     server.pause().await;
-    for result in join_all((0..20).map(|_| locker.acquire(&key))).await {
+    for result in join_all((0..20).map(|_| locker.acquire_unsupervised(&key))).await {
         assert!(matches!(result, Err(AcquireError::Store(_))), "{result:?}");
     }
 }
@@ -47,13 +47,14 @@ async fn check_blocked_runtime_is_no_outage(stop_new_connections: impl FnOnce(&P
     let proxy = Proxy::on_another_thread_to(redis.addr()).await;
     let locker = connected(&proxy.url()).await;
     stop_new_connections(&proxy);
-    assert!(locker.acquire(&key("cancelled")).now_or_never().is_none());
+    assert!(locker.acquire_unsupervised(&key("cancelled")).now_or_never().is_none());
     std::thread::sleep(secs(4));
     proxy.accept_again();
     proxy.repoint(redis.addr());
     let locker = locker.with_settings(tolerant().build().unwrap());
     for result in
-        join_all((0..10).map(async |number| locker.acquire(&key(&format!("k{number}"))).await)).await
+        join_all((0..10).map(async |number| locker.acquire_unsupervised(&key(&format!("k{number}"))).await))
+            .await
     {
         assert!(result.is_ok(), "{result:?}");
     }
@@ -81,7 +82,7 @@ async fn call_that_is_cancelled_on_a_second_runtime_is_no_outage_while_the_conne
     let cancel = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            timeout(ms(100), elsewhere.acquire(&key("cancelled"))).await.unwrap_err();
+            timeout(ms(100), elsewhere.acquire_unsupervised(&key("cancelled"))).await.unwrap_err();
             sleep(secs(5)).await;
         });
     };
@@ -107,7 +108,7 @@ async fn hung_redis_is_detected_although_clients_leave_early_and_a_second_runtim
     let idle = idle.await.unwrap();
     redis.pause().await;
     let is_outage = async || {
-        let result = timeout(ms(300), locker.acquire(&key("k"))).await;
+        let result = timeout(ms(300), locker.acquire_unsupervised(&key("k"))).await;
         matches!(result, Ok(Err(AcquireError::Store(error))) if error.is_outage())
     };
     let detected = timeout(secs(20), async { while !is_outage().await {} }).await;

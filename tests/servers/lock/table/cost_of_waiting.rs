@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::{instance_on_this_thread, take_turn};
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
@@ -88,6 +89,6 @@ async fn free_key_costs_one_script_and_two_after_a_key_with_the_same_mark_had_a_
     };
     assert_eq!(scripts_of("{a}before").await, 1);
     redis.rival_takes("p:{a}busy").await;
-    locker.acquire_within(&key("{a}busy"), ms(1)).await.unwrap_err();
+    locker.guard_within(&key("{a}busy"), ms(1)).await.unwrap_err();
     assert_eq!((scripts_of("{a}after").await, scripts_of("{b}after").await), (2, 1));
 }

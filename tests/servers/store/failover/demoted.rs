@@ -90,17 +90,17 @@ async fn lock_is_renewed_and_released_even_if_some_connections_reach_a_stale_rep
     let store = RedisStore::new(&servers.proxy.url()).unwrap();
     let locker = Locker::builder(store, "").settings(settings).build().unwrap();
     // Opens all connections.
-    let earlier = locker.acquire(&key("earlier")).await.unwrap();
-    drop(locker.acquire(&key("dropped")).await.unwrap());
+    let earlier = locker.acquire_unsupervised(&key("earlier")).await.unwrap();
+    drop(locker.acquire_unsupervised(&key("dropped")).await.unwrap());
     eventually("a renewal", secs(10), async || servers.old.calls().await.contains_key("pexpire")).await;
     servers.fail_over().await;
 
-    let kept = locker.acquire(&key("kept")).await.unwrap();
+    let kept = locker.acquire_unsupervised(&key("kept")).await.unwrap();
     // This lock does not expire during the test, so only its release removes it.
     let lasting = locker.with_settings(
         LockSettings::builder().ttl(secs(300)).command_timeout(secs(2)).max_wait(secs(20)).build().unwrap(),
     );
-    drop(lasting.acquire(&key("dropped")).await.unwrap());
+    drop(lasting.acquire_unsupervised(&key("dropped")).await.unwrap());
     servers.new.until_no_key("dropped", secs(10)).await;
     tokio::time::sleep(secs(7)).await;
     assert_eq!(kept.held().lost_reason(), None);

@@ -55,7 +55,7 @@ async fn holder_detects_failover_from_a_hung_master_before_a_new_holder_starts()
     old.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
     let (a, b) = (at(&endpoint.url()), at(&endpoint.url()));
-    let first = a.acquire(&key("k")).await.unwrap();
+    let first = a.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(400)).await;
     take_turn(&b, &key("other")).await;
     old.pause().await;
@@ -79,7 +79,7 @@ async fn request_left_unpolled_during_the_failover_delay_leaves_no_lock() {
     let (locker, k) = (locker.with_settings(settings), key("k"));
     take_turn(&locker, &k).await;
     redis.restart().await;
-    let mut request = pin!(locker.acquire(&k));
+    let mut request = pin!(locker.acquire_unsupervised(&k));
     timeout(ms(300), &mut request).await.unwrap_err();
     redis.until_key("p:k").await;
     redis.until_no_key("p:k", secs(10)).await;
@@ -111,7 +111,7 @@ async fn renewals_back_off_while_a_restarted_redis_refuses_writes() {
 async fn redis_stall_during_the_first_release_does_not_disable_the_wait_queue() {
     let (mut redis, logged) = (RedisServer::start().await, Logged::start());
     let locker = at(&redis.url());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     redis.pause().await;
     let _unanswered = timeout(ms(700), guard.release()).await;
     redis.resume();
@@ -131,7 +131,7 @@ async fn tls_server_at_maxclients_is_not_treated_as_a_failover() {
         redis::cmd("CONFIG").arg("SET").arg("maxclients").arg(most).exec_async(&mut admin).await.unwrap();
     };
     limit(2).await;
-    let _guard = locker.acquire(&key("k")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(secs(2)).await;
     limit(100).await;
     sleep(ms(1500)).await;

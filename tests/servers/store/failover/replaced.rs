@@ -9,6 +9,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::{acquire_when_available, instance_on_this_thread, take_turn};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -47,7 +48,7 @@ async fn check_was_delayed(guard: LockGuard, before: Instant, logged: &Logged) {
 async fn try_acquire_after_a_redis_restart_is_delayed_but_succeeds() {
     let logged = Logged::start();
     let (_redis, locker, before) = restarted_while_idle().await;
-    let guard = locker.try_acquire(&key("k")).await.unwrap();
+    let guard = locker.try_guard(&key("k")).await.unwrap();
     check_was_delayed(guard, before, &logged).await;
     assert_eq!(logged.lines_with(WARNING).len(), 1, "{}", logged.text());
 }
@@ -82,7 +83,7 @@ async fn request_cancelled_during_the_failover_delay_releases_its_lock() {
         let k = key("k");
         tokio::select! {
             biased;
-            result = locker.acquire(&k) => {
+            result = locker.acquire_unsupervised(&k) => {
                 result.unwrap().release().await.unwrap();
                 assert!(before.elapsed() >= DELAY, "new work started after {:?}", before.elapsed());
                 return Err("the delay ended before the test cancelled the request".to_owned());
@@ -123,7 +124,7 @@ async fn failed_connection_is_treated_as_a_failover_even_if_redis_client_ids_wer
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
     redis.kill();
-    locker.try_acquire(&key("other")).await.unwrap_err();
+    locker.try_guard(&key("other")).await.unwrap_err();
     let before = Instant::now();
     redis.restart().await;
     redis.use_connection_ids(200).await;
@@ -157,7 +158,7 @@ async fn first_connections_of_a_process_are_not_treated_as_a_failover() {
     {
         let locker = instance_on_this_thread(url);
         let keys = KEYS.map(|tag| key(&format!("{{{tag}}}")));
-        let guards = locker.acquire_all(&keys).await.unwrap();
+        let guards = locker.keep_all(&keys).await.unwrap();
         // The watch opens connections of its own.
         sleep(ms(400)).await;
         guards.release().await.unwrap();
@@ -177,7 +178,7 @@ async fn connection_closed_by_the_redis_idle_timeout_is_not_treated_as_a_failove
         clients.lines().all(|line| id(line) > newer)
     })
     .await;
-    locker.try_acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.try_guard(&key("k")).await.unwrap().release().await.unwrap();
     assert_eq!(logged.lines_with(WARNING), [""; 0]);
 }
 

@@ -13,6 +13,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::lockers::tolerant;
 use test_support::redis_server::{RIVAL, RedisServer, connect};
 use test_support::service::{post, send};
@@ -117,7 +118,7 @@ async fn loss_under_with_lock_counts_once_and_lost_reason_stays_none() {
 #[tokio::test]
 async fn loss_under_a_released_guard_counts_once_and_the_release_fails() {
     check(async |locker, work, _| {
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         work.run(guard.held().clone()).await.unwrap();
         assert_eq!(guard.release().await.is_ok(), work.fault == Fault::None);
     })
@@ -127,7 +128,7 @@ async fn loss_under_a_released_guard_counts_once_and_the_release_fails() {
 #[tokio::test]
 async fn loss_under_a_dropped_guard_counts_once() {
     check(async |locker, work, _| {
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         work.run(guard.held().clone()).await.unwrap();
     })
     .await;
@@ -137,7 +138,7 @@ async fn loss_under_a_dropped_guard_counts_once() {
 async fn loss_of_one_of_several_keys_or_places_counts_once() {
     for keys in [vec![key("a"), key("b")], key("k").at_most(3.try_into().unwrap()).places()] {
         check(async |locker, work, _| {
-            let guards = locker.acquire_all(&keys).await.unwrap();
+            let guards = locker.keep_all(&keys).await.unwrap();
             work.run(guards.held()[1].clone()).await.unwrap();
         })
         .await;
@@ -148,7 +149,7 @@ async fn loss_of_one_of_several_keys_or_places_counts_once() {
 async fn loss_of_a_semaphores_second_place_counts_once() {
     check(async |locker, work, _| {
         let semaphore = key("k").at_most(2.try_into().unwrap());
-        let _first = locker.acquire(&semaphore).await.unwrap();
+        let _first = locker.acquire_unsupervised(&semaphore).await.unwrap();
         locker.with_lock_scoped(&semaphore, |held| work.run(held)).await.unwrap().unwrap();
     })
     .await;
@@ -213,7 +214,7 @@ async fn loss_under_cancelled_work_counts_once() {
     check(async |locker, work, _| {
         let (name, cancel) = (key("k"), Notify::new());
         let endless = async {
-            let guard = locker.acquire(&name).await.unwrap();
+            let guard = locker.acquire_unsupervised(&name).await.unwrap();
             work.run(guard.held().clone()).await.unwrap();
             cancel.notify_one();
             pending::<()>().await;
@@ -241,8 +242,8 @@ async fn loss_under_panicking_work_counts_once() {
 async fn loss_found_by_a_handover_counts_once() {
     check(async |locker, work, recorded| {
         let name = key("k");
-        let guard = locker.acquire(&name).await.unwrap();
-        let waiter = locker.acquire(&name).then(async |_guard| pending::<()>().await);
+        let guard = locker.acquire_unsupervised(&name).await.unwrap();
+        let waiter = locker.acquire_unsupervised(&name).then(async |_guard| pending::<()>().await);
         let holder = async {
             eventually("the waiter", secs(10), async || recorded.sum(WAITING, &[]) == 1.0).await;
             work.run(guard.held().clone()).await.unwrap();
@@ -259,7 +260,7 @@ async fn losses_around_the_start_of_the_watch_count_once_each() {
     let (redis, recorded) = (RedisServer::start().await, Recorded::start());
     let (locker, work) = (locker(&redis.url(), tolerant()), Work::new(&redis.url(), Fault::Delete));
     join_all((200..300).map(async |age| {
-        let guard = locker.acquire(&key(&format!("k{age}"))).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key(&format!("k{age}"))).await.unwrap();
         sleep(ms(age)).await;
         work.run(guard.held().clone()).await.unwrap();
         guard.release().await.unwrap_err();
@@ -291,7 +292,7 @@ async fn overlap_of_two_instances_after_a_flush_counts_once_as_taken_over() {
     let [first, second] = [(); 2].map(|()| locker(&redis.url(), unwatched()));
     let overlapping = async |_| {
         let () = redis.command(&["FLUSHDB"]).await;
-        second.acquire(&key("k")).await.unwrap()
+        second.acquire_unsupervised(&key("k")).await.unwrap()
     };
     first.with_lock_scoped(&key("k"), overlapping).await.unwrap().release().await.unwrap();
     assert_eq!([recorded.sum(LOST, &[]), recorded.sum(LOST, &[("reason", "taken_over")])], [1.0; 2]);

@@ -26,7 +26,7 @@ async fn release_resent_after_the_period_of_hold_at_least_counts_no_loss() {
         let locker = locker(&proxy.url(), unwatched());
         // The first round loads the script.
         for (name, at_least, lost_replies) in [("first", secs(60), 0), ("k", ms(100), 1)] {
-            let guard = locker.acquire(&key(name)).await.unwrap();
+            let guard = locker.acquire_unsupervised(&key(name)).await.unwrap();
             sleep(WORK).await;
             guard.held().hold_at_least(at_least);
             proxy.swallow(lost_replies);

@@ -51,7 +51,7 @@ async fn hundred_jobs_blocked_on_held_keys_send_few_commands_and_do_not_delay_an
     let rival = locker_builder(fleet.store.clone(), LockSettings::builder()).build().unwrap();
     let mut guards = Vec::new();
     for tenant in 0..100 {
-        guards.push(rival.acquire(&key_of(tenant)).await.unwrap());
+        guards.push(rival.acquire_unsupervised(&key_of(tenant)).await.unwrap());
     }
     fleet.start_worker(100);
     fleet.start_worker(100);

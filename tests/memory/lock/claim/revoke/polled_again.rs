@@ -7,6 +7,7 @@ use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::{AcquireError, LockSettings};
 
@@ -26,7 +27,7 @@ async fn delayed_acquire_command_of_an_unpolled_request_leaves_no_lock() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
-    let mut request = pin!(own.acquire(&key));
+    let mut request = pin!(own.acquire_unsupervised(&key));
     assert!(poll!(&mut request).is_pending());
     sleep(secs(3)).await;
     store.deliver_held_back().unwrap();
@@ -38,8 +39,8 @@ async fn delayed_acquire_command_of_an_unpolled_request_leaves_no_lock() {
 async fn lock_handed_over_late_to_a_refused_and_unpolled_waiter_is_released() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
-    let holder = own.acquire(&key).await.unwrap();
-    let mut waiter = pin!(own.acquire_within(&key, secs(60)));
+    let holder = own.acquire_unsupervised(&key).await.unwrap();
+    let mut waiter = pin!(own.guard_within(&key, secs(60)));
     assert!(poll!(&mut waiter).is_pending());
     store.next(Op::HandOver, [Act::Slow(ms(10))]);
     let mut release = pin!(holder.release());
@@ -55,8 +56,8 @@ async fn lock_handed_over_late_to_a_refused_and_unpolled_waiter_is_released() {
 async fn drain_does_not_wait_for_an_unpolled_waiter_whose_lock_was_revoked() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
-    let holder = own.acquire(&key).await.unwrap();
-    let mut waiter = pin!(own.acquire(&key));
+    let holder = own.acquire_unsupervised(&key).await.unwrap();
+    let mut waiter = pin!(own.acquire_unsupervised(&key));
     assert!(poll!(&mut waiter).is_pending());
     holder.release().await.unwrap();
     sleep(secs(5)).await;
@@ -71,7 +72,7 @@ async fn lock_is_revoked_again_if_its_request_stops_being_polled_a_second_time()
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::LateReply(ms(10)), Act::LateReply(ms(10))]);
-    let mut request = pin!(own.acquire(&key));
+    let mut request = pin!(own.acquire_unsupervised(&key));
     for unpolled in [secs(3), secs(10)] {
         assert!(poll!(&mut request).is_pending());
         sleep(unpolled).await;
@@ -84,7 +85,7 @@ async fn request_that_is_polled_only_every_three_seconds_gets_its_lock() {
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder());
     store.always(Op::Acquire, Act::LateReply(ms(10)));
-    let mut request = pin!(own.try_acquire(&key));
+    let mut request = pin!(own.try_guard(&key));
     for _ in 0..4 {
         if let std::task::Poll::Ready(guard) = poll!(&mut request) {
             return assert!(guard.unwrap().held().is_held());
@@ -99,7 +100,7 @@ async fn request_polled_less_often_than_its_ttl_fails_with_a_not_polled_error() 
     let (store, key) = (ScriptedStore::new(), key("k"));
     let own = locker(store.clone(), LockSettings::builder().ttl(ms(600)));
     store.always(Op::Acquire, Act::LateReply(ms(10)));
-    let mut request = pin!(own.try_acquire(&key));
+    let mut request = pin!(own.try_guard(&key));
     for _ in 0..20 {
         if let std::task::Poll::Ready(result) = poll!(&mut request) {
             let Err(AcquireError::Store(error)) = result else { panic!("{result:?}") };
@@ -115,7 +116,7 @@ async fn unpolled_acquire_all_gives_up_its_keys_and_reacquires_them_when_polled(
     let (store, keys) = (ScriptedStore::with_watch(), [key("a"), key("b")]);
     let own = locker(store.clone(), LockSettings::builder().max_wait(secs(600)));
     let rival = store.rival_takes(&keys[1]);
-    let mut call = pin!(own.acquire_all(&keys));
+    let mut call = pin!(own.keep_all(&keys));
     timeout(secs(10), &mut call).await.unwrap_err();
     assert!(!store.is_free(&keys[0]), "a call that is polled keeps its first key");
     sleep(secs(2)).await;
@@ -131,8 +132,8 @@ async fn lock_wait_and_revocation_are_logged_at_debug_without_the_key() {
     let logged = Logged::start_at(tracing::Level::DEBUG);
     let (own, key) =
         (locker(ScriptedStore::new(), LockSettings::builder().max_wait(secs(60))), key("secret"));
-    let holder = own.acquire(&key).await.unwrap();
-    let mut waiter = pin!(own.acquire(&key));
+    let holder = own.acquire_unsupervised(&key).await.unwrap();
+    let mut waiter = pin!(own.acquire_unsupervised(&key));
     assert!(poll!(&mut waiter).is_pending());
     holder.release().await.unwrap();
     sleep(secs(3)).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::{AcquireError, LockKey, LockSettings, LostReason};
@@ -33,9 +34,9 @@ async fn call_for_free_semaphore_places_does_not_queue_behind_a_call_for_other_p
     let (store, places) = (ScriptedStore::with_watch(), limited(4).places());
     let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(60)));
     store.rival_takes(&places[0]);
-    let mut waiting = std::pin::pin!(locker.acquire_all(&places[..2]));
+    let mut waiting = std::pin::pin!(locker.keep_all(&places[..2]));
     tokio::time::timeout(ms(100), &mut waiting).await.unwrap_err();
-    let _others = tokio::time::timeout(ms(100), locker.acquire_all(&places[2..])).await.unwrap().unwrap();
+    let _others = tokio::time::timeout(ms(100), locker.keep_all(&places[2..])).await.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -43,9 +44,9 @@ async fn refused_or_cancelled_call_for_a_whole_semaphore_leaves_no_keys() {
     let store = ScriptedStore::with_watch();
     let (locker, places) = (locker(store.clone(), LockSettings::builder()), limited(4).places());
     let rival = store.rival_takes(&places[2]);
-    let error = locker.acquire_all(&places).await.unwrap_err();
+    let error = locker.keep_all(&places).await.unwrap_err();
     assert!(error.is_busy(), "{error}");
-    tokio::time::timeout(ms(100), locker.acquire_all(&places)).await.unwrap_err();
+    tokio::time::timeout(ms(100), locker.keep_all(&places)).await.unwrap_err();
     store.free_as(&places[2], &rival);
     eventually("no lock", secs(1), async || store.memory().is_empty()).await;
 }
@@ -57,12 +58,12 @@ async fn call_that_reacquires_its_semaphore_places_does_not_deadlock_with_anothe
     let (other, places) = (key("a").at_most(NonZeroU8::MIN), limited(3).places());
     let job = |keys: Vec<LockKey>| {
         let locker = locker.clone();
-        Running::start(async move { locker.acquire_all(&keys).await.unwrap().release().await.unwrap() })
+        Running::start(async move { locker.keep_all(&keys).await.unwrap().release().await.unwrap() })
     };
-    let holder = locker.acquire(&other).await.unwrap();
+    let holder = locker.acquire_unsupervised(&other).await.unwrap();
     let first = job([vec![other], places.clone()].concat());
     sleep(ms(1500)).await;
-    let client = locker.try_acquire(&places[1]).await.unwrap();
+    let client = locker.try_guard(&places[1]).await.unwrap();
     holder.release().await.unwrap();
     sleep(ms(100)).await;
     let second = job(places);
@@ -79,10 +80,10 @@ async fn acquiring_a_whole_semaphore_fails_immediately_during_a_known_outage() {
     let locker = locker(store.clone(), LockSettings::builder());
     store.always(Op::Acquire, Act::Hang);
     for _ in 0..3 {
-        locker.acquire(&key("k")).await.unwrap_err();
+        locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     }
     let began = Instant::now();
-    let error = locker.acquire_all(&limited(4).places()).await.unwrap_err();
+    let error = locker.keep_all(&limited(4).places()).await.unwrap_err();
     assert!(matches!(&error, AcquireError::Store(error) if error.is_outage()), "{error}");
     assert_eq!(began.elapsed(), Duration::ZERO);
 }
@@ -96,13 +97,13 @@ async fn whole_semaphore_call_beyond_max_waiters_is_refused_and_the_others_succe
     let job = || {
         let locker = locker.clone();
         Running::start(async move {
-            let guards = locker.acquire_all(&limited(2).places()).await?;
+            let guards = locker.keep_all(&limited(2).places()).await?;
             sleep(ms(100)).await;
             guards.release().await.unwrap();
             Ok::<_, AcquireError>(())
         })
     };
-    let client = locker.acquire(&limited(2).places()[0]).await.unwrap();
+    let client = locker.acquire_unsupervised(&limited(2).places()[0]).await.unwrap();
     let mut jobs = Vec::new();
     for _ in 0..4 {
         jobs.push(job());
@@ -133,7 +134,7 @@ async fn acquiring_a_semaphore_together_with_specific_places_of_it_does_not_dead
                 store.free_as(&places[0], &rival);
             };
             let began = Instant::now();
-            let (result, ()) = tokio::join!(locker.acquire_all(&keys), rival_ends);
+            let (result, ()) = tokio::join!(locker.keep_all(&keys), rival_ends);
             assert!(result.is_ok() && began.elapsed() < secs(6), "{limit} {name}: {result:?}");
         }
     }
@@ -151,7 +152,7 @@ async fn max_hold_starts_when_acquire_all_returns() {
             sleep(wait).await;
             store.free_as(&key("bookings"), &rival);
         };
-        let guards = tokio::join!(locker.acquire_all(keys), rival_ends).0.unwrap();
+        let guards = tokio::join!(locker.keep_all(keys), rival_ends).0.unwrap();
         let returned = Instant::now();
         for held in guards.held() {
             assert_eq!((held.lost().await, returned.elapsed()), (LostReason::MaxHold, secs(2)), "{keys:?}");
@@ -171,7 +172,7 @@ async fn two_waiters_for_a_whole_semaphore_both_succeed_after_the_store_loses_it
         let job = |_| {
             let locker = locker(store.clone(), LockSettings::builder().max_wait(secs(5)));
             Running::start(async move {
-                let guards = locker.acquire_all(&limited(4).places()).await?;
+                let guards = locker.keep_all(&limited(4).places()).await?;
                 sleep(ms(300)).await;
                 guards.release().await.unwrap();
                 Ok::<_, AcquireError>(())

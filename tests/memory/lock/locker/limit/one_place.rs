@@ -9,6 +9,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{Tune, key, locker, prefixed_locker_builder, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::store::{Release, StoreErrorKind};
@@ -27,7 +28,7 @@ fn free_places(store: &ScriptedStore, key: &LockKey) -> usize {
 fn holder(locker: &Locker, key: &LockKey, time: Duration) -> Running<Instant> {
     let (locker, key) = (locker.clone(), key.clone());
     Running::start(async move {
-        let guard = locker.acquire(&key).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key).await.unwrap();
         let acquired = Instant::now();
         sleep(time).await;
         guard.release().await.unwrap();
@@ -39,20 +40,23 @@ fn holder(locker: &Locker, key: &LockKey, time: Duration) -> Running<Instant> {
 async fn semaphore_limit_is_enforced_across_instances() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let [a, b] = [(); 2].map(|()| locker(store.clone(), quick()));
-    let first = a.acquire(&limited(3)).await.unwrap();
-    let others = [b.acquire(&limited(3)).await.unwrap(), a.acquire(&limited(3)).await.unwrap()];
+    let first = a.acquire_unsupervised(&limited(3)).await.unwrap();
+    let others = [
+        b.acquire_unsupervised(&limited(3)).await.unwrap(),
+        a.acquire_unsupervised(&limited(3)).await.unwrap(),
+    ];
     for instance in [&a, &b] {
-        let error = instance.acquire(&limited(3)).await.unwrap_err();
+        let error = instance.acquire_unsupervised(&limited(3)).await.unwrap_err();
         let AcquireError::LimitReached(holder) = error else { panic!("{error:?}") };
         assert!(holder.remaining() <= Some(secs(3)));
     }
     // A lock without a limit occupies a place.
-    assert!(matches!(b.acquire(&key("k")).await, Err(AcquireError::Contended(_))));
+    assert!(matches!(b.acquire_unsupervised(&key("k")).await, Err(AcquireError::Contended(_))));
     first.release().await.unwrap();
-    let exclusive = b.acquire(&key("k")).await.unwrap();
-    assert!(a.acquire(&limited(3)).await.is_err());
+    let exclusive = b.acquire_unsupervised(&key("k")).await.unwrap();
+    assert!(a.acquire_unsupervised(&limited(3)).await.is_err());
     exclusive.release().await.unwrap();
-    a.acquire(&limited(3)).await.unwrap().release().await.unwrap();
+    a.acquire_unsupervised(&limited(3)).await.unwrap().release().await.unwrap();
     drop(others);
     recorded.check_settled(9).await;
     assert_eq!(free_places(&store, &limited(3)), 3);
@@ -63,18 +67,18 @@ async fn request_with_a_higher_semaphore_limit_acquires_while_those_with_a_lower
     for max_wait in [secs(0), secs(1)] {
         let store = ScriptedStore::new();
         let locker = locker(store, quick().max_wait(max_wait));
-        let exclusive = locker.acquire(&key("k")).await.unwrap();
-        assert!(locker.acquire(&limited(1)).await.is_err());
-        let second = locker.acquire(&limited(2)).await.unwrap();
+        let exclusive = locker.acquire_unsupervised(&key("k")).await.unwrap();
+        assert!(locker.acquire_unsupervised(&limited(1)).await.is_err());
+        let second = locker.acquire_unsupervised(&limited(2)).await.unwrap();
         assert_eq!(second.held().key(), &limited(2).places()[1]);
         // These wait for one of two places, and one more request for one of three.
         let waiting = [(); 2].map(|()| {
             let locker = locker.clone();
-            Running::start(async move { locker.acquire(&limited(2)).await.is_ok() })
+            Running::start(async move { locker.acquire_unsupervised(&limited(2)).await.is_ok() })
         });
         sleep(ms(10)).await;
         let start = Instant::now();
-        let third = locker.acquire(&limited(3)).await.unwrap();
+        let third = locker.acquire_unsupervised(&limited(3)).await.unwrap();
         assert_eq!(third.held().key(), &limited(3).places()[2]);
         assert_eq!(start.elapsed(), ms(0));
         assert_eq!(ends(waiting.into()).await, [false; 2]);
@@ -91,7 +95,7 @@ async fn whole_semaphore_is_acquired_under_constant_local_load_without_notificat
         let locker = locker.clone();
         Running::start(async move {
             loop {
-                let guard = locker.acquire(&limited(3)).await.unwrap();
+                let guard = locker.acquire_unsupervised(&limited(3)).await.unwrap();
                 sleep(ms(20)).await;
                 guard.release().await.unwrap();
             }
@@ -101,7 +105,7 @@ async fn whole_semaphore_is_acquired_under_constant_local_load_without_notificat
     for _ in 0..20 {
         sleep(ms(200)).await;
         let start = Instant::now();
-        locker.acquire_all(&limited(3).places()).await.unwrap().release().await.unwrap();
+        locker.keep_all(&limited(3).places()).await.unwrap().release().await.unwrap();
         assert!(start.elapsed() < secs(2), "{:?}", start.elapsed());
     }
 }
@@ -131,7 +135,7 @@ async fn simultaneous_requests_are_refused_only_once_the_semaphore_is_full() {
     let locker = locker(store, quick().max_wait(secs(1)).max_waiters(0));
     let request = || {
         let locker = locker.clone();
-        Running::start(async move { locker.acquire(&limited(5)).await })
+        Running::start(async move { locker.acquire_unsupervised(&limited(5)).await })
     };
     let results = ends((0..5).map(|_| request()).collect()).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
@@ -140,7 +144,7 @@ async fn simultaneous_requests_are_refused_only_once_the_semaphore_is_full() {
         let locker = locker.clone();
         Running::start(async move {
             let start = Instant::now();
-            let error = locker.acquire(&limited(5)).await.unwrap_err();
+            let error = locker.acquire_unsupervised(&limited(5)).await.unwrap_err();
             assert!(matches!(error, AcquireError::LimitReached(_)), "{error}");
             start.elapsed()
         })
@@ -181,7 +185,10 @@ async fn saturated_semaphore_averages_at_most_11_commands_per_acquisition() {
 async fn semaphore_place_of_a_dead_holder_is_acquired_when_it_expires() {
     let store = ScriptedStore::new();
     let dead = locker(store.clone(), quick().without_renewal());
-    let places = [dead.acquire(&limited(2)).await.unwrap(), dead.acquire(&limited(2)).await.unwrap()];
+    let places = [
+        dead.acquire_unsupervised(&limited(2)).await.unwrap(),
+        dead.acquire_unsupervised(&limited(2)).await.unwrap(),
+    ];
     let start = Instant::now();
     let patient = locker(store, quick().max_wait(secs(50)).retry(secs(40), secs(40)));
     let waiters = [(); 2].map(|()| holder(&patient, &limited(2), secs(9)));
@@ -195,10 +202,13 @@ async fn semaphore_place_of_a_dead_holder_is_acquired_when_it_expires() {
 async fn deleting_a_semaphore_place_notifies_its_holder_and_wakes_a_local_waiter() {
     let (store, recorded) = (ScriptedStore::with_watch(), Recorded::start());
     let locker = locker(store.clone(), quick().ttl(secs(30)).max_wait(secs(20)).retry(secs(15), secs(15)));
-    let holders = [locker.acquire(&limited(2)).await.unwrap(), locker.acquire(&limited(2)).await.unwrap()];
+    let holders = [
+        locker.acquire_unsupervised(&limited(2)).await.unwrap(),
+        locker.acquire_unsupervised(&limited(2)).await.unwrap(),
+    ];
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { (locker.acquire(&limited(2)).await.unwrap(), Instant::now()) }
+        async move { (locker.acquire_unsupervised(&limited(2)).await.unwrap(), Instant::now()) }
     });
     sleep(secs(1)).await;
     let start = Instant::now();
@@ -215,11 +225,11 @@ async fn deleting_a_semaphore_place_notifies_its_holder_and_wakes_a_local_waiter
 async fn semaphore_acquire_retried_after_a_lost_reply_takes_only_one_place() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(2)));
-    let blocking = locker.acquire(&limited(3)).await.unwrap();
+    let blocking = locker.acquire_unsupervised(&limited(3)).await.unwrap();
     store.next(Op::Acquire, [Act::LoseReply, Act::Fail(StoreErrorKind::Connect)]);
     let acquiring = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&limited(3)).await }
+        async move { locker.acquire_unsupervised(&limited(3)).await }
     });
     eventually("the second place to be held", secs(1), async || free_places(&store, &limited(3)) == 1).await;
     blocking.release().await.unwrap();
@@ -236,10 +246,10 @@ async fn semaphore_acquire_cancelled_at_any_poll_leaks_no_place() {
             let store = ScriptedStore::new();
             let locker = locker(store.clone(), quick());
             // Occupied, so that the place to be cleaned up is not the first one.
-            let blocking = locker.acquire(&limited(3)).await.unwrap();
+            let blocking = locker.acquire_unsupervised(&limited(3)).await.unwrap();
             store.next(Op::Acquire, [act]);
             let key = limited(3);
-            let ended = drop_after(polls, locker.acquire(&key)).await.map(drop).is_some();
+            let ended = drop_after(polls, locker.acquire_unsupervised(&key)).await.map(drop).is_some();
             let what = format!("{act:?} dropped after {polls} polls");
             eventually(&what, secs(3), async || free_places(&store, &key) == 2).await;
             drop(blocking);
@@ -260,7 +270,7 @@ async fn job_holding_a_whole_semaphore_runs_alone_and_stops_if_it_loses_one_plac
         let (requests, gate): (Locker, _) = (instances[number % 3].clone(), gate.clone());
         Running::start(async move {
             loop {
-                let guard = requests.acquire(&limited(3)).await.unwrap();
+                let guard = requests.acquire_unsupervised(&limited(3)).await.unwrap();
                 gate.pass().await;
                 sleep(ms(20)).await;
                 guard.release().await.unwrap();
@@ -272,14 +282,14 @@ async fn job_holding_a_whole_semaphore_runs_alone_and_stops_if_it_loses_one_plac
     for _ in 0..20 {
         sleep(ms(200)).await;
         let start = Instant::now();
-        let alone = jobs.acquire_all(&limited(3).places()).await.unwrap();
+        let alone = jobs.keep_all(&limited(3).places()).await.unwrap();
         assert!(start.elapsed() < secs(2), "{:?}", start.elapsed());
         let started = gate.arrived();
         sleep(secs(1)).await;
         assert_eq!(gate.arrived(), started, "a request ran beside the job");
         alone.release().await.unwrap();
     }
-    let alone = jobs.acquire_all(&limited(3).places()).await.unwrap();
+    let alone = jobs.keep_all(&limited(3).places()).await.unwrap();
     let lost = alone.held()[1].key().clone();
     assert_eq!(lost.to_string(), "shop:place:2:{shop:k}");
     sleep(ms(300)).await;
@@ -295,7 +305,10 @@ async fn job_holding_a_whole_semaphore_runs_alone_and_stops_if_it_loses_one_plac
 async fn semaphore_places_can_be_inspected_and_force_released_by_key() {
     let store = ScriptedStore::new();
     let locker = prefixed_locker_builder(store, "shop:", quick()).build().unwrap();
-    let guards = [locker.acquire(&limited(2)).await.unwrap(), locker.acquire(&limited(2)).await.unwrap()];
+    let guards = [
+        locker.acquire_unsupervised(&limited(2)).await.unwrap(),
+        locker.acquire_unsupervised(&limited(2)).await.unwrap(),
+    ];
     let inspection = locker.inspect();
     assert_eq!(inspection.held().len(), 2);
     for entry in inspection.held() {
@@ -327,7 +340,7 @@ async fn highest_semaphore_limit_applies_if_instances_use_different_limits() {
     let [old, new] = [(); 2].map(|()| locker(store.clone(), quick()));
     let acquire = async |locker: &Locker, limit| {
         let mut guards = Vec::new();
-        while let Ok(guard) = locker.acquire(&limited(limit)).await {
+        while let Ok(guard) = locker.acquire_unsupervised(&limited(limit)).await {
             guards.push(guard);
         }
         guards
@@ -351,7 +364,7 @@ async fn two_jobs_that_each_acquire_the_whole_semaphore_run_one_after_the_other(
     for _ in 0..200 {
         let jobs = instances.clone().map(|instance| {
             Running::start(async move {
-                let alone = instance.acquire_all(&limited(3).places()).await.unwrap();
+                let alone = instance.keep_all(&limited(3).places()).await.unwrap();
                 let start = Instant::now();
                 sleep(ms(5)).await;
                 let end = Instant::now();
@@ -369,10 +382,10 @@ async fn two_jobs_that_each_acquire_the_whole_semaphore_run_one_after_the_other(
 async fn acquire_all_of_a_semaphore_place_the_caller_holds_times_out_and_frees_the_rest() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
-    let _blocking = locker.acquire(&limited(3)).await.unwrap();
-    let _export = locker.acquire(&limited(3)).await.unwrap();
+    let _blocking = locker.acquire_unsupervised(&limited(3)).await.unwrap();
+    let _export = locker.acquire_unsupervised(&limited(3)).await.unwrap();
     let start = Instant::now();
-    let error = locker.acquire_all(&limited(3).places()[1..]).await.unwrap_err();
+    let error = locker.keep_all(&limited(3).places()[1..]).await.unwrap_err();
     assert!(matches!(error, AcquireError::Contended(_)), "{error:?}");
     assert!((secs(1)..ms(1010)).contains(&start.elapsed()));
     assert_eq!(free_places(&store, &limited(3)), 1);

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::{LockKey, LockSettings, Locker};
 
@@ -23,7 +24,7 @@ fn patient(store: &ScriptedStore) -> Locker {
 }
 
 async fn call(locker: &Locker, keys: &[LockKey]) {
-    let guards = locker.acquire_all(keys).await.unwrap_or_else(|error| panic!("{keys:?}: {error}"));
+    let guards = locker.keep_all(keys).await.unwrap_or_else(|error| panic!("{keys:?}: {error}"));
     sleep(WORK).await;
     guards.release().await.unwrap();
 }
@@ -51,7 +52,7 @@ async fn acquiring_a_semaphore_and_one_specific_place_of_it_holds_two_distinct_p
         let (store, places) = (ScriptedStore::new(), limited(name, 3).places());
         store.rival_takes(&places[0]);
         let locker = locker(store, LockSettings::builder().max_wait(secs(max_wait)));
-        let guards = locker.acquire_all(&[limited(name, 3), places[1].clone()]).await.unwrap();
+        let guards = locker.keep_all(&[limited(name, 3), places[1].clone()]).await.unwrap();
         let held: Vec<_> = guards.held().iter().map(|held| held.key().clone()).collect();
         assert_eq!(held, [places[2].clone(), places[1].clone()]);
     }

@@ -19,7 +19,7 @@ where
     let own = locker.clone();
     let new_work = Running::start(async move {
         sleep(ms(1500)).await;
-        own.acquire(&key("new")).await
+        own.acquire_unsupervised(&key("new")).await
     });
     sleep(secs(1)).await;
     let report = locker.drain(secs(20)).await;
@@ -38,38 +38,18 @@ async fn until_draining() {
 async fn guard_from_begun_work(locker: &Locker) -> Result<LockGuard, AcquireError> {
     let work = async |_| {
         until_draining().await;
-        locker.acquire(&key("second")).await
+        locker.acquire_unsupervised(&key("second")).await
     };
     locker.with_lock_scoped(&key("first"), work).await.unwrap()
 }
 
 #[tokio::test(start_paused = true)]
-async fn guard_owner_can_acquire_more_locks_during_a_drain_after_its_helper_task_ends() {
+async fn guard_earns_another_lock_during_a_drain_only_inside_run() {
     check_ends_during_a_drain(async |locker| {
-        let guard = locker.acquire(&key("first")).await?;
-        let held = guard.held().clone();
-        Running::start(async move { held.run(async {}).await }).end().await.unwrap();
+        let (guard, further) = (locker.acquire_unsupervised(&key("first")).await?, key("further"));
         until_draining().await;
-        locker.acquire(&key("further")).await.map(drop)
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn guard_owner_and_its_helper_task_can_both_acquire_more_locks_during_a_drain() {
-    check_ends_during_a_drain(async |locker| {
-        let guard = locker.acquire(&key("first")).await?;
-        let (held, own) = (guard.held().clone(), locker.clone());
-        let helper = Running::start(async move {
-            let work = async {
-                until_draining().await;
-                own.acquire(&key("of-helper")).await.map(drop)
-            };
-            held.run(work).await.unwrap()
-        });
-        until_draining().await;
-        locker.acquire(&key("of-task")).await.map(drop)?;
-        helper.end().await
+        assert!(matches!(locker.acquire_unsupervised(&further).await, Err(AcquireError::ShuttingDown)));
+        guard.held().run(locker.acquire_unsupervised(&further)).await.unwrap().map(drop)
     })
     .await;
 }
@@ -78,18 +58,10 @@ async fn guard_owner_and_its_helper_task_can_both_acquire_more_locks_during_a_dr
 async fn work_under_a_lock_acquired_during_a_drain_can_acquire_more_locks() {
     check_ends_during_a_drain(async |locker| {
         let second = guard_from_begun_work(&locker).await?;
-        let further =
-            async move { second.held().run(locker.acquire(&key("third"))).await.unwrap().map(drop) };
+        let further = async move {
+            second.held().run(locker.acquire_unsupervised(&key("third"))).await.unwrap().map(drop)
+        };
         Running::start(further).end().await
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn task_with_a_guard_acquired_during_a_drain_can_acquire_more_locks() {
-    check_ends_during_a_drain(async |locker| {
-        let _second = guard_from_begun_work(&locker).await?;
-        locker.acquire(&key("third")).await.map(drop)
     })
     .await;
 }

@@ -5,9 +5,10 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::{AcquireError, LockSettings, Locker, MemoryStore};
+use tower_redis_lock::{AcquireError, LockError, LockSettings, Locker, MemoryStore};
 
 #[tokio::test(start_paused = true)]
 async fn acquisition_after_shutdown_fails_without_a_command() {
@@ -18,8 +19,8 @@ async fn acquisition_after_shutdown_fails_without_a_command() {
     assert_eq!((report.unfinished(), start.elapsed()), (0, ms(0)), "nothing to wait for");
     let view = locker.with_name("view").with_settings(LockSettings::default());
     for locker in [locker.clone(), locker, view] {
-        assert!(matches!(locker.acquire(&key("k")).await, Err(AcquireError::ShuttingDown)));
-        assert!(matches!(locker.try_acquire(&key("k")).await, Err(AcquireError::ShuttingDown)));
+        assert!(matches!(locker.acquire_unsupervised(&key("k")).await, Err(AcquireError::ShuttingDown)));
+        assert!(matches!(locker.try_guard(&key("k")).await, Err(AcquireError::ShuttingDown)));
     }
     assert_eq!(store.commands(), 0);
     recorded.check_settled(6).await;
@@ -33,7 +34,7 @@ async fn shutdown_refuses_waiting_acquisitions_immediately() {
     let waiters: Vec<_> = (0..5)
         .map(|_| {
             let locker = locker.clone();
-            Running::start(async move { locker.acquire(&key("k")).await.map(drop) })
+            Running::start(async move { locker.acquire_unsupervised(&key("k")).await.map(drop) })
         })
         .collect();
     sleep(ms(10)).await;
@@ -50,10 +51,10 @@ async fn shutdown_refuses_waiting_acquisitions_immediately() {
 async fn lock_released_during_shutdown_is_not_handed_over_to_a_waiter() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(600)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await }
+        async move { locker.acquire_unsupervised(&key("k")).await }
     });
     sleep(ms(10)).await;
     let (report, released) = tokio::join!(locker.drain(secs(10)), guard.release());
@@ -70,7 +71,7 @@ async fn shutdown_waits_for_held_locks_and_pending_releases() {
     let locker = locker(store.clone(), quick());
     let mut holders = Vec::new();
     for number in 0..20 {
-        let guard = locker.acquire(&key(&format!("k{number}"))).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key(&format!("k{number}"))).await.unwrap();
         holders.push(Running::start(async move {
             sleep(ms(500)).await;
             drop(guard);
@@ -85,21 +86,24 @@ async fn shutdown_waits_for_held_locks_and_pending_releases() {
 #[tokio::test(start_paused = true)]
 async fn acquisitions_are_still_refused_after_the_shutdown_future_is_dropped() {
     let locker = locker(ScriptedStore::new(), quick());
-    let _held = locker.acquire(&key("k")).await.unwrap();
+    let _held = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert!(tokio::time::timeout(ms(10), locker.drain(secs(60))).await.is_err());
-    assert!(matches!(locker.acquire(&key("other")).await, Err(AcquireError::ShuttingDown)));
+    assert!(matches!(locker.acquire_unsupervised(&key("other")).await, Err(AcquireError::ShuttingDown)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn acquiring_a_held_lock_during_shutdown_fails_with_shutting_down() {
     let locker = locker(ScriptedStore::new(), quick().max_wait(secs(1)).max_waiters(0));
-    let _held = locker.acquire(&key("k")).await.unwrap();
+    let _held = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(locker.drain(ms(10)).await.unfinished(), 1);
-    for result in [locker.acquire(&key("k")).await, locker.try_acquire(&key("k")).await] {
+    for result in [locker.acquire_unsupervised(&key("k")).await, locker.try_guard(&key("k")).await] {
         assert!(matches!(result, Err(AcquireError::ShuttingDown)), "{result:?}");
     }
     let job = locker.run_once(&key("k"), secs(60), async |_held| Ok::<_, ()>(())).await;
-    assert!(matches!(job, Err(AcquireError::ShuttingDown)), "not a job that another instance runs: {job:?}");
+    assert!(
+        matches!(job, Err(LockError::Acquire(AcquireError::ShuttingDown))),
+        "not a job that another instance runs: {job:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -110,7 +114,7 @@ async fn shutdown_waits_for_a_lock_whose_acquisition_completes_during_the_shutdo
     let winner = Running::start({
         let locker = locker.clone();
         async move {
-            let guard = locker.acquire(&key("k")).await?;
+            let guard = locker.acquire_unsupervised(&key("k")).await?;
             sleep(secs(1)).await;
             Ok::<_, AcquireError>(guard.release().await)
         }
@@ -129,7 +133,7 @@ async fn shutdown_counts_a_lock_with_a_hanging_release_as_one_unfinished_lock() 
     let store = ScriptedStore::new();
     store.always(Op::Release, Act::Hang);
     let locker = locker(store.clone(), quick());
-    drop(locker.acquire(&key("k")).await.unwrap());
+    drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
     assert_eq!(locker.drain(ms(100)).await.unfinished(), 1);
 }
 
@@ -137,7 +141,7 @@ async fn shutdown_counts_a_lock_with_a_hanging_release_as_one_unfinished_lock() 
 async fn shutdown_waits_for_the_release_of_a_lock_past_max_hold() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_hold(secs(1)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let work = Running::start(async move {
         guard.held().lost().await;
         sleep(ms(10)).await;
@@ -155,10 +159,10 @@ async fn shutdown_counts_both_tokens_of_a_handover_that_gets_no_reply_as_unfinis
         store.always(op, Act::Hang);
     }
     let locker = locker(store.clone(), quick().max_wait(secs(600)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await.map(drop) }
+        async move { locker.acquire_unsupervised(&key("k")).await.map(drop) }
     });
     sleep(ms(10)).await;
     drop(guard);
@@ -171,11 +175,11 @@ async fn shutdown_counts_both_tokens_of_a_handover_that_gets_no_reply_as_unfinis
 async fn shutdown_does_not_count_refused_acquisitions_as_unfinished_locks() {
     for round in 0..300 {
         let locker = Locker::new(MemoryStore::new(), "").unwrap();
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         let refused = locker.clone();
         let _refused = Running::start(async move {
             loop {
-                let _ = refused.try_acquire(&key("other")).await;
+                let _ = refused.try_guard(&key("other")).await;
                 tokio::task::yield_now().await;
             }
         });

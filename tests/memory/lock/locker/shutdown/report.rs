@@ -4,6 +4,7 @@ use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::secs;
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::sleep;
 use tower_redis_lock::LockSettings;
@@ -22,7 +23,7 @@ fn check_logged(logged: &Logged, end: &str) {
 #[tokio::test(start_paused = true)]
 async fn drain_logs_before_it_waits_and_when_all_locks_are_released() {
     let (locker, logged) = (locker(ScriptedStore::new(), LockSettings::builder()), Logged::start());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let drain = Running::start(async move { locker.drain(secs(20)).await });
     sleep(secs(1)).await;
     assert_eq!(logged.lines_with("locker drains").len(), 1, "{}", logged.text());
@@ -34,7 +35,7 @@ async fn drain_logs_before_it_waits_and_when_all_locks_are_released() {
 #[tokio::test(start_paused = true)]
 async fn drain_is_logged_as_incomplete_if_a_guard_is_still_held() {
     let (locker, logged) = (locker(ScriptedStore::new(), LockSettings::builder()), Logged::start());
-    let _guard = locker.acquire(&key("k")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     assert_eq!(locker.drain(secs(1)).await.unfinished(), 1);
     check_logged(&logged, "locker not drained");
 }
@@ -44,7 +45,7 @@ async fn drain_is_logged_as_incomplete_if_a_release_keeps_failing() {
     let store = ScriptedStore::new();
     let (locker, logged) = (locker(store.clone(), LockSettings::builder()), Logged::start());
     store.always(Op::Release, Act::Fail(StoreErrorKind::Connect));
-    drop(locker.acquire(&key("k")).await.unwrap());
+    drop(locker.acquire_unsupervised(&key("k")).await.unwrap());
     assert_eq!(locker.drain(secs(1)).await.unfinished(), 1);
     check_logged(&logged, "locker not drained");
 }
@@ -55,7 +56,7 @@ async fn drain_removes_or_reports_a_lost_lock_recreated_by_a_delayed_acquire_com
     let store = ScriptedStore::with_watch();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     store.delete(&key("k"));
     guard.held().lost().await;
     store.deliver_held_back().expect("an attempt");
@@ -68,7 +69,7 @@ async fn drain_waits_for_a_delayed_acquire_command_and_removes_its_lock() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), LockSettings::builder());
     store.next(Op::Acquire, [Act::HoldBack]);
-    locker.try_acquire(&key("k")).await.unwrap_err();
+    locker.try_guard(&key("k")).await.unwrap_err();
     let drain = Running::start(async move { locker.drain(secs(20)).await });
     sleep(secs(3)).await;
     assert!(!drain.has_ended(), "the attempt may still arrive");

@@ -56,7 +56,7 @@ async fn semaphore_with_free_places_adds_no_fairness_pause() {
         Running::start(async move {
             for _ in 0..200 {
                 let start = Instant::now();
-                let guard = locker.acquire(&key).await.unwrap();
+                let guard = locker.acquire_unsupervised(&key).await.unwrap();
                 // Another request of this process may be asking the store first.
                 assert!(start.elapsed() <= one_way * 6, "{:?}", start.elapsed());
                 sleep(ms(10)).await;
@@ -74,7 +74,10 @@ async fn waiter_notices_a_release_immediately_after_many_rapid_holder_changes() 
     let own = locker(store.clone(), LockSettings::builder().max_wait(secs(600)).retry(secs(60), secs(60)));
     let mut token = store.rival_takes(&key);
     store.renew(Owned::new(&key, &token, secs(1)), ms(30)).await.unwrap();
-    let waiter = Running::start(async move { own.acquire(&test_support::doubles::key("k")).await.unwrap() });
+    let waiter =
+        Running::start(
+            async move { own.acquire_unsupervised(&test_support::doubles::key("k")).await.unwrap() },
+        );
     sleep(ms(20)).await;
     store.free_as(&key, &token);
     token = store.rival_takes(&key);

@@ -9,6 +9,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::running::{Running, ends};
 use tokio::time::{Instant, advance, sleep};
 use tower_redis_lock::store::Release;
@@ -23,7 +24,7 @@ async fn wait_as(
 ) -> Running<Result<(), AcquireError>> {
     let (locker, inside) = (locker.clone(), Arc::clone(inside));
     let waiter = Running::start(async move {
-        let guard = locker.acquire(&key("k")).await?;
+        let guard = locker.acquire_unsupervised(&key("k")).await?;
         inside.lock().push(name);
         sleep(ms(10)).await;
         guard.release().await.expect("a healthy store");
@@ -39,7 +40,7 @@ async fn waiters_acquire_in_arrival_order_with_one_store_command_each() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
     let inside = Arc::default();
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let mut waiters = Vec::new();
     for name in 0..20 {
         waiters.push(wait_as(name, &locker, &inside).await);
@@ -66,7 +67,7 @@ async fn other_process_gets_the_lock_after_the_local_handover_limit_is_reached()
     let store = ScriptedStore::new();
     let ours = locker(store.clone(), quick().max_wait(secs(60)).hand_over(5, secs(60)));
     let inside = Arc::default();
-    let guard = ours.acquire(&key("k")).await.unwrap();
+    let guard = ours.acquire_unsupervised(&key("k")).await.unwrap();
     let mut waiters = Vec::new();
     for name in 0..30 {
         waiters.push(wait_as(name, &ours, &inside).await);
@@ -75,7 +76,7 @@ async fn other_process_gets_the_lock_after_the_local_handover_limit_is_reached()
     let theirs = Running::start({
         let inside = Arc::clone(&inside);
         async move {
-            let guard = other.acquire(&key("k")).await.unwrap();
+            let guard = other.acquire_unsupervised(&key("k")).await.unwrap();
             inside.lock().push(usize::MAX);
             guard.release().await.unwrap();
         }
@@ -97,7 +98,7 @@ async fn lock_is_released_instead_of_handed_over_if_an_acquire_reply_was_lost() 
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
     store.next(Op::Acquire, [Act::LoseReply]);
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = wait_as(1, &locker, &Arc::default()).await;
     guard.release().await.unwrap();
     waiter.end().await.unwrap();
@@ -109,9 +110,9 @@ async fn lock_is_released_instead_of_handed_over_if_an_acquire_reply_was_lost() 
 async fn waiter_behind_a_holder_of_its_process_is_refused_exactly_after_max_wait() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(ms(700)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let start = Instant::now();
-    let error = locker.acquire(&key("k")).await.unwrap_err();
+    let error = locker.acquire_unsupervised(&key("k")).await.unwrap_err();
     let waited = start.elapsed();
     assert!(waited >= ms(700) && waited <= ms(702), "{waited:?}");
     match error {
@@ -130,9 +131,9 @@ async fn waiter_behind_a_holder_of_its_process_is_refused_exactly_after_max_wait
 async fn non_waiting_request_for_a_locally_held_lock_is_refused_without_a_store_command() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
-    let _guard = locker.acquire(&key("k")).await.unwrap();
+    let _guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     for _ in 0..100 {
-        assert!(matches!(locker.acquire(&key("k")).await, Err(AcquireError::Contended(_))));
+        assert!(matches!(locker.acquire_unsupervised(&key("k")).await, Err(AcquireError::Contended(_))));
     }
     assert_eq!(store.count(Op::Acquire), 1);
 }
@@ -141,11 +142,11 @@ async fn non_waiting_request_for_a_locally_held_lock_is_refused_without_a_store_
 async fn contention_error_reports_zero_remaining_time_while_the_lock_is_being_released() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     store.next(Op::Release, [Act::Slow(ms(200))]);
     let release = Running::start(guard.release());
     tokio::task::yield_now().await;
-    match locker.try_acquire(&key("k")).await {
+    match locker.try_guard(&key("k")).await {
         Err(AcquireError::Contended(contended)) => assert_eq!(contended.remaining(), Some(ms(0))),
         other => panic!("{other:?}"),
     }
@@ -156,20 +157,20 @@ async fn contention_error_reports_zero_remaining_time_while_the_lock_is_being_re
 async fn acquire_fails_immediately_if_the_wait_queue_is_full() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)).max_waiters(3));
-    let guard = locker.acquire(&key("k")).await.unwrap();
-    let other = locker.acquire(&key("other")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
+    let other = locker.acquire_unsupervised(&key("other")).await.unwrap();
     let start = |name: &'static str| {
         let locker = locker.clone();
-        Running::start(async move { locker.acquire(&key(name)).await.map(drop) })
+        Running::start(async move { locker.acquire_unsupervised(&key(name)).await.map(drop) })
     };
     let waiters = [start("k"), start("k"), start("k"), start("other")];
     eventually("four waiters", secs(5), async || recorded.sum(WAITING, &[]) == 4.0).await;
     let now = Instant::now();
-    let refused = locker.acquire(&key("k")).await;
+    let refused = locker.acquire_unsupervised(&key("k")).await;
     assert!(matches!(refused, Err(AcquireError::QueueFull)), "{refused:?}");
     assert_eq!((locker.hot_keys()[0].count(), recorded.sum(CONTENTION, &[])), (4, 5.0));
     locker
-        .acquire(&key("free"))
+        .acquire_unsupervised(&key("free"))
         .await
         .expect("a free lock needs no place in a queue")
         .release()
@@ -189,7 +190,7 @@ async fn acquire_fails_immediately_if_the_wait_queue_is_full() {
 async fn next_waiter_acquires_a_lost_lock_when_its_new_owner_releases_it() {
     let (store, recorded) = (ScriptedStore::new(), Recorded::start());
     let locker = locker(store.clone(), quick().max_wait(secs(60)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let inside = Arc::default();
     let waiter = wait_as(1, &locker, &inside).await;
     let rival = store.take_over(&key("k"));
@@ -210,11 +211,11 @@ async fn waiter_that_times_out_behind_a_slow_acquire_gets_a_contended_error() {
     let locker = locker(store.clone(), quick().max_wait(secs(1)));
     let first = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await }
+        async move { locker.acquire_unsupervised(&key("k")).await }
     });
     sleep(ms(50)).await;
     for wait in [std::time::Duration::from_nanos(1), ms(20)] {
-        let error = locker.acquire_within(&key("k"), wait).await.unwrap_err();
+        let error = locker.guard_within(&key("k"), wait).await.unwrap_err();
         assert!(matches!(error, AcquireError::Contended(_)), "{wait:?}: {error:?}");
     }
     drop(first.end().await.unwrap());
@@ -228,7 +229,7 @@ async fn parked(locker: &Locker) -> impl Drop + use<> {
     }
     let locker = locker.clone();
     let mut acquisition: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> =
-        Box::pin(async move { drop(locker.acquire(&key("k")).await) });
+        Box::pin(async move { drop(locker.acquire_unsupervised(&key("k")).await) });
     std::future::poll_fn(|cx| {
         assert!(acquisition.as_mut().poll(cx).is_pending());
         std::task::Poll::Ready(())
@@ -241,18 +242,18 @@ async fn parked(locker: &Locker) -> impl Drop + use<> {
 async fn waiter_whose_future_is_not_polled_does_not_block_its_key() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(10)));
-    let first = locker.acquire(&key("k")).await.unwrap();
+    let first = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let _parked = parked(&locker).await;
     let behind = Running::start({
         let locker = locker.clone();
-        async move { locker.acquire(&key("k")).await.map(drop) }
+        async move { locker.acquire_unsupervised(&key("k")).await.map(drop) }
     });
     tokio::task::yield_now().await;
     first.release().await.unwrap();
     // The request that is not polled got the lock, which expires after its TTL of 3 s.
     behind.end().await.expect("the lock after the ttl");
     sleep(secs(3600)).await;
-    drop(locker.acquire(&key("k")).await.expect("the lock an hour later"));
+    drop(locker.acquire_unsupervised(&key("k")).await.expect("the lock an hour later"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -261,7 +262,7 @@ async fn first_request_whose_future_is_not_polled_does_not_block_its_key() {
     let locker = locker(store.clone(), quick().max_wait(secs(10)));
     store.next(Op::Acquire, [Act::Slow(ms(5))]);
     let _parked = parked(&locker).await;
-    drop(locker.acquire(&key("k")).await.expect("the lock within max_wait"));
+    drop(locker.acquire_unsupervised(&key("k")).await.expect("the lock within max_wait"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -269,12 +270,12 @@ async fn release_whose_future_is_not_polled_does_not_block_its_key() {
     for (max_wait, act) in [(secs(10), Act::Pend(1)), (secs(10), Act::PendReply(1)), (ms(0), Act::Pend(1))] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), quick());
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         store.next(Op::Release, [act]);
         let mut release = std::pin::pin!(guard.release());
         assert!(release.as_mut().now_or_never().is_none());
         sleep(secs(5)).await;
-        eventually("the lock", secs(5), async || locker.acquire_within(&key("k"), max_wait).await.is_ok())
+        eventually("the lock", secs(5), async || locker.guard_within(&key("k"), max_wait).await.is_ok())
             .await;
         release.await.unwrap();
     }
@@ -285,7 +286,7 @@ async fn handover_whose_future_is_not_polled_does_not_block_the_next_request() {
     for act in [Act::PendReply(1), Act::Pend(1)] {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), quick().max_wait(secs(20)));
-        let guard = locker.acquire(&key("k")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
         let next = wait_as(1, &locker, &Arc::default()).await;
         store.next(Op::HandOver, [act]);
         let mut release = std::pin::pin!(guard.release());
@@ -304,7 +305,7 @@ async fn waiters_keep_their_order_after_a_slow_or_hanging_handover() {
         let store = ScriptedStore::new();
         let locker = locker(store.clone(), quick().max_wait(secs(60)));
         let slow = LockSettings::builder().command_timeout(secs(5)).build().unwrap();
-        let guard = locker.with_settings(slow).acquire(&key("k")).await.unwrap();
+        let guard = locker.with_settings(slow).acquire_unsupervised(&key("k")).await.unwrap();
         let inside = Arc::default();
         let waiters = [wait_as(1, &locker, &inside).await, wait_as(2, &locker, &inside).await];
         sleep(ms(900)).await;
@@ -320,11 +321,11 @@ async fn waiters_keep_their_order_after_a_slow_or_hanging_handover() {
 async fn lock_dropped_during_a_renewal_is_handed_over_with_one_command() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick().max_wait(secs(10)));
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     store.next(Op::Renew, [Act::LateReply(ms(100))]);
     eventually("a renewal", secs(5), async || store.count(Op::Renew) == 1).await;
     drop(guard);
-    let next = locker.acquire(&key("k")).await.unwrap();
+    let next = locker.acquire_unsupervised(&key("k")).await.unwrap();
     sleep(ms(200)).await;
     assert_eq!((store.count(Op::Acquire), store.count(Op::HandOver), store.count(Op::Release)), (1, 1, 0));
     assert!(next.held().is_held());
@@ -334,12 +335,12 @@ async fn lock_dropped_during_a_renewal_is_handed_over_with_one_command() {
 async fn slow_release_does_not_delay_a_later_request() {
     let store = ScriptedStore::new();
     let locker = locker(store.clone(), quick());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     store.next(Op::Release, [Act::LateReply(ms(450))]);
     guard.release().await.unwrap();
     sleep(ms(550)).await;
     let start = Instant::now();
-    locker.acquire(&key("k")).await.unwrap().release().await.unwrap();
+    locker.acquire_unsupervised(&key("k")).await.unwrap().release().await.unwrap();
     assert!(start.elapsed() < ms(100), "{:?}", start.elapsed());
 }
 

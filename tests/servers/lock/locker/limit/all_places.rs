@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use test_support::environment::load_factor;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::instance;
 use test_support::redis_server::RedisServer;
 use test_support::rounds::check_in_one_of_four_rounds;
@@ -34,13 +35,13 @@ async fn waiter_for_a_whole_semaphore_is_overtaken_by_few_requests_across_two_in
 async fn later_request_cannot_overtake_a_job_waiting_for_the_last_place_of_a_semaphore() {
     let redis = RedisServer::start().await;
     let [slow, importer, later] = [(); 3].map(|()| instance(&redis.url()));
-    let holder = slow.acquire(&limited(4)).await.unwrap();
-    let job = Running::start(async move { importer.acquire_all(&limited(4).places()).await.unwrap() });
+    let holder = slow.acquire_unsupervised(&limited(4)).await.unwrap();
+    let job = Running::start(async move { importer.keep_all(&limited(4).places()).await.unwrap() });
     eventually("the job to take the free places", secs(20), async || {
         redis.keys("p:place:[234]:*").await.len() == 3
     })
     .await;
-    assert!(later.acquire_within(&limited(4), ms(1500)).await.unwrap_err().is_busy());
+    assert!(later.guard_within(&limited(4), ms(1500)).await.unwrap_err().is_busy());
     holder.release().await.unwrap();
     let guards = job.end().await;
     assert_eq!(redis.keys("p:place:0:*").await, [], "the gate is open when the job runs");
@@ -86,11 +87,11 @@ async fn waiter_for_a_whole_semaphore_runs_before_a_later_request_when_all_place
         let redis = RedisServer::start().await;
         let ([clients, importer, later], key) = ([(); 3].map(|()| instance(&redis.url())), limited(4));
         let (places, order) = (key.places(), parking_lot::Mutex::new(Vec::new()));
-        let running = clients.acquire_all(&places).await.unwrap();
+        let running = clients.keep_all(&places).await.unwrap();
         let is_refused = |locker: &Locker| locker.inspect().waiting().iter().any(|seen| seen.refusals() > 0);
         let stalls = Stalls::measure();
         let job = async {
-            let _guards = importer.acquire_all(&places).await.unwrap();
+            let _guards = importer.keep_all(&places).await.unwrap();
             order.lock().push("job");
         };
         let request = async {

@@ -32,12 +32,12 @@ async fn check_late_attempt(end: End) {
     let taken = async || redis.keys("*k*").await.len();
     let kept = usize::from(end != End::Released);
     // Connects, so that only the command is late.
-    delayed.acquire(&limited(3)).await.unwrap().release().await.unwrap();
-    let blocking = direct.acquire(&limited(3)).await.unwrap();
+    delayed.acquire_unsupervised(&limited(3)).await.unwrap().release().await.unwrap();
+    let blocking = direct.acquire_unsupervised(&limited(3)).await.unwrap();
     // The attempt is repeated on a new connection after 1.2 s.
     proxy.delay_commands(secs(6));
     let arrival = sleep(ms(6500));
-    let acquiring = Running::start(async move { delayed.acquire(&limited(3)).await.unwrap() });
+    let acquiring = Running::start(async move { delayed.acquire_unsupervised(&limited(3)).await.unwrap() });
     sleep(ms(500)).await;
     proxy.delay_commands(ms(0));
     // The second attempt gets the second place. Then the first attempt arrives, and finds the first place free.

@@ -5,6 +5,7 @@ use std::num::NonZeroU8;
 use futures_util::future::join_all;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
@@ -23,10 +24,10 @@ async fn acquire_all_holds_no_semaphore_place_while_it_waits_for_another_key() {
     for (tenant, order) in [("a", key("m")), ("z", key("m")), ("a", limited("m", 1)), ("z", limited("m", 1))]
     {
         let keys = [limited(tenant, 3), order];
-        let running = locker.acquire_all(&keys).await.unwrap();
+        let running = locker.keep_all(&keys).await.unwrap();
         let repeat = || {
             let (locker, keys) = (locker.clone(), keys.clone());
-            Running::start(async move { locker.acquire_all(&keys).await.unwrap().release().await.unwrap() })
+            Running::start(async move { locker.keep_all(&keys).await.unwrap().release().await.unwrap() })
         };
         let repeats = vec![repeat(), repeat()];
         eventually("both to wait without a place", secs(20), async || {
@@ -34,7 +35,10 @@ async fn acquire_all_holds_no_semaphore_place_while_it_waits_for_another_key() {
             seen.waiting().len() == 2 && seen.held().len() == 2
         })
         .await;
-        let others = [locker.acquire(&keys[0]).await.unwrap(), locker.acquire(&keys[0]).await.unwrap()];
+        let others = [
+            locker.acquire_unsupervised(&keys[0]).await.unwrap(),
+            locker.acquire_unsupervised(&keys[0]).await.unwrap(),
+        ];
         assert_eq!(locker.inspect().waiting().len(), 2);
         drop((others, running));
         ends(repeats).await;
@@ -49,7 +53,7 @@ async fn concurrent_calls_that_use_the_same_keys_as_locks_and_semaphores_all_suc
     join_all(lists.iter().map(async |keys| {
         let locker = patient_locker(&redis.url());
         for _ in 0..3 {
-            let guards = locker.acquire_all(keys).await.unwrap();
+            let guards = locker.keep_all(keys).await.unwrap();
             assert!(
                 guards
                     .held()
@@ -75,7 +79,7 @@ async fn acquire_all_gets_two_semaphores_that_are_both_constantly_contended() {
     let clients: Vec<_> = keys.iter().cycle().take(12).map(client).collect();
     for _ in 0..4 {
         sleep(ms(70)).await;
-        within("both keys", secs(30), locker.acquire_all(&keys)).await.unwrap().release().await.unwrap();
+        within("both keys", secs(30), locker.keep_all(&keys)).await.unwrap().release().await.unwrap();
     }
     assert!(!clients.iter().any(Running::has_ended), "a request has failed");
 }

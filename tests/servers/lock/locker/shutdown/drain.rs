@@ -13,6 +13,7 @@ use http_body_util::{BodyExt, Empty, StreamBody};
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, ms, secs, within};
+use test_support::guards::Guards;
 use test_support::lockers::patient_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
@@ -29,7 +30,7 @@ async fn start_drain(locker: &Locker, limit: u64) -> Running<(usize, usize)> {
         (report.stopped(), report.unfinished())
     });
     eventually("new work to be refused", secs(10), async || {
-        matches!(locker.try_acquire(&key("new")).await, Err(AcquireError::ShuttingDown))
+        matches!(locker.try_guard(&key("new")).await, Err(AcquireError::ShuttingDown))
     })
     .await;
     drain
@@ -40,7 +41,7 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
     let redis = RedisServer::start().await;
     let (locker, rival, billed) =
         (patient_locker(&redis.url()), patient_locker(&redis.url()), Arc::new(AtomicUsize::new(0)));
-    let in_the_way = rival.acquire(&key("order-4")).await.unwrap();
+    let in_the_way = rival.acquire_unsupervised(&key("order-4")).await.unwrap();
     let (own, count) = (locker.clone(), Arc::clone(&billed));
     let job = Running::start(async move {
         let bill = async |_| {
@@ -53,7 +54,8 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
         own.run_once_scoped(&key("bills"), secs(60), bill).await
     });
     let own = locker.clone();
-    let without_lock = Running::start(async move { own.acquire(&key("order-4")).await.map(drop) });
+    let without_lock =
+        Running::start(async move { own.acquire_unsupervised(&key("order-4")).await.map(drop) });
     eventually("both to wait", secs(10), async || locker.inspect().waiting().len() == 2).await;
     eventually("four orders", secs(10), async || billed.load(Ordering::Relaxed) == 4).await;
 
@@ -66,23 +68,26 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
 }
 
 #[tokio::test]
-async fn drain_allows_new_locks_only_for_tasks_that_hold_a_lock_of_the_same_locker() {
+async fn drain_allows_new_locks_only_for_work_under_a_lock_of_the_same_locker() {
     let redis = RedisServer::start().await;
     let (locker, other, (go, gone)) =
         (patient_locker(&redis.url()), patient_locker(&redis.url()), oneshot::channel::<()>());
     let own = locker.clone();
     let task = Running::start(async move {
-        let first = own.acquire(&key("first")).await.unwrap();
+        let first = own.acquire_unsupervised(&key("first")).await.unwrap();
         gone.await.unwrap();
-        own.acquire_all(&[key("a"), key("b")]).await.unwrap().release().await.unwrap();
+        let keys = [key("a"), key("b")];
+        first.held().run(own.with_locks(&keys, async |_| ())).await.unwrap().unwrap();
         first.release().await.unwrap();
-        own.acquire(&key("later")).await.map(drop)
+        own.acquire_unsupervised(&key("later")).await.map(drop)
     });
     redis.until_key("p:first").await;
     eventually("the guard", secs(10), async || locker.inspect().held().len() == 1).await;
     let drain = start_drain(&locker, 60).await;
-    let refused =
-        other.with_lock_scoped(&key("other"), async |_| locker.acquire(&key("c")).await).await.unwrap();
+    let refused = other
+        .with_lock_scoped(&key("other"), async |_| locker.acquire_unsupervised(&key("c")).await)
+        .await
+        .unwrap();
     assert!(matches!(refused, Err(AcquireError::ShuttingDown)));
     go.send(()).unwrap();
     assert!(matches!(task.end().await, Err(AcquireError::ShuttingDown)));
@@ -115,7 +120,7 @@ async fn lock_of_work_that_outlasts_a_drain_is_logged_and_renewed_until_the_work
         .unwrap();
     let (locker, (end, ended)) =
         (patient_locker(&redis.url()).with_settings(settings), oneshot::channel::<()>());
-    let (guard, own) = (locker.acquire(&key("guard")).await.unwrap(), locker.clone());
+    let (guard, own) = (locker.acquire_unsupervised(&key("guard")).await.unwrap(), locker.clone());
     let job = Running::start(async move { own.with_lock_scoped(&key("job"), |_| ended).await });
     eventually("both locks", secs(10), async || locker.inspect().held().len() == 2).await;
 
@@ -168,7 +173,7 @@ async fn drain_stops_a_dispatcher_loop_that_keeps_acquiring_locks_for_other_task
     let own = locker.clone();
     let dispatcher = Running::start(async move {
         let mut jobs = Vec::new();
-        while let Ok(guard) = own.acquire(&key(&format!("job-{}", jobs.len()))).await {
+        while let Ok(guard) = own.acquire_unsupervised(&key(&format!("job-{}", jobs.len()))).await {
             jobs.push(Running::start(async move { (sleep(secs(2)).await, drop(guard)) }));
             sleep(ms(50)).await;
         }

@@ -9,6 +9,7 @@ use test_support::cluster::Cluster;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, eventually_some, ms, secs, within};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::lockers::{patient_locker, redis_locker, ttl_and_wait};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -29,7 +30,7 @@ async fn start_waiter(locker: &Locker, keys: &[LockKey], work: impl Future + Sen
     };
     let (before, own, keys) = (waiting(), locker.clone(), keys.to_vec());
     let waiter = Running::start(async move {
-        let guards = own.acquire_all(&keys).await.unwrap();
+        let guards = own.keep_all(&keys).await.unwrap();
         work.await;
         guards.release().await.unwrap();
     });
@@ -44,9 +45,10 @@ async fn check_order(url: &str, keys: &[LockKey]) {
     let (holder, lockers) = (patient_locker(url), [(); 4].map(|()| patient_locker(url)));
     let mut places = keys.last().unwrap().places();
     let last = places.pop().unwrap();
-    let _others = holder.acquire_all(&places).await.unwrap();
+    let _others = holder.keep_all(&places).await.unwrap();
     check_in_one_of_four_rounds(async || {
-        let (guard, order) = (holder.acquire(&last).await.unwrap(), Arc::new(Mutex::new(Vec::new())));
+        let (guard, order) =
+            (holder.acquire_unsupervised(&last).await.unwrap(), Arc::new(Mutex::new(Vec::new())));
         let (mut waiters, stalls) = (Vec::new(), Stalls::measure());
         for (number, instance) in [2, 0, 2, 3, 1, 1, 0].into_iter().enumerate() {
             let order = Arc::clone(&order);
@@ -115,7 +117,7 @@ async fn offered_lock_is_reserved_longer_for_a_waiter_with_high_latency() {
     let proxy = Proxy::to(redis.addr()).await;
     proxy.delay_commands(ms(40));
     proxy.delay_replies(ms(40));
-    let guard = patient_locker(&redis.url()).acquire(&key("k")).await.unwrap();
+    let guard = patient_locker(&redis.url()).acquire_unsupervised(&key("k")).await.unwrap();
     let waiter = start_waiter(&patient_locker(&proxy.url()), &[key("k")], async {}).await;
     let entry = eventually_some("the queue", secs(20), async || redis.get(QUEUE).await).await;
     let offer: u64 = entry.lines().nth(1).unwrap().split(' ').nth(2).unwrap().parse().unwrap();
@@ -127,8 +129,10 @@ async fn offered_lock_is_reserved_longer_for_a_waiter_with_high_latency() {
 #[tokio::test]
 async fn cancelled_waiter_leaves_the_queue() {
     let redis = RedisServer::start().await;
-    let (guard, waiting) =
-        (patient_locker(&redis.url()).acquire(&key("k")).await.unwrap(), patient_locker(&redis.url()));
+    let (guard, waiting) = (
+        patient_locker(&redis.url()).acquire_unsupervised(&key("k")).await.unwrap(),
+        patient_locker(&redis.url()),
+    );
     drop(start_waiter(&waiting, &[key("k")], async {}).await);
     assert_eq!(waiting.drain(secs(10)).await.unfinished(), 0);
     guard.release().await.unwrap();
@@ -139,11 +143,11 @@ async fn cancelled_waiter_leaves_the_queue() {
 async fn offer_of_a_lock_to_an_unpolled_waiter_expires_and_the_next_waiter_acquires_it() {
     let redis = RedisServer::start().await;
     let (guard, frozen, k) = (
-        patient_locker(&redis.url()).acquire(&key("k")).await.unwrap(),
+        patient_locker(&redis.url()).acquire_unsupervised(&key("k")).await.unwrap(),
         patient_locker(&redis.url()),
         key("k"),
     );
-    let mut parked = Box::pin(frozen.acquire(&k));
+    let mut parked = Box::pin(frozen.acquire_unsupervised(&k));
     while frozen.inspect().waiting().iter().all(|seen| seen.refusals() < 2) {
         assert!(parked.as_mut().now_or_never().is_none());
         sleep(ms(5)).await;
@@ -163,7 +167,7 @@ async fn check_exclusion(url: &str, key: LockKey, meanwhile: impl Future) {
         Running::start(async move {
             let mut last_turns = 0;
             while last_turns < 5 {
-                let guard = locker.acquire(&key).await.unwrap();
+                let guard = locker.acquire_unsupervised(&key).await.unwrap();
                 assert!(inside.fetch_add(1, Ordering::SeqCst) < key.places().len(), "too many holders");
                 sleep(ms(5)).await;
                 inside.fetch_sub(1, Ordering::SeqCst);
@@ -266,7 +270,7 @@ async fn plain_set_nx_client_is_not_starved_by_queued_waiters() {
 async fn waiter_behind_a_long_holder_sends_at_most_five_commands_a_second() {
     let redis = RedisServer::start().await;
     for (name, url) in [("k", redis.url()), ("l", redis.url_without_tracking().await)] {
-        let _guard = patient_locker(&redis.url()).acquire(&key(name)).await.unwrap();
+        let _guard = patient_locker(&redis.url()).acquire_unsupervised(&key(name)).await.unwrap();
         sleep(secs(3)).await;
         let _waiter = start_waiter(&patient_locker(&url), &[key(name)], async {}).await;
         sleep(ms(500)).await;
@@ -281,7 +285,7 @@ async fn waiter_behind_a_long_holder_sends_at_most_five_commands_a_second() {
 #[tokio::test]
 async fn lock_whose_key_collides_with_a_wait_queue_key_is_not_overwritten() {
     let redis = RedisServer::start().await;
-    let named_so = patient_locker(&redis.url()).acquire(&key("queue:{p:k}")).await.unwrap();
+    let named_so = patient_locker(&redis.url()).acquire_unsupervised(&key("queue:{p:k}")).await.unwrap();
     check_exclusion(&redis.url(), key("k"), async {}).await;
     named_so.release().await.expect("still held");
 }
@@ -289,7 +293,7 @@ async fn lock_whose_key_collides_with_a_wait_queue_key_is_not_overwritten() {
 #[tokio::test]
 async fn release_with_a_queued_waiter_succeeds_during_a_cluster_slot_migration() {
     let cluster = Cluster::without_replicas().await;
-    let guard = patient_locker(&cluster.url()).acquire(&key("{b}")).await.unwrap();
+    let guard = patient_locker(&cluster.url()).acquire_unsupervised(&key("{b}")).await.unwrap();
     let waiter = start_waiter(&patient_locker(&cluster.url()), &[key("{b}")], async {}).await;
     cluster.start_moving_keys().await;
     guard.release().await.unwrap();
@@ -302,8 +306,8 @@ async fn lock_is_not_handed_over_to_a_waiter_that_has_not_been_polled_for_long()
     // A waiter is overdue after a second and one `command_timeout`.
     let settings = ttl_and_wait(secs(300), secs(60)).command_timeout(secs(2));
     let (own, k) = (redis_locker(&redis.url(), "p:", settings), key("k"));
-    let guard = own.acquire(&k).await.unwrap();
-    let mut parked = Box::pin(own.acquire(&k));
+    let guard = own.acquire_unsupervised(&k).await.unwrap();
+    let mut parked = Box::pin(own.acquire_unsupervised(&k));
     assert!(parked.as_mut().now_or_never().is_none());
     sleep(ms(3100)).await;
     guard.release().await.unwrap();

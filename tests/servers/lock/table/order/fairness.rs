@@ -46,7 +46,7 @@ fn client_of_limit(limit: u8, locker: Locker, end: Instant) -> Running<Turns> {
         let mut turns = Turns::default();
         while Instant::now() < end {
             let start = Instant::now();
-            let guard = locker.acquire(&key).await.expect("the lock within max_wait");
+            let guard = locker.acquire_unsupervised(&key).await.expect("the lock within max_wait");
             turns = Turns { count: turns.count + 1, longest: turns.longest.max(start.elapsed()) };
             sleep(ms(50)).await;
             let _late = guard.release().await;

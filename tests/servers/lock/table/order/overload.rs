@@ -6,6 +6,7 @@ use std::time::Duration;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::{instance, instance_on_this_thread, take_turn};
 use test_support::proxy::Proxy;
 use test_support::redis_monitor::{Command, Monitor};
@@ -51,7 +52,9 @@ impl Waiting {
         }
         let start = |number: usize| {
             let (locker, key) = (locker.clone(), key(&(number % keys).to_string()));
-            Running::start(async move { locker.acquire(&key).await.unwrap().release().await.unwrap() })
+            Running::start(async move {
+                locker.acquire_unsupervised(&key).await.unwrap().release().await.unwrap()
+            })
         };
         // The first waiter makes Redis cache the script. Without it, the first attempt of every
         // waiter would take two round trips, and count as slow.
@@ -142,13 +145,13 @@ async fn waiter_removes_its_entry_when_the_queue_is_suspended() {
 async fn instances_with_and_without_the_queue_exclude_each_other() {
     let waiting = Waiting::overloaded(Duration::ZERO).await;
     let (ordered, shared) = (instance(&waiting.redis.url()), key("shared"));
-    let guard = ordered.acquire(&shared).await.unwrap();
-    let refused = waiting.locker.acquire_within(&shared, ms(1)).await.unwrap_err();
+    let guard = ordered.acquire_unsupervised(&shared).await.unwrap();
+    let refused = waiting.locker.guard_within(&shared, ms(1)).await.unwrap_err();
     assert!(matches!(refused, AcquireError::Contended(_)), "{refused:?}");
     guard.release().await.unwrap();
 
-    let guard = waiting.locker.acquire(&shared).await.unwrap();
-    let next = Running::start(async move { ordered.acquire(&shared).await.unwrap() });
+    let guard = waiting.locker.acquire_unsupervised(&shared).await.unwrap();
+    let next = Running::start(async move { ordered.acquire_unsupervised(&shared).await.unwrap() });
     waiting.redis.until_key("p:queue:{p:shared}").await;
     sleep(ms(100)).await;
     assert!(!next.has_ended());

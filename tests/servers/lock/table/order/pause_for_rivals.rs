@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use test_support::doubles::key;
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::{Arrivals, instance, take_turn};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -18,8 +19,8 @@ const PAUSE_IS_DUE: Duration = ms(550);
 /// Returns the second of two consecutive turns. The lock is handed over, so it is never free in between.
 async fn second_turn(locker: &Locker) -> LockGuard {
     let k = key("k");
-    let first = locker.acquire(&k).await.unwrap();
-    let (second, released) = tokio::join!(biased; locker.acquire(&k), first.release());
+    let first = locker.acquire_unsupervised(&k).await.unwrap();
+    let (second, released) = tokio::join!(biased; locker.acquire_unsupervised(&k), first.release());
     released.unwrap();
     second.unwrap()
 }
@@ -45,7 +46,7 @@ async fn try_acquire_succeeds_immediately_after_a_release_with_a_slow_reply() {
         proxy.delay_replies(ms(300));
         guard.release().await.unwrap();
         proxy.delay_replies(ms(0));
-        granted_at_once(locker.try_acquire(&key("k"))).await.map(drop)
+        granted_at_once(locker.try_guard(&key("k"))).await.map(drop)
     })
     .await;
 }
@@ -58,12 +59,12 @@ async fn acquire_succeeds_immediately_after_each_of_three_slow_releases() {
         let redis = RedisServer::start().await;
         let proxy = Proxy::to(redis.addr()).await;
         let (locker, k) = (instance(&proxy.url()), key("k"));
-        let mut guard = locker.acquire(&k).await.unwrap();
+        let mut guard = locker.acquire_unsupervised(&k).await.unwrap();
         for _ in 0..3 {
             proxy.delay_commands(ms(300));
             guard.release().await.unwrap();
             proxy.delay_commands(ms(0));
-            guard = granted_at_once(locker.acquire_within(&k, secs(10))).await?;
+            guard = granted_at_once(locker.guard_within(&k, secs(10))).await?;
         }
         Ok(())
     })

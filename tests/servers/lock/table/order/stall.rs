@@ -20,7 +20,7 @@ async fn stall(locker: &Locker, proxy: &Proxy) {
     proxy.freeze();
     let request = async |number: u64| {
         sleep(ms(5 * number)).await;
-        let error = hasty.acquire(&key(&number.to_string())).await.unwrap_err();
+        let error = hasty.acquire_unsupervised(&key(&number.to_string())).await.unwrap_err();
         assert!(matches!(error, AcquireError::Store(_)), "{error:?}");
     };
     join_all((0..100).map(request)).await;
@@ -41,7 +41,7 @@ async fn check_waiter_joins_the_queue_after_a_stall(free: LockKey) {
     }
 
     let monitor = redis.monitor().await;
-    let _waiter = Running::start(async move { locker.acquire(&key("busy")).await });
+    let _waiter = Running::start(async move { locker.acquire_unsupervised(&key("busy")).await });
     redis.until_key("p:queue:{p:busy}").await;
     monitor.catch_up(&redis).await;
     let commands = monitor.naming("p:busy");

@@ -2,6 +2,7 @@
 
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
+use test_support::guards::Guards;
 use test_support::instances::instance;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
@@ -28,12 +29,15 @@ async fn acquire_all_queues_in_redis_for_its_second_key_by_the_time_the_call_sta
 async fn acquire_all_gets_its_second_key_before_a_later_request_already_queued_for_it() {
     let redis = RedisServer::start().await;
     let (own, other) = (instance(&redis.url()), instance(&redis.url()));
-    let (a, b) = (other.acquire(&key("a")).await.unwrap(), other.acquire(&key("b")).await.unwrap());
+    let (a, b) = (
+        other.acquire_unsupervised(&key("a")).await.unwrap(),
+        other.acquire_unsupervised(&key("b")).await.unwrap(),
+    );
     let (first, second) = (own.clone(), own.clone());
-    let call = Running::start(async move { first.acquire_all(&[key("a"), key("b")]).await.unwrap() });
+    let call = Running::start(async move { first.keep_all(&[key("a"), key("b")]).await.unwrap() });
     redis.until_key("p:queue:{p:a}").await;
     sleep(ms(500)).await;
-    let request = Running::start(async move { second.acquire(&key("b")).await.unwrap() });
+    let request = Running::start(async move { second.acquire_unsupervised(&key("b")).await.unwrap() });
     redis.until_key("p:queue:{p:b}").await;
     a.release().await.unwrap();
     let entries = async || redis.get("p:queue:{p:b}").await.map_or(0, |queue| queue.lines().count() - 1);

@@ -8,6 +8,7 @@ use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, ms, secs};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::instances::{Arrivals, instance, take_turn};
 use test_support::proxy::Proxy;
 use test_support::redis_server::RedisServer;
@@ -43,7 +44,7 @@ async fn instance_with_80_ms_latency_is_not_starved_by_low_latency_instances() {
 
         for request in 0..5 {
             let (before, stalls) = (near_turns(), Stalls::measure());
-            let guard = distant.acquire(&key("k")).await.unwrap();
+            let guard = distant.acquire_unsupervised(&key("k")).await.unwrap();
             let turns = near_turns() - before;
             guard.release().await.unwrap();
             // Two requests are ahead, a third can arrive first, and one offer may be too short.
@@ -70,7 +71,8 @@ async fn check_queue_is_used(lockers: &[Locker; 3], name: &str, redis: &RedisSer
         assert!(sent > 0, "instance {number} sends no script with the queue: {}", logged.text());
     }
     check_in_one_of_four_rounds(async || {
-        let (guard, mut arrivals) = (lockers[0].acquire(&key).await.unwrap(), Arrivals::at(&key));
+        let (guard, mut arrivals) =
+            (lockers[0].acquire_unsupervised(&key).await.unwrap(), Arrivals::at(&key));
         for instance in [2, 1, 2, 0, 1, 1, 0] {
             arrivals.add_waiting(&lockers[instance]).await;
         }
@@ -86,7 +88,7 @@ async fn name_in(proxy: &Twemproxy, shard: usize) -> String {
     let locker = instance(&proxy.url);
     // Names that differ only at their ends have similar hashes.
     for name in (0..1000).map(|number| format!("{number}:order")) {
-        let guard = locker.acquire(&key(&name)).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key(&name)).await.unwrap();
         let is_there = proxy.shards[shard].get(&format!("p:{name}")).await.is_some();
         guard.release().await.unwrap();
         if is_there {
@@ -97,7 +99,7 @@ async fn name_in(proxy: &Twemproxy, shard: usize) -> String {
 }
 
 async fn check_store_fails(locker: &Locker, key: &LockKey) {
-    let result = locker.acquire_within(key, ms(300)).await;
+    let result = locker.guard_within(key, ms(300)).await;
     assert!(matches!(result, Err(AcquireError::Store(_))), "{result:?}");
 }
 
@@ -121,14 +123,14 @@ async fn healthy_twemproxy_shard_keeps_its_wait_queue_after_a_shard_with_waiters
     let (mut proxy, logged) = (Twemproxy::start(true).await, Logged::start());
     let (healthy, dying) = (name_in(&proxy, 0).await, key(&name_in(&proxy, 1).await));
     let lockers = [(); 3].map(|()| instance(&proxy.url));
-    let guard = lockers[0].acquire(&dying).await.unwrap();
+    let guard = lockers[0].acquire_unsupervised(&dying).await.unwrap();
     let crash = async {
         let is_refused = |locker: &Locker| locker.inspect().waiting().iter().any(|seen| seen.refusals() > 0);
         eventually("two waiters", secs(20), async || lockers[1..].iter().all(is_refused)).await;
         proxy.shards[1].kill();
         guard.release().await.unwrap_err();
     };
-    let wait = async |locker: &Locker| locker.acquire_within(&dying, secs(3)).await.unwrap_err();
+    let wait = async |locker: &Locker| locker.guard_within(&dying, secs(3)).await.unwrap_err();
     tokio::join!(wait(&lockers[1]), wait(&lockers[2]), crash);
     check_queue_is_used(&lockers, &healthy, &proxy.shards[0], &logged).await;
 }
@@ -151,7 +153,7 @@ async fn wait_queue_stays_enabled_after_one_backend_error_from_a_proxy() {
     let lockers = [(); 3].map(|()| instance(&url));
     for locker in &lockers {
         take_turn(locker, &key("k")).await;
-        let guard = locker.acquire(&key("other")).await.unwrap();
+        let guard = locker.acquire_unsupervised(&key("other")).await.unwrap();
         fails_next.store(true, Ordering::Relaxed);
         let _may_fail = guard.release().await;
         assert!(!fails_next.load(Ordering::Relaxed), "the release has not used the queue");

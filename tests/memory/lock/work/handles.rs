@@ -28,7 +28,7 @@ async fn handle_of_a_call_keeps_its_lock_unless_it_only_watches() {
                 }
                 "run_once" => drop(locker.run_once(&k, secs(0), work).await),
                 "fill" => drop(locker.single_flight(&k, || ready(Ok(None)), work).await),
-                _ => drop({ work }(locker.acquire(&k).await.unwrap().held().clone())),
+                _ => drop({ work }(locker.acquire_unsupervised(&k).await.unwrap().held().clone())),
             }
             sleep(3 * TTL).await;
             let keeps = !watches && !["fill", "guard"].contains(&name);

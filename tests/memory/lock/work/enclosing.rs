@@ -5,9 +5,11 @@ use std::future::pending;
 use axum::Router;
 use axum::routing::post;
 use futures_util::FutureExt;
+use futures_util::future::join_all;
 use test_support::doubles::gate::Gate;
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use test_support::service::{self, send};
 use tokio::time::{Instant, sleep, timeout};
@@ -51,14 +53,19 @@ async fn leave(place: &'static str, locker: Locker, work: impl Future<Output = (
             "alone" => work.await,
             "nested" => locker.with_lock(&key("outer"), |_| work).await.unwrap(),
             "scoped" => locker.with_lock_scoped(&key("outer"), |_| work).await.unwrap(),
-            "guard" => locker.acquire(&key("outer")).then(async |_guard| work.await).await,
-            _ => locker.acquire_all(&[key("outer"), key("z")]).then(async |_guards| work.await).await,
+            "guard" => locker.acquire_unsupervised(&key("outer")).then(async |_guard| work.await).await,
+            _ => locker.acquire_unsupervised(&key("outer")).await.unwrap().held().run(work).await.unwrap(),
         }
     });
     caller.end().await;
 }
 
-const PLACES: [&str; 5] = ["alone", "nested", "scoped", "guard", "guards"];
+const PLACES: [&str; 5] = ["alone", "nested", "scoped", "guard", "run"];
+
+/// Whether the work of this call keeps the key `outer` in this place.
+fn keeps_outer(name: &str, place: &str) -> bool {
+    name != "single_flight" && !["alone", "guard"].contains(&place)
+}
 
 #[tokio::test(start_paused = true)]
 async fn call_whose_caller_leaves_ends_under_all_its_locks_and_then_frees_them() {
@@ -66,9 +73,9 @@ async fn call_whose_caller_leaves_ends_under_all_its_locks_and_then_frees_them()
         let (gate, (store, locker), began) = (Gate::new(), setup(LockSettings::builder()), Instant::now());
         leave(place, locker.clone(), call(name, locker, at(&gate))).await;
         assert_eq!(began.elapsed(), secs(1), "{name}, {place}: the caller does not wait");
-        sleep(3 * TTL).await;
+        sleep(TTL - secs(1)).await;
         let is_held = |name| !store.is_free(&key(name));
-        assert_eq!([is_held("inner"), is_held("outer")], [true, place != "alone"], "{name}, {place}");
+        assert_eq!([is_held("inner"), is_held("outer")], [true, keeps_outer(name, place)], "{name}, {place}");
         gate.open_for(1);
         sleep(ms(1)).await;
         assert_eq!([is_held("inner"), is_held("outer")], [false; 2], "{name}, {place}");
@@ -78,7 +85,9 @@ async fn call_whose_caller_leaves_ends_under_all_its_locks_and_then_frees_them()
 #[tokio::test(start_paused = true)]
 async fn cut_of_a_scoped_call_leaves_all_its_locks_to_expire() {
     for name in ["with_lock_scoped", "with_locks_scoped", "run_once_scoped"] {
-        for (place, marked) in PLACES.map(|place| (place, if place == "alone" { "inner" } else { "outer" })) {
+        for (place, marked) in
+            PLACES.map(|place| (place, if keeps_outer(name, place) { "outer" } else { "inner" }))
+        {
             let (_, locker) = setup(LockSettings::builder());
             leave(place, locker.clone(), call(name, locker.clone(), pending())).await;
             assert!(expires(&locker, &key(marked)).await, "{name}, {place}");
@@ -87,13 +96,14 @@ async fn cut_of_a_scoped_call_leaves_all_its_locks_to_expire() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn loss_of_an_enclosing_lock_cuts_detached_work_but_the_loss_of_a_guard_does_not() {
-    for (name, place) in CALLS.into_iter().flat_map(|name| [(name, "nested"), (name, "guard")]) {
-        let (store, locker) = setup(LockSettings::builder());
+async fn loss_of_an_enclosing_lock_cuts_the_detached_work_that_keeps_it() {
+    let ways = CALLS.into_iter().flat_map(|name| PLACES.map(|place| (name, place)));
+    for (name, place) in ways.filter(|(name, place)| keeps_outer(name, place)) {
+        let (store, locker) = setup(LockSettings::builder().max_hold(9 * TTL));
         leave(place, locker.clone(), call(name, locker, pending())).await;
         store.delete(&key("outer"));
         sleep(2 * TTL).await;
-        assert_eq!(store.is_free(&key("inner")), place == "nested", "{name}, {place}");
+        assert!(store.is_free(&key("inner")), "{name}, {place}");
     }
 }
 
@@ -104,22 +114,6 @@ async fn cut_of_the_work_around_a_call_cuts_that_call() {
     timeout(secs(1), locker.with_lock_scoped(&key("outer"), inner)).await.unwrap_err();
     let [inner, outer] = [key("inner"), key("outer")];
     assert_eq!(tokio::join!(expires(&locker, &inner), expires(&locker, &outer)), (true, true));
-}
-
-#[tokio::test(start_paused = true)]
-async fn work_does_not_keep_a_guard_that_is_released_or_came_after_the_call_began() {
-    let (store, locker) = setup(LockSettings::builder());
-    let caller = Running::start(async move {
-        let released = locker.acquire(&key("released")).await.unwrap();
-        let mut work = Box::pin(call("with_lock", locker.clone(), pending()));
-        timeout(secs(1), &mut work).await.unwrap_err();
-        let _later = locker.acquire(&key("later")).await.unwrap();
-        drop(work);
-        released.release().await.unwrap();
-    });
-    caller.end().await;
-    sleep(3 * TTL).await;
-    assert_eq!(store.held_keys(), [key("inner")]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +129,7 @@ async fn call_that_try_join_drops_in_a_handler_ends_after_the_response() {
     };
     let app = Router::new().route("/", post(handler).route_layer(LockLayer::new(locker, key("outer"))));
     assert_eq!(send(&app, service::post("/")).await.status, 200);
-    sleep(2 * TTL).await;
+    sleep(TTL - secs(1)).await;
     assert!(!store.is_free(&key("free")) && !store.is_free(&key("outer")));
     gate.open_for(1);
     sleep(ms(1)).await;
@@ -172,7 +166,7 @@ async fn leader_that_times_out_a_hung_call_is_replaced_after_two_ttls() {
     }));
     sleep(ms(1)).await;
     let began = Instant::now();
-    drop(locker(store, LockSettings::builder()).acquire_within(&key("outer"), 3 * TTL).await.unwrap());
+    drop(locker(store, LockSettings::builder()).guard_within(&key("outer"), 3 * TTL).await.unwrap());
     assert!((TTL..=2 * TTL + secs(1)).contains(&began.elapsed()), "{:?}", began.elapsed());
 }
 
@@ -224,25 +218,31 @@ async fn endless_loop_of_short_steps_still_reaches_the_default_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guard_that_moved_to_a_worker_is_free_of_the_later_calls_of_its_first_task() {
-    for (name, is_worker_cut) in
-        [("with_lock", false), ("with_lock_scoped", false), ("with_lock_scoped", true)]
-    {
-        let (_, locker) = setup(LockSettings::builder());
-        let first = locker.clone();
-        let dispatcher = Running::start(async move {
-            let guard = first.acquire(&key("job")).await.unwrap();
-            let worker = Running::start(async move {
-                if is_worker_cut {
-                    timeout(ms(500), guard.held().run(pending::<()>())).await.unwrap_err();
+async fn guard_is_independent_of_the_calls_of_its_task_and_extends_no_limit() {
+    for name in ["with_lock", "with_lock_scoped"] {
+        let (store, locker) = setup(LockSettings::builder());
+        let tenants = Running::start(async move {
+            let tenant = async |number| {
+                let _guard = locker.acquire_unsupervised(&key(&format!("{number}"))).await.unwrap();
+                sleep(secs(1)).await;
+                if number == 0 {
+                    timeout(secs(1), call(name, locker.clone(), pending())).await.unwrap_err();
                 }
                 sleep(secs(2)).await;
-                drop(guard);
-            });
-            timeout(secs(1), call(name, first, pending())).await.unwrap_err();
-            worker.end().await;
+            };
+            join_all((0..20).map(tenant)).await;
         });
-        dispatcher.end().await;
-        assert_eq!(expires(&locker, &key("job")).await, is_worker_cut, "{name}");
+        tenants.end().await;
+        sleep(ms(1)).await;
+        assert_eq!(store.held_keys(), [key("inner")], "{name}");
     }
+
+    let ((_, locker), began) = (setup(LockSettings::builder()), Instant::now());
+    let unlimited = locker.with_settings(LockSettings::builder().max_hold(None).build().unwrap());
+    let work = async move {
+        let _guard = unlimited.acquire_unsupervised(&key("guard")).await.unwrap();
+        sleep(secs(9000)).await;
+    };
+    call("with_lock", locker, work).await;
+    assert_eq!(began.elapsed().as_secs(), 3600);
 }

@@ -12,6 +12,7 @@ use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Op, ScriptedStore};
 use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
+use test_support::guards::Guards;
 use test_support::running::Running;
 use tokio::time::{Instant, sleep, timeout};
 use tower_redis_lock::{LockError, LockKey, LockSettings, LockSettingsBuilder, Locker, LostReason, OnLost};
@@ -29,7 +30,7 @@ pub(crate) fn setup(settings: LockSettingsBuilder) -> (ScriptedStore, Locker) {
 /// Panics unless the key either does that or is free immediately.
 pub(crate) async fn expires(locker: &Locker, key: &LockKey) -> bool {
     let began = Instant::now();
-    locker.acquire_within(key, TTL + secs(1)).await.unwrap().release().await.unwrap();
+    locker.guard_within(key, TTL + secs(1)).await.unwrap().release().await.unwrap();
     let waited = began.elapsed();
     assert!(waited < ms(100) || waited > TTL / 2, "{waited:?}");
     waited > TTL / 2
@@ -73,7 +74,7 @@ async fn work_of_a_dropped_with_lock_keeps_its_lock_and_span_and_delays_a_drain(
 #[tokio::test(start_paused = true)]
 async fn with_lock_that_is_dropped_while_it_waits_for_its_lock_never_runs() {
     let (gate, (_, locker)) = (Gate::new(), setup(LockSettings::builder().max_wait(secs(60))));
-    let (guard, passed) = (locker.acquire(&key("k")).await.unwrap(), gate.clone());
+    let (guard, passed) = (locker.acquire_unsupervised(&key("k")).await.unwrap(), gate.clone());
     drop_soon(locker.with_lock(&key("k"), |_| async move { passed.pass().await })).await;
     drop(guard);
     assert!(!expires(&locker, &key("k")).await);
@@ -92,7 +93,7 @@ async fn cut_work_leaves_its_lock_to_expire_with_one_warning_and_a_skipped_relea
             "scoped" => drop_soon(locker.with_lock_scoped(&k, hang)).await,
             "try scoped" => drop_soon(locker.no_wait().with_lock_scoped(&k, hang)).await,
             "run_once" => drop_soon(locker.run_once_scoped(&k, secs(3600), hang)).await,
-            "run" => drop_soon(locker.acquire(&k).await.unwrap().held().run(hang(()))).await,
+            "run" => drop_soon(locker.acquire_unsupervised(&k).await.unwrap().held().run(hang(()))).await,
             "several" => drop_soon(locker.with_locks_scoped(&k.places(), hang)).await,
             "leader" => drop_soon(locker.run_as_leader(&k, |_| pending::<Result<_, String>>())).await,
             "max_hold" => {
@@ -103,7 +104,7 @@ async fn cut_work_leaves_its_lock_to_expire_with_one_warning_and_a_skipped_relea
                 cause = "exceeded max_hold";
             }
             _ => {
-                let guard = locker.acquire(&k).await.unwrap();
+                let guard = locker.acquire_unsupervised(&k).await.unwrap();
                 let held = guard.held().clone();
                 let run = Running::start(async move { held.run(hang(())).await });
                 sleep(secs(1)).await;
@@ -124,8 +125,7 @@ async fn cut_work_leaves_its_lock_to_expire_with_one_warning_and_a_skipped_relea
 
 #[tokio::test(start_paused = true)]
 async fn work_that_is_not_cut_frees_its_lock_immediately() {
-    let ways =
-        ["return", "panic", "never polled", "explicit release", "release of several", "guard", "old cut"];
+    let ways = ["return", "panic", "never polled", "explicit release", "guard", "old cut"];
     for way in ways {
         let (log, (_, locker), k) = (Logged::start(), setup(LockSettings::builder()), key("k"));
         match way {
@@ -134,20 +134,15 @@ async fn work_that_is_not_cut_frees_its_lock_immediately() {
                 let call = locker.with_lock(&k, |_| sleep(secs(1)).map(|()| panic!("intended")));
                 assert!(std::panic::AssertUnwindSafe(call).catch_unwind().await.is_err());
             }
-            "never polled" => drop(locker.acquire(&k).await.unwrap().held().run(hang(()))),
+            "never polled" => drop(locker.acquire_unsupervised(&k).await.unwrap().held().run(hang(()))),
             "explicit release" => {
-                let guard = locker.acquire(&k).await.unwrap();
+                let guard = locker.acquire_unsupervised(&k).await.unwrap();
                 drop_soon(guard.held().run(hang(()))).await;
                 guard.release().await.unwrap();
             }
-            "release of several" => {
-                let guards = locker.acquire_all(&[key("a"), key("k")]).await.unwrap();
-                drop_soon(guards.held()[1].run(hang(()))).await;
-                guards.release().await.unwrap();
-            }
-            "guard" => drop_soon(locker.acquire(&k).then(async |_guard| hang(()).await)).await,
+            "guard" => drop_soon(locker.acquire_unsupervised(&k).then(async |_guard| hang(()).await)).await,
             _ => {
-                let guard = locker.acquire(&k).await.unwrap();
+                let guard = locker.acquire_unsupervised(&k).await.unwrap();
                 drop_soon(guard.held().run(hang(()))).await;
                 sleep(TTL).await;
             }
@@ -173,7 +168,7 @@ async fn loss_of_one_key_leaves_the_other_keys_of_the_work_to_expire() {
                     drop(locker.with_lock_scoped(&lost, |_| locker.with_lock(&other, hang)).await)
                 }
                 _ => {
-                    let inner = |_| locker.acquire(&other).then(async |_guard| hang(()).await);
+                    let inner = |_| locker.acquire_unsupervised(&other).then(async |_guard| hang(()).await);
                     drop(locker.with_lock_scoped(&lost, inner).await);
                 }
             }
@@ -218,11 +213,11 @@ async fn cut_work_keeps_its_key_for_hold_at_least_or_the_ttl_whichever_is_longer
 #[tokio::test(start_paused = true)]
 async fn run_neither_starts_nor_continues_work_on_a_released_lock() {
     let (gate, (store, locker)) = (Gate::new(), setup(LockSettings::builder()));
-    let held = locker.acquire(&key("k")).await.unwrap().held().clone();
+    let held = locker.acquire_unsupervised(&key("k")).await.unwrap().held().clone();
     assert_eq!(held.run(gate.pass()).await, Err(LostReason::Released));
     assert_eq!(gate.arrived(), 0);
 
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let held = guard.held().clone();
     let release = sleep(secs(1)).then(|()| guard.release());
     let lost = timeout(secs(2), held.lost());
@@ -234,7 +229,7 @@ async fn run_neither_starts_nor_continues_work_on_a_released_lock() {
 #[tokio::test(start_paused = true)]
 async fn work_that_releases_its_own_guard_keeps_the_lock_until_it_ends() {
     let (store, locker) = setup(LockSettings::builder());
-    let guard = locker.acquire(&key("k")).await.unwrap();
+    let guard = locker.acquire_unsupervised(&key("k")).await.unwrap();
     let held = guard.held().clone();
     let work = async {
         guard.release().await.unwrap();

@@ -4,63 +4,45 @@
 //! work has sent, such as a `COMMIT`, so the next holder could read stale data. The work's keys
 //! therefore stay in the store until their TTL ends, without renewal.
 //!
-//! [`Work`](super::Work) decides when work is cut, and this file marks its locks. The mark takes effect
-//! when a lock's last reference is dropped.
+//! `lock/work` decides when work is cut, and marks its locks. The mark takes effect when a lock's last
+//! reference is dropped.
 
 use std::future::pending;
 
 use tokio::runtime::Handle;
 
 use super::cause::Cause;
-use super::scope::{Scope, cause_of_current_cut};
 use super::{Hold, end_after};
 use crate::clock::{Moment, OptionalMoment};
 use crate::lock::claim::End;
 use crate::telemetry::{Details, Event, ReleaseOutcome};
 
-/// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
-/// timeout. A semaphore's places are spared, because a few timeouts would use them all up.
-#[cold]
-pub(crate) fn current_work_timed_out() {
-    if let Some(scope) = Scope::current() {
-        scope.mark(Cause::TimedOut, |hold| !hold.state.lock().is_permit);
-    }
-}
-
-impl Scope {
-    /// Marks every lock that the work runs under, and stops the detached work inside it.
-    pub(super) fn cut(&self, cause: Cause) {
-        self.cut_by.get_or_init(|| cause);
-        self.mark(cause, |_| true);
-        self.holds.iter().for_each(|hold| hold.loss.notify_waiters());
-    }
-
-    fn mark(&self, cause: Cause, is_affected: impl Fn(&Hold) -> bool) {
-        for guard in self.guards().iter().filter(|guard| is_affected(guard)) {
-            guard.mark_cut(Cause::CalledUnderGuard);
-        }
-        for hold in self.all_holds().filter(|hold| is_affected(hold)) {
-            hold.mark_cut(cause);
-        }
-    }
-}
-
 impl Hold {
-    pub(super) fn mark_cut(&self, cause: Cause) {
+    pub(crate) fn mark_cut(&self, cause: Cause) {
         let now = self.now();
         let mut state = self.state.lock();
-        // The guard's mark can be taken back, so it must not replace one that cannot.
-        let earlier = state.cut_by.filter(|_| cause == Cause::CalledUnderGuard);
-        (state.cut_by, state.cut_at) = (earlier.or(Some(cause)), OptionalMoment::of(now));
+        if !(state.is_permit && cause.spares_permits()) {
+            (state.cut_by, state.cut_at) = (Some(cause), OptionalMoment::of(now));
+        }
     }
 
-    /// Called when a guard, or a handle that keeps the lock, is dropped. If cut work owned it, the lock
-    /// expires. The crate's own references, such as those of an unfinished acquisition, may have
-    /// protected no work, and do not count.
-    pub(super) fn mark_if_owner_is_cut(&self) {
-        if let Some(cause) = cause_of_current_cut() {
-            self.mark_cut(cause);
-        }
+    /// Called for an explicit release. The application frees the lock even if it has dropped the lock's
+    /// work, or left work running. A loss still counts, because `run` and then `release` is the usual code
+    /// for work that is not meant to be cut.
+    pub(crate) fn free_on_purpose(&self) {
+        let mut state = self.state.lock();
+        state.is_freed_on_purpose = true;
+        state.cut_by.take_if(|cause| *cause == Cause::Dropped);
+    }
+
+    /// Counts work that may write, from its first wait until [`end_write`](Self::end_write). A drain that
+    /// ends the lock of an idle stream needs this count.
+    pub(crate) fn begin_write(&self) {
+        self.state.lock().writers += 1;
+    }
+
+    pub(crate) fn end_write(&self) {
+        self.state.lock().writers -= 1;
     }
 
     /// Called when a moved handle was the last reference. A runtime that ends drops the handle's task

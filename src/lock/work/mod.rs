@@ -2,34 +2,45 @@
 //! only its destructor decides what becomes of work that has not ended:
 //!
 //! 1. Work that [runs to its end](Work::or_finish) is *detached*: it moves to a task, and keeps every
-//!    lock of its [`Scope`]. The caller polls the work until then, so the usual case spawns nothing.
+//!    lock of its [`Scope`]. The caller polls the work until then, so the usual case spawns nothing. A fill,
+//!    or a call inside other locked work, then has only a short [`Grace`].
 //! 2. Other work is *cut*. So is any work whose own or enclosing lock is lost, or whose enclosing work
-//!    is cut. Every lock of its scope is then left to expire, see [`cut`](super::cut).
+//!    is cut. Every lock of its scope is then left to expire, see `hold/expiry.rs`.
 //! 3. Work that is [`Effect::Harmless`] is dropped instead of being cut, and leaves no such mark.
+//!
+//! This module also has the handles that the application gets. It imports `hold`, but `hold` does not
+//! import it.
+
+mod guard;
+mod held_lock;
+mod held_locks;
+mod limit;
+mod run;
+mod scope;
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::{Instrument, Span};
 
-use super::cause::Cause;
-use super::held_lock::HeldLock;
-use super::idle_runtime::OneThread;
-use super::loss::LossSignal;
-use super::scope::{Scope, is_in_detached_work};
-use super::task_guards::KeptGuard;
-use crate::error::LostReason;
-use crate::lock::engine::LockContext;
-
-/// How many pieces of detached work a layer, or the calls of one lock name, may have before they
-/// refuse new work. Clients that leave work that hangs would otherwise pile up tasks without a limit.
-pub(crate) const MAX_DETACHED: usize = 1000;
+pub use self::guard::LockGuard;
+pub use self::held_lock::HeldLock;
+pub use self::held_locks::HeldLocks;
+use self::limit::Grace;
+pub(crate) use self::scope::{
+    Scope, WorkKind, current_work_timed_out, is_being_stopped, is_in_detached_work, is_of_current_work,
+    runs_under,
+};
+use crate::error::{LockError, LostReason};
+use crate::lock::hold::{Cause, Locks, LossSignal, OneThread, Reference, release_all};
 
 /// Whether stopping some work can leave a write in flight.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,37 +53,65 @@ pub(crate) enum Effect {
 /// `T: Send + 'static`.
 pub(crate) type Finish<T> = fn(Work<T>) -> BoxFuture<'static, ()>;
 
+/// What becomes of work that is dropped before its end.
+enum IfDropped<T> {
+    Cut(Cause),
+    Finish(Finish<T>),
+}
+
 /// A future or a response body that runs under locks. Drop it before the references to those locks.
 pub(crate) struct Work<T> {
     /// `None` once the work has ended, and while it is being polled, so that a panic ends it.
     inner: Option<T>,
     scope: Arc<Scope>,
     effect: Effect,
-    finish: Option<Finish<T>>,
+    if_dropped: IfDropped<T>,
     /// Wakes the work at a loss. Set once the work has [begun](Self::begin).
     loss: Option<LossSignal>,
-    detached: Option<Box<Detached>>,
+    task: Option<Box<OwnTask>>,
 }
 
-/// What detached work owns instead of its caller.
-struct Detached {
-    _locks: Vec<HeldLock>,
-    _guards: Vec<KeptGuard>,
-    _counted: TaskTrackerToken,
+/// What work in a task of its own owns instead of its caller.
+struct OwnTask {
+    grace: Option<Grace>,
+    locks: Locks,
+    /// Counts detached work towards `MAX_DETACHED`.
+    _counted: Option<TaskTrackerToken>,
     _delays_drain: Option<TaskTrackerToken>,
     one_thread: Option<Arc<OneThread>>,
+}
+
+impl OwnTask {
+    fn new(scope: &Scope, runtime: &Handle) -> Self {
+        // A drain waits for held locks, but some work can outlive its locks, or has none.
+        let outlives_locks = !scope.all_holds().any(|hold| hold.stops_on_loss());
+        Self {
+            grace: None,
+            locks: scope.all_holds().map(Reference::of_handle).collect(),
+            _counted: None,
+            _delays_drain: outlives_locks.then(|| scope.context.engine.shutdown.tasks.token()),
+            one_thread: if scope.is_in_server { None } else { OneThread::of(runtime, scope.all_holds()) },
+        }
+    }
 }
 
 impl<T> Work<T> {
     /// Creates work that ends with its caller.
     pub(crate) fn new(scope: Arc<Scope>, effect: Effect, inner: T) -> Self {
-        scope.set_harmless(effect == Effect::Harmless);
-        Self { inner: Some(inner), scope, effect, finish: None, loss: None, detached: None }
+        scope.is_harmless.store(effect == Effect::Harmless, Ordering::Relaxed);
+        let if_dropped = IfDropped::Cut(Cause::Dropped);
+        Self { inner: Some(inner), scope, effect, if_dropped, loss: None, task: None }
+    }
+
+    /// Names the cause of the cut if the work's caller leaves.
+    pub(crate) fn or_cut(mut self, cause: Cause) -> Self {
+        self.if_dropped = IfDropped::Cut(cause);
+        self
     }
 
     /// Lets the work run to its end, in the task that `finish` builds, if its caller leaves.
     pub(crate) fn or_finish(mut self, finish: Finish<T>) -> Self {
-        self.finish = Some(finish);
+        self.if_dropped = IfDropped::Finish(finish);
         self
     }
 
@@ -93,7 +132,7 @@ impl<T> Work<T> {
     /// ended.
     pub(crate) fn enter<R>(&mut self, poll: impl FnOnce(&mut T) -> R) -> Option<R> {
         let mut inner = self.inner.take()?;
-        let _polled = self.detached.as_ref().and_then(|it| it.one_thread.as_deref()).map(OneThread::polled);
+        let _polled = self.task.as_ref().and_then(|it| it.one_thread.as_deref()).map(OneThread::polled);
         let result = self.scope.enter(|| poll(&mut inner));
         self.inner = Some(inner);
         Some(result)
@@ -113,12 +152,16 @@ impl<T> Work<T> {
         // Register before the check. In the other order, a loss between the two would wake no task.
         self.begin().register(cx);
         self.stop_if_lost()?;
+        // After a term, the leader's lock or the drain limits the work that the leader has left.
+        if let Some(task) = self.task.as_mut().filter(|_| self.scope.outlasts_term()) {
+            task.grace = None;
+        }
         Poll::Pending
     }
 
     /// While a caller polls the work, the work around it watches the enclosing locks.
     fn stop_if_lost(&mut self) -> Result<(), LostReason> {
-        let cause = match self.detached {
+        let cause = match self.task {
             Some(_) => self.scope.stopped_by(),
             None => self.scope.own_loss().map(|(_, reason)| Cause::Lost(reason)),
         };
@@ -134,7 +177,7 @@ impl<T> Work<T> {
         loss.get_or_insert_with(|| {
             scope.origin.get_or_init(|| (Handle::try_current().ok(), Span::current()));
             if *effect == Effect::MayWrite {
-                scope.all_holds().for_each(|hold| hold.state.lock().writers += 1);
+                scope.all_holds().for_each(|hold| hold.begin_write());
             }
             LossSignal::of(&scope.holds)
         })
@@ -143,7 +186,7 @@ impl<T> Work<T> {
     /// Drops work that has ended by itself.
     pub(crate) fn end(&mut self) {
         if self.loss.take().is_some() && self.may_write() {
-            self.scope.all_holds().for_each(|hold| hold.state.lock().writers -= 1);
+            self.scope.all_holds().for_each(|hold| hold.end_write());
         }
         if let Some(inner) = self.inner.take() {
             self.scope.drop_inside(inner);
@@ -169,24 +212,19 @@ impl<T> Work<T> {
     #[cold]
     fn detach(&mut self, finish: Finish<T>, runtime: &Handle, span: Span) {
         let scope = &self.scope;
-        let guards = scope.kept_guards.get_or_init(|| scope.guards());
-        // A drain waits for held locks, but some work can outlive its locks, or has none.
-        let outlives_locks = !scope.all_holds().any(|hold| hold.stops_on_loss());
-        let detached = Detached {
-            _locks: scope.all_holds().map(HeldLock::keeping).collect(),
-            _guards: guards.iter().filter_map(KeptGuard::new).collect(),
-            _counted: scope.context.detached.token(),
-            _delays_drain: outlives_locks.then(|| scope.context.engine.shutdown.tasks.token()),
-            one_thread: OneThread::of(runtime, scope, guards),
-        };
+        scope.is_detached.store(true, Ordering::Relaxed);
+        if scope.kind == WorkKind::Fill {
+            scope.holds.iter().for_each(|hold| hold.end_step());
+        }
+        let (grace, _counted) = (Grace::start(scope), Some(scope.context.detached.token()));
         self.loss = None;
         let work = Self {
             inner: self.inner.take(),
             scope: Arc::clone(scope),
             effect: self.effect,
-            finish: None,
+            if_dropped: IfDropped::Cut(Cause::RuntimeEnded),
             loss: Some(LossSignal::of(scope.all_holds())),
-            detached: Some(Box::new(detached)),
+            task: Some(Box::new(OwnTask { grace, _counted, ..OwnTask::new(scope, runtime) })),
         };
         runtime.spawn(finish(work).instrument(span));
     }
@@ -198,10 +236,11 @@ impl<T> Drop for Work<T> {
             return self.end();
         }
         let scope = Arc::clone(&self.scope);
-        match (scope.stopped_by(), self.finish, scope.origin.get()) {
-            (Some(cause), ..) => self.cut(cause),
-            (None, Some(finish), Some((Some(runtime), span))) => self.detach(finish, runtime, span.clone()),
-            _ if self.detached.is_some() => self.cut(Cause::RuntimeEnded),
+        match (scope.stopped_by(), &self.if_dropped, scope.origin.get()) {
+            (Some(cause), ..) | (None, &IfDropped::Cut(cause), _) => self.cut(cause),
+            (None, &IfDropped::Finish(finish), Some((Some(runtime), span))) => {
+                self.detach(finish, runtime, span.clone());
+            }
             _ => self.cut(Cause::Dropped),
         }
     }
@@ -222,13 +261,23 @@ impl<F: Future + Unpin + Send + 'static> Work<F> {
     pub(crate) fn run_to_end(self) -> Self {
         self.or_finish(|work| work.map(drop).boxed())
     }
-}
 
-impl LockContext {
-    /// Whether new work must be refused because of [`MAX_DETACHED`]. Work that is already detached may
-    /// continue to call, or the limit would stop it halfway.
-    pub(crate) fn is_overloaded(&self) -> bool {
-        self.detached.len() >= MAX_DETACHED && !is_in_detached_work()
+    /// Runs the work in a new task, which takes over the caller's `locks`, and ends after their release.
+    pub(crate) fn into_task(mut self, locks: Locks) -> JoinHandle<Result<F::Output, LockError>>
+    where
+        F::Output: Send,
+    {
+        let runtime = Handle::current();
+        self.task = Some(Box::new(OwnTask::new(&self.scope, &runtime)));
+        drop(locks);
+        let task = async move {
+            let output = (&mut self).await?;
+            if let Some(task) = &mut self.task {
+                release_all(std::mem::take(&mut task.locks)).await;
+            }
+            Ok(output)
+        };
+        runtime.spawn(task.in_current_span())
     }
 }
 

@@ -5,14 +5,11 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Hold;
-use super::lease::LeaseState;
-use super::loss::LossSignal;
+use super::scope::before_drop_of;
 use crate::error::{LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::background::Observer;
+use crate::lock::hold::{Hold, LossSignal, Reference};
 use crate::lock::settings::LockSettings;
-use crate::store::Fence;
 
 /// A held lock, as a handler, a job or the work of [`with_lock`](crate::Locker::with_lock) sees it.
 ///
@@ -25,117 +22,78 @@ use crate::store::Fence;
 /// The handles of a guard, a leader and a cache fill only watch, and so do those in a response's
 /// extensions.
 ///
-/// # Example: work at the end of a stream
-///
-/// After a disconnect, a `GET` stream is dropped, and any other gets one TTL to end. This handler must
-/// always finish, so it produces its events in a task:
-///
-/// ```
-/// use std::convert::Infallible;
-/// use axum::response::{IntoResponse, Sse, sse::Event};
-/// use tower_redis_lock::HeldLock;
-///
-/// async fn chat(lock: HeldLock) -> impl IntoResponse {
-///     let (sender, mut events) = tokio::sync::mpsc::unbounded_channel::<Result<_, Infallible>>();
-///     tokio::spawn(async move {
-///         while let Some(event) = next_event().await {
-///             let _ = sender.send(Ok(event)); // continue after a disconnect
-///         }
-///         record_usage().await;
-///         drop(lock); // holds the lock until here
-///     });
-///     Sse::new(futures_util::stream::poll_fn(move |cx| events.poll_recv(cx)))
-/// }
-///
-/// // Your code:
-/// async fn next_event() -> Option<Event> { None }
-/// async fn record_usage() {}
-/// ```
-///
-/// This task keeps running even if the lock is lost or `max_hold` elapses, unless it passes its work
-/// to [`run`](Self::run). Shut down with [`serve_until`](crate::Locker::serve_until), which waits for
-/// the task.
+/// A task with a handle keeps running even if the lock is lost, unless it passes its work to
+/// [`run`](Self::run). [`serve_until`](crate::Locker::serve_until) waits for such a task.
 pub struct HeldLock {
-    hold: Arc<Hold>,
-    /// The kind of counted reference that this handle owns. A [`Reference`](super::Reference) stores its
-    /// kind here too, where it takes no extra space in a request's future.
-    pub(super) keeper: Option<Keeper>,
+    pub(super) lock: Reference,
     are_clones_kept: bool,
-}
-
-/// Who has a counted reference to a lock.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Keeper {
-    /// A guard, a call or a request.
-    Owner,
-    /// A handle that work was given, or detached work. Both can outlive the owner, in another task.
-    Handle,
 }
 
 impl Clone for HeldLock {
     fn clone(&self) -> Self {
-        if self.are_clones_kept { Self::keeping(&self.hold) } else { self.watch() }
+        if self.are_clones_kept { Self::keeping(self.hold()) } else { self.watch() }
     }
 }
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        let Some(keeper) = self.keeper else { return };
-        if keeper == Keeper::Handle {
-            self.hold.mark_if_owner_is_cut();
+        if self.lock.is_counted() {
+            before_drop_of(&mut self.lock);
         }
-        self.hold.release_in_background(keeper);
     }
 }
 
 impl HeldLock {
+    /// Returns a handle that owns `lock`, and whose clones only watch.
+    pub(super) fn owning(lock: Reference) -> Self {
+        Self { lock, are_clones_kept: false }
+    }
+
     /// Returns a handle that only watches.
-    pub(crate) fn new(hold: Arc<Hold>) -> Self {
-        Self { hold, keeper: None, are_clones_kept: false }
+    pub(crate) fn watching(hold: &Arc<Hold>) -> Self {
+        Self::owning(Reference::uncounted(hold))
     }
 
     /// Returns a handle that keeps the lock, as do its clones.
     pub(crate) fn keeping(hold: &Arc<Hold>) -> Self {
-        let keeper = hold.try_add_reference(Keeper::Handle).then_some(Keeper::Handle);
-        Self { hold: Arc::clone(hold), keeper, are_clones_kept: true }
+        Self { lock: Reference::of_handle(hold), are_clones_kept: true }
     }
 
     /// Returns a handle that only watches, but whose clones keep the lock.
     pub(crate) fn lending(hold: &Arc<Hold>) -> Self {
-        Self { hold: Arc::clone(hold), keeper: None, are_clones_kept: true }
+        Self { lock: Reference::uncounted(hold), are_clones_kept: true }
     }
 
     pub(crate) fn hold(&self) -> &Arc<Hold> {
-        &self.hold
+        self.lock.hold()
     }
 
     pub(crate) fn settings(&self) -> &LockSettings {
-        &self.hold.context().settings
+        &self.hold().context().settings
     }
 
     /// The locked key, including the locker's prefix. This key therefore does not equal the one that
     /// you built, and names the same lock only for a locker with the same prefix. Do not build a key
     /// from its text: see [Passing a key on](LockKey#passing-a-key-on).
     pub fn key(&self) -> &LockKey {
-        self.hold.key()
+        self.hold().key()
     }
 
     /// Whether the lock is held now, according to the store's last reply and the local clock.
     pub fn is_held(&self) -> bool {
-        self.hold.check_state() == LeaseState::Held
+        self.hold().is_held()
     }
 
     /// Why the lock was lost, if a loss was
     /// [noticed](crate::guide::guarantees#when-a-loss-is-noticed) before the release. `None` does
     /// not prove that the lock was held throughout.
     pub fn lost_reason(&self) -> Option<LostReason> {
-        self.hold.check_state();
-        self.hold.lease.lost_reason()
+        self.hold().lost_reason()
     }
 
     /// How long the lock stays held without another renewal. Zero if it is not held.
     pub fn remaining(&self) -> Duration {
-        self.hold.remaining()
+        self.hold().remaining()
     }
 
     /// Resolves when the lock is lost. Never resolves if the lock is released first.
@@ -147,7 +105,7 @@ impl HeldLock {
     /// This method is cancel safe: you can drop the future and call `lost` again without missing a
     /// loss.
     pub async fn lost(&self) -> LostReason {
-        let mut loss = LossSignal::of([&self.hold]);
+        let mut loss = LossSignal::of([self.hold()]);
         poll_fn(|cx| loss.poll(cx)).await
     }
 
@@ -169,7 +127,7 @@ impl HeldLock {
     /// ```
     #[must_use]
     pub fn watch(&self) -> Self {
-        Self::new(Arc::clone(&self.hold))
+        Self::watching(self.hold())
     }
 
     /// Returns a fencing token: a number greater than any issued to this lock's earlier holders.
@@ -195,55 +153,14 @@ impl HeldLock {
     ///
     /// # Errors
     ///
-    /// [`LockError::Lost`] or [`LockError::Released`] if the lock is no longer held,
+    /// [`LockError::Lost`] if the lock is no longer held,
     /// [`LockError::Store`] if the store cannot be used.
     ///
     /// # Cancel safety
     ///
     /// This method is cancel safe, although cancelling it may leave a gap in the token sequence.
     pub async fn fencing_token(&self) -> Result<u64, LockError> {
-        let settings = self.settings();
-        // Retry even if `max_wait` is zero. A zero `max_wait` only means "do not wait for other
-        // holders"; work that already holds the lock should still survive a transient error.
-        let retry_for = settings.max_wait().max(settings.command_timeout() * 2).min(settings.ttl());
-        let give_up = self.hold.now() + retry_for;
-        let mut backoff = settings.backoff(self.hold.token().seed());
-        // Do not retry during a known outage, to avoid adding load. A background health check
-        // detects when the store recovers.
-        let may_retry = || self.hold.now() < give_up && !self.hold.context().engine.is_down();
-        loop {
-            match self.try_fencing_token().await {
-                Err(LockError::Store(error)) if error.is_transient() && may_retry() => {
-                    tokio::time::sleep(backoff.next_delay().min(give_up.since(self.hold.now()))).await;
-                }
-                result => return result,
-            }
-        }
-    }
-
-    async fn try_fencing_token(&self) -> Result<u64, LockError> {
-        let hold = &self.hold;
-        let ended = match hold.check_state() {
-            LeaseState::Held => None,
-            LeaseState::Lost(reason) => Some(LockError::Lost(reason)),
-            LeaseState::Released => Some(LockError::Released),
-        };
-        if let Some(error) = ended {
-            // Yield before returning the error. Otherwise a caller that retries in a loop would
-            // block its thread and could never be cancelled.
-            tokio::task::yield_now().await;
-            return Err(error);
-        }
-        if let Some(&number) = hold.fencing_token.get() {
-            return Ok(number);
-        }
-        match hold.context().engine.store.fence(hold.owned()).await? {
-            // Concurrent calls may each get a different number from the store. All of them return
-            // whichever number was cached first, so that a held lock has only one fencing token.
-            Fence::Minted(number) => Ok(*hold.fencing_token.get_or_init(|| number)),
-            Fence::Missing => Err(LockError::Lost(hold.lose(hold.reason_of_absence()))),
-            Fence::NotOwned => Err(LockError::Lost(hold.lose(LostReason::TakenOver))),
-        }
+        self.hold().fencing_token().await
     }
 
     /// Keeps the lock held for at least `duration` (up to 400 days) from the time of acquisition,
@@ -274,12 +191,12 @@ impl HeldLock {
     /// [`Locker::force_release`](crate::Locker::force_release) ends the period early. Calling
     /// `hold_at_least` on a released lock has no effect, and logs an error.
     pub fn hold_at_least(&self, duration: Duration) {
-        self.hold.hold_at_least(duration);
+        self.hold().hold_at_least(duration);
     }
 }
 
 impl fmt::Debug for HeldLock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("HeldLock").field(&self.hold).finish()
+        f.debug_tuple("HeldLock").field(self.hold()).finish()
     }
 }

@@ -1,0 +1,86 @@
+//! Acquires the keys of one call or request, and counts that call.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use super::Locker;
+use super::acquire::{StartDelay, acquire};
+use super::several;
+use crate::error::AcquireError;
+use crate::key::LockKey;
+use crate::lock::hold::{Hold, Locks, Reference};
+use crate::lock::table::{AcquireOptions, IfHeld};
+use crate::telemetry::{AcquisitionOutcome, CallMetrics};
+
+impl Locker {
+    /// Acquires `key` for a public method, and counts that as a call.
+    pub(crate) async fn run_call(
+        &self,
+        key: &LockKey,
+        options: AcquireOptions,
+    ) -> Result<Reference, AcquireError> {
+        let mut call = CallMetrics::new(self.metrics(), options.arrived);
+        let result = self.run_acquisition(key, options).await;
+        options.count_call(&mut call, result.as_ref());
+        result
+    }
+
+    /// Acquires `key`, adding the locker's prefix if it is missing. Also waits out any delay after
+    /// a Redis restart, so the caller can start work immediately.
+    pub(crate) fn run_acquisition(
+        &self,
+        key: &LockKey,
+        options: AcquireOptions,
+    ) -> impl Future<Output = Result<Reference, AcquireError>> {
+        acquire(self, self.context.prefixed(key), options, StartDelay::Await)
+    }
+
+    /// Acquires all `keys`, and counts that as one call. Returns one lock for each distinct key,
+    /// sorted by key.
+    pub(crate) async fn run_call_of_all(
+        &self,
+        keys: &[LockKey],
+        options: AcquireOptions,
+    ) -> Result<Locks, AcquireError> {
+        // A layer that only reuses the locks of an outer layer must not count the request again.
+        if keys.is_empty() {
+            return Ok(Locks::new());
+        }
+        let mut call = CallMetrics::new(self.metrics(), options.arrived);
+        let result = match keys {
+            [key] => match acquire(self, self.context.prefixed(key), options, StartDelay::Await).await {
+                Ok(lock) => Ok(Locks::from([lock])),
+                Err(error) => Err(error.of_key(key)),
+            },
+            // Box the multi-key future so that single-key requests do not pay for its size.
+            _ => Box::pin(several::acquire_all(self, keys, options)).await,
+        };
+        options.count_call(&mut call, result.as_ref());
+        result
+    }
+
+    /// Finds the lock of `key` among the `locks` that
+    /// [`run_call_of_all`](Self::run_call_of_all) returned.
+    pub(crate) fn lock_of<'a>(&self, key: &LockKey, locks: &'a [Reference]) -> Option<&'a Arc<Hold>> {
+        let key = self.context.prefixed(key);
+        let first = locks.partition_point(|lock| lock.hold().key().whole() < key.whole());
+        let places =
+            locks[first..].iter().map(Reference::hold).take_while(|hold| hold.key().whole() == key.whole());
+        // An `at_most` key asks for any free place, so its lock may be held under a different key.
+        // If there is no exact match, use the semaphore's last entry in `locks`: the lock for the
+        // `at_most` key always comes after any places that were requested by number.
+        places.clone().find(|hold| *hold.key() == key).or_else(|| places.last())
+    }
+}
+
+impl AcquireOptions {
+    /// Counts the result of a call that had these options.
+    pub(super) fn count_call<T>(&self, call: &mut CallMetrics<'_>, result: Result<&T, &AcquireError>) {
+        match result {
+            Err(error) if error.is_busy() && self.if_held == IfHeld::Skip => {
+                call.end(AcquisitionOutcome::Skipped)
+            }
+            result => call.end_with(result),
+        }
+    }
+}

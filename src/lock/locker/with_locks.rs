@@ -1,0 +1,111 @@
+//! Runs work under several keys: [`Locker::with_locks`].
+
+use std::future::Future;
+
+use super::Locker;
+use super::with_lock::{run, start};
+use crate::error::LockError;
+use crate::key::LockKey;
+use crate::lock::hold::Locks;
+use crate::lock::work::HeldLocks;
+
+impl Locker {
+    /// Like [`with_lock`](Self::with_lock), for several keys, such as both accounts of a transfer.
+    ///
+    /// Concurrent calls cannot deadlock, whatever the order of their keys. `work` gets the locks in the
+    /// order of `keys`, and is cancelled if any of them is lost. `max_wait` applies to the call as a
+    /// whole.
+    ///
+    /// ```
+    /// use tower_redis_lock::{HeldLocks, LockError, Locker, MemoryStore, lock_key};
+    ///
+    /// async fn transfer(locks: HeldLocks) -> Result<(), LockError> {
+    ///     let fences = [locks[0].fencing_token().await?, locks[1].fencing_token().await?];
+    ///     move_money(fences).await; // in one transaction
+    ///     Ok(())
+    /// }
+    ///
+    /// # async fn move_money(fences: [u64; 2]) {}
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let locker = Locker::new(MemoryStore::new(), "bank:prod:")?;
+    /// let keys = [lock_key!("account", 7)?, lock_key!("account", 3)?];
+    /// locker.with_locks(&keys, transfer).await??;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// Duplicate keys are locked once. If `keys` is empty, `work` runs without a lock, and without `max_hold`.
+    ///
+    /// Do not call this while holding another lock, such as one acquired by a
+    /// [`LockLayer`](crate::LockLayer): two requests could deadlock until `max_wait` elapses. Each
+    /// key costs as much as a separate lock, so protect a large batch with one key, and limit how
+    /// many keys a client can request.
+    ///
+    /// # How the keys are acquired
+    ///
+    /// The call keeps the locks that it already has while waiting for the next one, in sorted order. If any
+    /// lock cannot be acquired, the others are released. Free keys are acquired even if `max_wait` is zero.
+    /// `max_hold` starts when the call has all its locks.
+    ///
+    /// [Semaphore keys](LockKey::at_most) are acquired last, and the call waits first for the one that [sorts
+    /// first](crate::guide::recipes#semaphores).
+    ///
+    /// The keys may include several [places](LockKey::places) (permits) of one semaphore. The call
+    /// then waits for those places concurrently. Only one multi-place call per semaphore waits at
+    /// a time, even if the calls need different places.
+    ///
+    /// A multi-place call is normally served in arrival order. Later requests can overtake it in
+    /// two cases: over 64 places are in use, or several places become free together while earlier
+    /// requests are waiting.
+    ///
+    /// Avoid mixing multi-place calls with code that acquires places one by one. The two can
+    /// deadlock until `max_wait` has passed.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`with_lock`](Self::with_lock). On contention, [`Holder::key`](crate::Holder::key) identifies
+    /// the busy key. The error is [`AcquireError::Store`](crate::AcquireError::Store) if one lock was lost while
+    /// the call waited for another, or if there are too many keys to try within `max_wait` plus one
+    /// `command_timeout`.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`with_lock`](Self::with_lock).
+    #[doc(alias = "acquire_all")]
+    pub async fn with_locks<F: Future + Send + 'static>(
+        &self,
+        keys: &[LockKey],
+        work: impl FnOnce(HeldLocks) -> F,
+    ) -> Result<F::Output, LockError> {
+        self.admit().await?;
+        let locks = self.run_call_of_all(keys, self.call_options()).await?;
+        let work = start(self.scope_of(&locks), || work(self.in_order(keys, &locks))).run_to_end();
+        run(locks, work).await
+    }
+
+    /// Like [`with_locks`](Self::with_locks), for work that borrows, is not `Send`, or must end with its
+    /// caller.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`with_locks`](Self::with_locks).
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`with_lock_scoped`](Self::with_lock_scoped).
+    pub async fn with_locks_scoped<F: Future>(
+        &self,
+        keys: &[LockKey],
+        work: impl FnOnce(HeldLocks) -> F,
+    ) -> Result<F::Output, LockError> {
+        let locks = self.run_call_of_all(keys, self.call_options()).await?;
+        let work = start(self.scope_of(&locks), || work(self.in_order(keys, &locks)));
+        run(locks, work).await
+    }
+
+    fn in_order(&self, keys: &[LockKey], locks: &Locks) -> HeldLocks {
+        let listed: Vec<_> = keys.iter().filter_map(|key| self.lock_of(key, locks)).collect();
+        HeldLocks::keeping(&listed, &[])
+    }
+}

@@ -1,0 +1,78 @@
+//! The default `max_hold` of each kind of work. Without one, work that hangs would keep its key forever.
+//! `hold/limit.rs` counts these limits down.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::scope::{Scope, WorkKind};
+use crate::lock::hold::Hold;
+use crate::lock::settings::OnLost;
+
+const HOUR: Duration = Duration::from_hours(1);
+/// The highest `max_hold` that a user can set.
+const LONGEST: Duration = Duration::from_hours(7 * 24);
+/// The least time that dropped work gets. A TTL can be far shorter than a healthy write.
+const SHORTEST_GRACE: Duration = Duration::from_secs(30);
+
+impl WorkKind {
+    fn default_limit(self) -> Option<Duration> {
+        match self {
+            // A client that stops reading its response would hold the lock forever. Few clients wait more
+            // than five minutes for a response.
+            Self::Request => Some(Duration::from_mins(5)),
+            Self::Call | Self::Fill => Some(HOUR),
+            Self::Job(allowed) => Some(allowed.clamp(HOUR, LONGEST)),
+            Self::Run => None,
+        }
+    }
+}
+
+impl Scope {
+    /// Starts the limits of the work's own locks, which it has just acquired.
+    pub(crate) fn begin(self) -> Arc<Self> {
+        self.begin_limits(self.holds.iter());
+        Arc::new(self)
+    }
+
+    /// Starts the default limit of the `acquired` locks. A chosen `max_hold` is already running, and
+    /// extends the default limits of the callers instead.
+    pub(crate) fn begin_limits<'a>(&self, acquired: impl Iterator<Item = &'a Arc<Hold>>) {
+        let settings = &self.context.settings;
+        for hold in acquired {
+            if settings.is_max_hold_chosen() {
+                hold.begin_step(self.locks_of_callers().cloned().collect());
+            } else if let Some(length) = self.kind.default_limit() {
+                hold.begin_limit(length, self.has_grace().then(|| settings.ttl().max(SHORTEST_GRACE)));
+            }
+        }
+    }
+
+    /// Whether the work gets only a short time after its call was dropped. Such work blocks more than its
+    /// own key: the locks around it, or the callers that wait for its value.
+    fn has_grace(&self) -> bool {
+        let blocks_others = match self.kind {
+            WorkKind::Call => self.locks_of_callers().next().is_some(),
+            kind => kind == WorkKind::Fill,
+        };
+        blocks_others && self.context.settings.on_lost() == OnLost::Abort
+    }
+}
+
+/// Limits the locks of work whose call was dropped, until this value is dropped with that work. A handle
+/// that the work has moved into a task then has the usual limit again.
+pub(super) struct Grace(Arc<Scope>);
+
+impl Grace {
+    pub(super) fn start(scope: &Arc<Scope>) -> Option<Self> {
+        scope.has_grace().then(|| {
+            scope.holds.iter().for_each(Hold::start_grace);
+            Self(Arc::clone(scope))
+        })
+    }
+}
+
+impl Drop for Grace {
+    fn drop(&mut self) {
+        self.0.holds.iter().for_each(Hold::lift_grace);
+    }
+}

@@ -1,0 +1,104 @@
+//! Runs work under locks that the caller already has: [`HeldLock::run`] and [`HeldLocks::run`].
+
+use std::future::{Future, poll_fn};
+use std::slice;
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+
+use super::held_lock::HeldLock;
+use super::held_locks::HeldLocks;
+use super::scope::{Scope, WorkKind};
+use super::{Effect, Work, boxed_work};
+use crate::error::LostReason;
+use crate::lock::hold::{Locks, release_all};
+
+impl HeldLock {
+    /// Runs `work` until it completes, or the lock is lost or released. In the last two cases, `work`
+    /// does not start, or is dropped at its current `.await`. **This watches only one lock,** so with several
+    /// keys or nested layers, call [`HeldLocks::run`].
+    ///
+    /// **For work that only waits, such as a heartbeat, await [`lost`](Self::lost) instead.** If this
+    /// call is still running when the lock's owner ends, the key stays busy for a TTL, even after a
+    /// success.
+    ///
+    /// This call does not keep the lock. If `work` itself drops or releases the lock's guard, the release
+    /// follows when `work` has ended.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the lock was lost, or [`LostReason::Released`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Dropping the future [cuts](crate::guide::guarantees#how-work-ends) `work`. Every lock that it
+    /// ran under is then left to expire, unless you call [`LockGuard::release`](crate::LockGuard::release).
+    /// To limit a step that writes, therefore write `timeout(limit, held.run(step))`, in that order.
+    pub fn run<F: Future>(&self, work: F) -> impl Future<Output = Result<F::Output, LostReason>> {
+        run_under(slice::from_ref(self), boxed_work(|| work))
+    }
+}
+
+impl HeldLocks {
+    /// Like [`HeldLock::run`], but stops `work` if any of the locks is lost, including those of outer
+    /// layers. Use it for a task that works under the locks of a request, as for
+    /// [a stream that writes](crate::guide::hyper_and_tonic#response-streams).
+    ///
+    /// # Errors
+    ///
+    /// Same as [`HeldLock::run`].
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`HeldLock::run`].
+    pub fn run<F: Future>(&self, work: F) -> impl Future<Output = Result<F::Output, LostReason>> {
+        run_under(self.with_outer(), boxed_work(|| work))
+    }
+}
+
+async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::Output, LostReason> {
+    let Some(first) = locks.first().map(HeldLock::hold) else { return Ok(work.await) };
+    let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Run);
+    // Inside the lock's own work, this call is as harmless as that work.
+    let effect = if scope.is_in_harmless_work_of(first) { Effect::Harmless } else { Effect::MayWrite };
+    let run = Run::begin(locks);
+    let mut work = Work::new(Arc::new(scope), effect, work);
+    let is_released = || locks.iter().any(|held| held.hold().is_released());
+    let check = || if is_released() { Err(LostReason::Released) } else { Ok(()) };
+    let result = poll_fn(move |cx| {
+        check()?;
+        let polled = work.poll_unpin(cx);
+        // A release during this poll may have come before the waker was registered.
+        if polled.is_pending() {
+            check()?;
+        }
+        polled
+    })
+    .await;
+    let given_up = { run }.end();
+    if !given_up.is_empty() {
+        Box::pin(release_all(given_up)).await;
+    }
+    result
+}
+
+/// Counts one call of `run` for each of its locks, until the call ends or is dropped.
+struct Run<'a>(&'a [HeldLock]);
+
+impl<'a> Run<'a> {
+    fn begin(locks: &'a [HeldLock]) -> Self {
+        locks.iter().for_each(|held| held.hold().begin_run());
+        Self(locks)
+    }
+
+    /// Returns the references that the work has given up.
+    fn end(&mut self) -> Locks {
+        std::mem::take(&mut self.0).iter().filter_map(|held| held.hold().end_run()).collect()
+    }
+}
+
+impl Drop for Run<'_> {
+    fn drop(&mut self) {
+        self.end();
+    }
+}

@@ -1,0 +1,235 @@
+//! Tracks which locks the running code is under, in a task-local variable.
+
+use std::future::ready;
+use std::iter::successors;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use smallvec::SmallVec;
+use tokio::runtime::Handle;
+use tokio::task;
+use tracing::Span;
+
+use crate::error::LostReason;
+use crate::lock::engine::LockContext;
+use crate::lock::hold::{Cause, Hold, Reference};
+use crate::store::OwnerToken;
+
+tokio::task_local! {
+    /// The scope of the work that this task is polling or dropping right now.
+    static CURRENT: Arc<Scope>;
+}
+
+/// The kinds of work that follow different rules.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WorkKind {
+    Request,
+    /// `with_lock` and its variants, and a fill that ends with its caller.
+    Call,
+    /// A fill that can outlive its caller. Many callers wait for it, so it is independent of the locks around it.
+    Fill,
+    /// A job, with the time that its schedule allows it.
+    Job(Duration),
+    /// `HeldLock::run`, or a leader's term. A loss stops it even with `OnLost::Notify`.
+    Run,
+}
+
+/// All locks that some work runs under: its own, and those of the work around it. A scope keeps none of
+/// them.
+pub(crate) struct Scope {
+    pub(super) context: Arc<LockContext>,
+    pub(super) holds: SmallVec<Arc<Hold>, 1>,
+    pub(super) kind: WorkKind,
+    /// The scope of the work that has called this work.
+    outer: Option<Arc<Self>>,
+    /// Whether a request that a server's task runs has started the work.
+    pub(super) is_in_server: bool,
+    /// Whether the work counts as writing nothing, so that stopping it frees its locks. A request's handler
+    /// and its response stream share a scope, and can differ in this.
+    pub(super) is_harmless: AtomicBool,
+    pub(super) is_detached: AtomicBool,
+    /// Whether the work was a leader's, and has returned.
+    has_term_ended: AtomicBool,
+    /// Where the work runs on. A destructor can lack both, so they are noted when the work first waits.
+    pub(super) origin: OnceLock<(Option<Handle>, Span)>,
+    cut_by: OnceLock<Cause>,
+}
+
+impl Scope {
+    /// Creates the scope of work that the running code starts under `holds`.
+    pub(crate) fn new<'a>(
+        context: &Arc<LockContext>,
+        holds: impl IntoIterator<Item = &'a Arc<Hold>>,
+        kind: WorkKind,
+    ) -> Self {
+        let mut own = SmallVec::new();
+        // Pushing takes fewer CPU instructions than `collect` in the common case of a single lock.
+        for hold in holds {
+            own.push(Arc::clone(hold));
+        }
+        let outer = CURRENT.try_with(Arc::clone).ok();
+        let is_served = kind == WorkKind::Request && task::try_id().is_some();
+        Self {
+            context: Arc::clone(context),
+            holds: own,
+            kind,
+            is_in_server: is_served || outer.as_ref().is_some_and(|outer| outer.is_in_server),
+            outer,
+            is_harmless: AtomicBool::new(false),
+            is_detached: AtomicBool::new(false),
+            has_term_ended: AtomicBool::new(false),
+            origin: OnceLock::new(),
+            cut_by: OnceLock::new(),
+        }
+    }
+
+    /// Adds `holds` to the enclosing locks. A request carries the locks of outer layers even into a
+    /// spawned task, which has no scope.
+    pub(crate) fn inside<'a>(self, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Self {
+        let is_known = |hold: &Arc<Hold>| self.all_holds().any(|known| Arc::ptr_eq(known, hold));
+        let outer = Self::new(&self.context, holds.filter(|hold| !is_known(hold)), self.kind);
+        if outer.holds.is_empty() { self } else { Self { outer: Some(Arc::new(outer)), ..self } }
+    }
+
+    /// Removes the enclosing locks, for work that no caller awaits.
+    pub(crate) fn apart(self) -> Self {
+        Self { outer: None, ..self }
+    }
+
+    /// Calls `work` with this scope as the current one.
+    pub(super) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+        CURRENT.sync_scope(Arc::clone(self), work)
+    }
+
+    /// Drops `work` with this scope as the current one. Unlike [`enter`](Self::enter), this does not panic
+    /// while the thread ends, as when a runtime in a thread-local variable drops its tasks.
+    pub(super) fn drop_inside<T>(self: &Arc<Self>, work: T) {
+        drop(CURRENT.scope(Arc::clone(self), ready(work)));
+    }
+
+    pub(crate) fn context(&self) -> &LockContext {
+        &self.context
+    }
+
+    /// The work's own locks.
+    pub(crate) fn holds(&self) -> &[Arc<Hold>] {
+        &self.holds
+    }
+
+    /// This scope, and then those whose locks the work keeps, and with which it is cut. A fill has none.
+    fn chain(&self) -> impl Iterator<Item = &Self> {
+        successors(Some(self), |scope| scope.outer.as_deref().filter(|_| scope.kind != WorkKind::Fill))
+    }
+
+    /// Like [`chain`](Self::chain), but goes on to the callers of a fill while they await it.
+    fn with_callers(&self) -> impl Iterator<Item = &Self> {
+        let is_linked = |scope: &Self| scope.kind != WorkKind::Fill || !scope.is_detached();
+        successors(Some(self), move |scope| scope.outer.as_deref().filter(|_| is_linked(scope)))
+    }
+
+    /// The locks of the [`chain`](Self::chain).
+    pub(super) fn all_holds(&self) -> impl Iterator<Item = &Arc<Hold>> {
+        self.chain().flat_map(|scope| &scope.holds)
+    }
+
+    pub(super) fn locks_of_callers(&self) -> impl Iterator<Item = &Arc<Hold>> {
+        self.with_callers().skip(1).flat_map(|scope| &scope.holds)
+    }
+
+    fn has(&self, hold: &Arc<Hold>) -> bool {
+        self.holds.iter().any(|own| Arc::ptr_eq(own, hold))
+    }
+
+    /// The first own lock whose loss stops the work.
+    pub(super) fn own_loss(&self) -> Option<(&Hold, LostReason)> {
+        let mut stopping =
+            self.holds.iter().filter(|hold| self.kind == WorkKind::Run || hold.stops_on_loss());
+        stopping.find_map(|hold| Some((&**hold, hold.lost_reason()?)))
+    }
+
+    /// The first own or enclosing lock whose loss stops the work.
+    pub(crate) fn lost_lock(&self) -> Option<&Hold> {
+        self.chain().find_map(Self::own_loss).map(|(hold, _)| hold)
+    }
+
+    /// Why the work must not continue: a lock of its chain is lost, or the work around it was cut.
+    pub(super) fn stopped_by(&self) -> Option<Cause> {
+        self.chain().find_map(|scope| {
+            scope.own_loss().map(|(_, reason)| Cause::Lost(reason)).or(scope.cut_by.get().copied())
+        })
+    }
+
+    /// Marks every lock that the work runs under, and stops the detached work inside it.
+    pub(super) fn cut(&self, cause: Cause) {
+        self.cut_by.get_or_init(|| cause);
+        self.all_holds().for_each(|hold| hold.mark_cut(cause));
+        self.holds.iter().for_each(|hold| hold.wake_work());
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        self.is_detached.load(Ordering::Relaxed)
+    }
+
+    /// Whether the nearest enclosing work that has `hold` writes nothing.
+    pub(super) fn is_in_harmless_work_of(&self, hold: &Arc<Hold>) -> bool {
+        let work = self.chain().skip(1).find(|outer| outer.has(hold));
+        work.is_some_and(|work| work.is_harmless.load(Ordering::Relaxed))
+    }
+
+    /// Notes that a leader's work has returned, and tells the detached work that it has left.
+    pub(crate) fn end_term(&self) {
+        self.has_term_ended.store(true, Ordering::Release);
+        self.holds.iter().for_each(|hold| hold.wake_work());
+    }
+
+    pub(super) fn outlasts_term(&self) -> bool {
+        self.chain().any(|scope| scope.has_term_ended.load(Ordering::Acquire))
+    }
+}
+
+fn with_current<T: Default>(read: impl FnOnce(&Scope) -> T) -> T {
+    CURRENT.try_with(|scope| read(scope)).unwrap_or_default()
+}
+
+/// Whether the calling code runs under a lock for which `is_it` returns true.
+pub(crate) fn runs_under(is_it: impl Fn(&Hold) -> bool) -> bool {
+    with_current(|scope| scope.with_callers().flat_map(|scope| &scope.holds).any(|hold| is_it(hold)))
+}
+
+/// Whether the caller runs under the lock with this token, and so must not wait for it.
+pub(crate) fn is_of_current_work(token: &OwnerToken) -> bool {
+    runs_under(|hold| hold.token() == token)
+}
+
+/// Whether the calling code is running under a lost lock, and will be cancelled the next time it
+/// yields.
+pub(crate) fn is_being_stopped() -> bool {
+    with_current(|scope| scope.lost_lock().is_some())
+}
+
+/// Whether the calling code is part of work whose caller has left.
+pub(crate) fn is_in_detached_work() -> bool {
+    with_current(|scope| scope.with_callers().any(Scope::is_detached))
+}
+
+/// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
+/// timeout.
+#[cold]
+pub(crate) fn current_work_timed_out() {
+    with_current(|scope| scope.all_holds().for_each(|hold| hold.mark_cut(Cause::TimedOut)));
+}
+
+/// Called when the application lets go of a guard, or of a handle that keeps its lock. The crate's own
+/// references, such as those of an unfinished acquisition, may have protected no work, and do not count.
+pub(super) fn before_drop_of(lock: &mut Reference) {
+    with_current(|scope| {
+        if let Some(cause) = scope.cut_by.get() {
+            lock.hold().mark_cut(*cause);
+        }
+        // Work such as `held.run(async { …; guard.release().await })` would otherwise be stopped, and
+        // reported as failed, by its own release.
+        if scope.with_callers().any(|scope| scope.kind == WorkKind::Run && scope.has(lock.hold())) {
+            lock.leave_to_runs();
+        }
+    });
+}

@@ -1,0 +1,10 @@
+//! How work ends, and what becomes of its locks.
+
+pub(crate) mod cut;
+mod endings;
+mod enclosing;
+mod dropped_calls;
+mod handles;
+mod detached;
+mod spawned;
+mod truthful_errors;
