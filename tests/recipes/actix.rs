@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use actix_web::rt::task::JoinHandle;
 use actix_web::{App, HttpServer, web};
+use test_support::guards::Guards;
 use test_support::lockers::patient_locker;
 use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
@@ -98,7 +99,7 @@ fn actix_recipe_answers_409_if_locked_and_503_during_an_outage_or_drain() {
         let ship = async |id: u64| post(&address, &format!("/orders/{id}")).await;
         eventually("a shipment", async || ship(42).await.ends_with("order 42 shipped")).await;
 
-        let guard = locker.acquire(&lock_key!("order", 42).unwrap()).await.unwrap();
+        let guard = locker.acquire_unsupervised(&lock_key!("order", 42).unwrap()).await.unwrap();
         check_refusal(&ship(42).await, 409, "contended");
         guard.release().await.unwrap();
 
@@ -125,7 +126,7 @@ async fn actix_recipe_stops_work_that_hangs_with_500_and_leaves_its_lock_to_expi
     let request = worker.run_until(recipe::ship_directly(locker.clone(), HANGS));
     let refusal = tokio::time::timeout(Duration::from_secs(3601), request).await.unwrap().unwrap_err();
     assert_eq!(refusal.error_response().status().as_u16(), 500);
-    drop(locker.acquire_within(&lock_key!("order", HANGS).unwrap(), locker.settings().ttl()).await.unwrap());
+    drop(locker.guard_within(&lock_key!("order", HANGS).unwrap(), locker.settings().ttl()).await.unwrap());
 }
 
 fn serve(

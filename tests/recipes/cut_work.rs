@@ -22,8 +22,8 @@ use test_support::redis_server::RedisServer;
 use test_support::service;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
-use tower::ServiceExt;
-use tower_redis_lock::{HeldLock, LockKey, LockLayer, LockSettings, Locker, Schedule, lock_key};
+use tower::{ServiceBuilder, ServiceExt};
+use tower_redis_lock::{HeldLock, Leadership, LockKey, LockLayer, LockSettings, Locker, Schedule, lock_key};
 
 use crate::servers::{Postgres, SlowCommits};
 
@@ -43,9 +43,9 @@ const ENTRIES: [&str; 9] = [
     "HeldLock::run",
 ];
 /// Unless the work is alone, the second instance needs only the lock around it.
-const PLACES: [&str; 3] = ["alone", "nested", "under a guard"];
+const PLACES: [&str; 3] = ["alone", "nested", "in the run of a guard"];
 const ENDS: [&str; 5] = ["caller leaves", "max_hold", "drain", "key is lost", "runtime ends"];
-const OTHER_WAYS: [[&str; 3]; 10] = [
+const OTHER_WAYS: [[&str; 3]; 17] = [
     ["handler that moves its handle", "alone", "caller leaves"],
     ["with_lock that moves its handle", "alone", "caller leaves"],
     ["handler with two keys", "alone", "other key is lost"],
@@ -54,6 +54,13 @@ const OTHER_WAYS: [[&str; 3]; 10] = [
     ["with_lock", "in work that times it out", "caller leaves"],
     ["with_lock_scoped", "in work that times it out", "caller leaves"],
     ["handler that times out", "alone", "answers 504"],
+    ["handler in tower's Timeout", "alone", "returns Elapsed"],
+    ["leader that times out a step", "alone", "returns"],
+    ["spawn_with_lock", "alone", "caller leaves"],
+    ["spawn_with_lock", "alone", "max_hold"],
+    ["spawn_with_lock", "alone", "drain"],
+    ["spawn_with_lock", "alone", "runtime ends"],
+    ["with_lock that times out a step", "alone", "returns"],
     ["leader", "alone", "caller leaves"],
     ["job", "alone", "caller leaves"],
 ];
@@ -117,19 +124,37 @@ async fn enter(locker: Locker, account: Account) {
             };
             request(post(limited).route_layer(locks)).await
         }
+        "handler in tower's Timeout" => {
+            let stack = ServiceBuilder::new().layer(locks).timeout(MAX_HOLD).service(handler);
+            drop(stack.oneshot(service::post("/")).await)
+        }
         "stream" => {
             let stream = async move || Body::from_stream(once(async move { deposit().await.map(|()| "ok") }));
             request(post(stream).route_layer(locks)).await
         }
         "with_lock" => drop(locker.with_lock(&key, |_| deposit()).await),
         "with_lock that moves its handle" => drop(locker.with_lock(&key, move_handle).await),
+        "with_lock that times out a step" => drop(
+            locker.with_lock_scoped(&key, async |held| timeout(MAX_HOLD, held.run(deposit())).await).await,
+        ),
+        "spawn_with_lock" => drop(locker.spawn_with_lock(&key, |_| deposit()).await),
         "with_lock_scoped" => drop(locker.with_lock_scoped(&key, |_| deposit()).await),
         "with_locks" => drop(locker.with_locks(&keys, |_| deposit()).await),
         "with_locks_scoped" => drop(locker.with_locks_scoped(&keys, |_| deposit()).await),
         "run_once" => drop(locker.run_once(&key, Duration::ZERO, |_| deposit()).await),
         "run_once_scoped" => drop(locker.run_once_scoped(&key, Duration::ZERO, |_| deposit()).await),
-        "HeldLock::run" => drop(locker.acquire(&key).await.unwrap().held().run(deposit()).await),
+        "HeldLock::run" => drop(locker.acquire_unsupervised(&key).await.unwrap().held().run(deposit()).await),
         "leader" => locker.run_as_leader(&key, |leader| deposit().map_ok(move |()| leader.stand_by())).await,
+        "leader that times out a step" => {
+            let term = |leader: Leadership| {
+                let step = deposit();
+                async move {
+                    drop(timeout(MAX_HOLD, leader.held().run(step)).await);
+                    Ok::<_, String>(leader.leave())
+                }
+            };
+            locker.run_as_leader(&key, term).await
+        }
         "job" => {
             let schedule = Schedule::every(secs(3600)).unwrap();
             locker.run_on_schedule_for(&key, schedule, move |_| deposit()).await
@@ -149,8 +174,8 @@ async fn first(locker: Locker, account: Account) {
         "nested" => drop(locker.with_lock(&around, |_| work).await),
         "in work that times it out" => drop(locker.with_lock(&around, |_| timeout(MAX_HOLD, work)).await),
         _ => {
-            let _guard = locker.acquire(&around).await.unwrap();
-            work.await
+            let guard = locker.acquire_unsupervised(&around).await.unwrap();
+            drop(guard.held().run(work).await)
         }
     }
 }

@@ -11,6 +11,7 @@ mod grpc_streams;
 mod servers;
 mod sessions;
 mod transactions;
+mod worker;
 
 use std::time::Duration;
 

@@ -39,6 +39,12 @@ pub struct ImportRow {
     #[prost(bool, tag = "2")]
     pub is_last: bool,
 }
+#[allow(clippy::all)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BatchRequest {
+    #[prost(int64, repeated, tag = "1")]
+    pub amounts: ::prost::alloc::vec::Vec<i64>,
+}
 /// Generated client implementations.
 pub mod accounts_client {
     #![allow(
@@ -187,6 +193,22 @@ pub mod accounts_client {
             req.extensions_mut().insert(GrpcMethod::new("accounts.Accounts", "Import"));
             self.inner.client_streaming(req, path, codec).await
         }
+        /// Adds the amounts in turn, and reports each balance. It finishes even if the client leaves.
+        pub async fn batch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BatchRequest>,
+        ) -> std::result::Result<tonic::Response<tonic::codec::Streaming<super::DebitReply>>, tonic::Status>
+        {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| tonic::Status::unknown(format!("Service was not ready: {}", e.into())))?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/accounts.Accounts/Batch");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("accounts.Accounts", "Batch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -225,6 +247,15 @@ pub mod accounts_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::ImportRow>>,
         ) -> std::result::Result<tonic::Response<super::DebitReply>, tonic::Status>;
+        /// Server streaming response type for the Batch method.
+        type BatchStream: tonic::codegen::tokio_stream::Stream<Item = std::result::Result<super::DebitReply, tonic::Status>>
+            + std::marker::Send
+            + 'static;
+        /// Adds the amounts in turn, and reports each balance. It finishes even if the client leaves.
+        async fn batch(
+            &self,
+            request: tonic::Request<super::BatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::BatchStream>, tonic::Status>;
     }
     /// The accounts of a transfer are in its message. Other calls have theirs in the metadata "account".
     #[derive(Debug)]
@@ -433,6 +464,41 @@ pub mod accounts_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/accounts.Accounts/Batch" => {
+                    #[allow(non_camel_case_types)]
+                    struct BatchSvc<T: Accounts>(pub Arc<T>);
+                    impl<T: Accounts> tonic::server::ServerStreamingService<super::BatchRequest> for BatchSvc<T> {
+                        type Response = super::DebitReply;
+                        type ResponseStream = T::BatchStream;
+                        type Future = BoxFuture<tonic::Response<Self::ResponseStream>, tonic::Status>;
+                        fn call(&mut self, request: tonic::Request<super::BatchRequest>) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move { <T as Accounts>::batch(&inner, request).await };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

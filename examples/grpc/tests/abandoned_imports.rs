@@ -14,6 +14,7 @@ use std::time::Duration;
 use accounts::accounts_client::AccountsClient;
 use accounts::accounts_server::{Accounts, AccountsServer};
 use accounts::{DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
+use test_support::guards::Guards;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -57,6 +58,12 @@ impl Accounts for Importer {
 
     async fn transfer(&self, _: Request<TransferRequest>) -> Result<Response<DebitReply>, Status> {
         Err(Status::unimplemented("transfer"))
+    }
+
+    type BatchStream = tokio_stream::Empty<Result<DebitReply, Status>>;
+
+    async fn batch(&self, _: Request<accounts::BatchRequest>) -> Result<Response<Self::BatchStream>, Status> {
+        Ok(Response::new(tokio_stream::empty()))
     }
 
     type ExportStream = tokio_stream::Empty<Result<Entry, Status>>;
@@ -121,7 +128,7 @@ async fn check(give_up: impl AsyncFn(&mut AccountsClient<Channel>, &Importer)) {
         let mut client = AccountsClient::connect(url.clone()).await.unwrap();
         for _ in 0..100 {
             give_up(&mut client, &importer).await;
-            drop(locker.acquire_within(&lock_key!("account").unwrap(), NEVER_REACHED).await.unwrap());
+            drop(locker.guard_within(&lock_key!("account").unwrap(), NEVER_REACHED).await.unwrap());
         }
         let mut client = AccountsClient::connect(url).await.unwrap();
         client.import(tokio_stream::iter(ten_rows())).await.unwrap();

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use accounts::accounts_client::AccountsClient;
-use accounts::{DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
+use accounts::{BatchRequest, DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
 use tokio_stream::Stream;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -88,6 +88,24 @@ async fn stream_holds_the_lock_until_it_ends() {
 
     while entries.message().await.unwrap().is_some() {}
     assert_eq!(debit(&client, "7").await.unwrap(), -16);
+}
+
+#[tokio::test]
+async fn batch_whose_client_leaves_finishes_under_its_lock_and_then_frees_the_account() {
+    let service = Service::start();
+    let mut client = service.client().await;
+    let mut replies =
+        client.batch(for_account("7", BatchRequest { amounts: vec![10; 5] })).await.unwrap().into_inner();
+    assert_eq!(replies.message().await.unwrap().unwrap().balance, 10);
+    drop(replies);
+    // Each refusal takes 1 s, so a lock that was left to expire would outlast these calls.
+    for _ in 0..15 {
+        match debit(&client, "7").await {
+            Ok(balance) => return assert_eq!(balance, 49),
+            Err(status) => assert_eq!(status.code(), Code::Aborted),
+        }
+    }
+    panic!("the account stays locked");
 }
 
 #[tokio::test]

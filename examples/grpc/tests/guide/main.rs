@@ -5,10 +5,12 @@
 #[path = "../../src/accounts.rs"]
 mod accounts;
 mod faults;
+#[path = "../../src/import.rs"]
+mod import;
 mod in_handler;
 mod key_from_message;
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
@@ -17,8 +19,8 @@ use std::time::Duration;
 use accounts::accounts_client::AccountsClient;
 use accounts::accounts_server::Accounts;
 use accounts::{DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
-use in_handler::to_status;
 use test_support::doubles::gate::Gate;
+use test_support::guards::Guards;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -73,6 +75,12 @@ impl Accounts for Bank {
 
     async fn import(&self, _: Request<Streaming<ImportRow>>) -> Result<Response<DebitReply>, Status> {
         Ok(Response::new(DebitReply::default()))
+    }
+
+    type BatchStream = tokio_stream::Empty<Result<DebitReply, Status>>;
+
+    async fn batch(&self, _: Request<accounts::BatchRequest>) -> Result<Response<Self::BatchStream>, Status> {
+        Ok(Response::new(tokio_stream::empty()))
     }
 
     type ExportStream = tokio_stream::Empty<Result<Entry, Status>>;
@@ -136,7 +144,7 @@ async fn anonymous_call_gets_unauthenticated_without_reaching_the_lock() {
     };
     assert_eq!(anonymous().await, Code::Unauthenticated);
 
-    let busy = locker.acquire_within(&lock_key!("account", 7).unwrap(), NEVER_REACHED).await.unwrap();
+    let busy = locker.guard_within(&lock_key!("account", 7).unwrap(), NEVER_REACHED).await.unwrap();
     assert_eq!(transfer(channel.clone(), 7, 8).await.unwrap_err().code(), Code::Aborted);
     assert_eq!(anonymous().await, Code::Unauthenticated);
     drop(busy);
@@ -177,36 +185,4 @@ async fn method_runs_without_a_lock_only_if_the_key_function_lists_it() {
     client.export(signed_in(ExportRequest {})).await.unwrap();
     let status = client.debit(signed_in(DebitRequest { amount: 1 })).await.unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented);
-}
-
-#[tokio::test]
-async fn busy_key_in_with_lock_becomes_the_status_that_the_layer_sends() {
-    let (locker, key) = (locker(Duration::ZERO), lock_key!("account", 7).unwrap());
-    let (channel, _) = serve(&locker, Transfers::default()).await;
-    let _busy = locker.acquire(&key).await.unwrap();
-    let status = locker.with_lock(&key, async |_| ()).await.map_err(to_status).unwrap_err();
-    let of_layer = transfer(channel, 7, 8).await.unwrap_err();
-    assert_eq!((status.code(), status.message()), (Code::Aborted, of_layer.message()));
-    assert!(!of_layer.metadata().contains_key("retry-after"));
-}
-
-#[tokio::test]
-async fn invalid_key_becomes_invalid_argument() {
-    assert_eq!(lock_key!("account", "").map_err(to_status).unwrap_err().code(), Code::InvalidArgument);
-}
-
-#[tokio::test]
-async fn lock_lost_in_with_lock_becomes_internal() {
-    let (locker, key) = (locker(Duration::ZERO), lock_key!("account", 7).unwrap());
-    let started = Barrier::new(2);
-    let work = locker.with_lock_scoped(&key, async |_| {
-        started.wait().await;
-        pending::<()>().await
-    });
-    let stop = async {
-        started.wait().await;
-        locker.drain(Duration::ZERO).await
-    };
-    let (result, _) = tokio::join!(work, stop);
-    assert_eq!(result.map_err(to_status).unwrap_err().code(), Code::Internal);
 }

@@ -1,0 +1,103 @@
+//! "A queue worker" in `guide/jobs.md`. The queue is a list in a second Redis.
+
+use axum::http::Version;
+use futures_util::stream::unfold;
+use futures_util::{Stream, StreamExt};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use test_support::eventually::{eventually, ms, secs};
+use test_support::http::HttpClient;
+use test_support::lockers::tolerant_locker;
+use test_support::redis_server::RedisServer;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+use tower::BoxError;
+use tower_redis_lock::{Locker, lock_key, telemetry::prometheus};
+
+async fn run_worker(
+    locker: &Locker,
+    queue: impl Stream<Item = Item>,
+    listener: TcpListener,
+    shutdown: impl Future,
+) -> Result<(), BoxError> {
+    let metrics = axum::Router::new().route_service("/metrics", prometheus::install()?);
+    tokio::spawn(axum::serve(listener, metrics).into_future());
+    let worker = async |stop| {
+        queue.take_until(stop).for_each_concurrent(10, |item| handle(locker, item)).await;
+        Ok(())
+    };
+    locker.serve_until(shutdown, Duration::from_secs(20), worker).await.map(drop)
+}
+
+async fn handle(locker: &Locker, item: Item) {
+    let locked = async |id| locker.with_lock(&lock_key!("order", id)?, |_held| process(id)).await?;
+    let Err(error) = locked(item.order).await else { return item.acknowledge().await };
+    eprintln!("order {} is retried: {error}", item.order);
+    tokio::time::sleep(Duration::from_secs(1)).await; // while Redis is down, calls fail immediately
+    item.requeue().await;
+}
+
+struct Item {
+    order: u64,
+    queue: Arc<RedisServer>,
+}
+
+impl Item {
+    /// Takes long enough for an exit after the last release to miss it.
+    async fn acknowledge(self) {
+        sleep(ms(100)).await;
+        let () = self.queue.command(&["LREM", "taken", "1", &self.order.to_string()]).await;
+        ACKNOWLEDGED.fetch_add(1, SeqCst);
+    }
+
+    async fn requeue(self) {
+        let () = self.queue.command(&["RPUSH", "ready", &self.order.to_string()]).await;
+        let () = self.queue.command(&["LREM", "taken", "1", &self.order.to_string()]).await;
+        REQUEUED.fetch_add(1, SeqCst);
+    }
+}
+
+static RUNNING: AtomicUsize = AtomicUsize::new(0);
+static MOST_RUNNING: AtomicUsize = AtomicUsize::new(0);
+static PROCESSED: AtomicUsize = AtomicUsize::new(0);
+static ACKNOWLEDGED: AtomicUsize = AtomicUsize::new(0);
+static REQUEUED: AtomicUsize = AtomicUsize::new(0);
+
+async fn process(_order: u64) -> Result<(), BoxError> {
+    MOST_RUNNING.fetch_max(RUNNING.fetch_add(1, SeqCst) + 1, SeqCst);
+    sleep(ms(200)).await;
+    RUNNING.fetch_sub(1, SeqCst);
+    PROCESSED.fetch_add(1, SeqCst);
+    Ok(())
+}
+
+#[tokio::test]
+async fn worker_pauses_in_an_outage_serves_metrics_and_acknowledges_each_finished_item_before_it_exits() {
+    let (mut redis, queue) = (RedisServer::start().await, Arc::new(RedisServer::start().await));
+    let fill = "for order = 1, 2000 do redis.call('RPUSH', 'ready', order) end";
+    let () = queue.command(&["EVAL", fill, "0"]).await;
+    let items = unfold(queue, async |queue| {
+        let order = queue.command(&["LMOVE", "ready", "taken", "LEFT", "RIGHT"]).await;
+        Some((Item { order, queue: Arc::clone(&queue) }, queue))
+    });
+    let (locker, listener) =
+        (tolerant_locker(&redis.url(), "shop:"), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let client = HttpClient::new(listener.local_addr().unwrap(), Version::HTTP_11);
+    redis.kill();
+    let until_signal = async {
+        let began = std::time::Instant::now();
+        eventually("two rounds of refusals", secs(60), async || REQUEUED.load(SeqCst) >= 20).await;
+        assert!(
+            REQUEUED.load(SeqCst) as u64 <= 10 * began.elapsed().as_secs(),
+            "each refusal pauses for 1 s"
+        );
+        redis.restart().await;
+        eventually("finished items", secs(60), async || ACKNOWLEDGED.load(SeqCst) >= 25).await;
+        assert!(client.get("/metrics").await.text().contains("tower_lock_calls_total"));
+    };
+    run_worker(&locker, items, listener, until_signal).await.unwrap();
+    assert_eq!((RUNNING.load(SeqCst), ACKNOWLEDGED.load(SeqCst)), (0, PROCESSED.load(SeqCst)));
+    assert!((2..=10).contains(&MOST_RUNNING.load(SeqCst)));
+}
