@@ -1,7 +1,7 @@
 //! The public functions that build a [`LockKey`].
 
-use super::long::{self, MAX_LEN, WholeText, check_allowance, digest, shortened};
-use super::{KeyError, LockKey, Text, escape_into};
+use super::long::{self, MAX_LEN, check_allowance, digest, shortened};
+use super::{Form, KeyError, LockKey, escape_into};
 
 /// The maximum key length for [`LockKey::exact`], in bytes. The limit is large enough for a URL,
 /// but keeps clients from causing huge Redis commands.
@@ -90,7 +90,7 @@ impl LockKey {
         if secret.len() > MAX_LEN {
             long::spend(secret.len())?;
         }
-        Ok(Self::of(digest(secret).into_bytes().into(), Text::Raw))
+        Ok(Self::of(digest(secret).into_bytes().into(), Form::Plain))
     }
 
     /// Builds a key from its whole text, such as an `order:42` that an operator types. A key longer
@@ -110,8 +110,7 @@ impl LockKey {
     /// ```
     ///
     /// The text must omit the locker's prefix, and must not come from another key: see
-    /// [Passing a key on](Self#passing-a-key-on). In a [`JoinedKey`](crate::JoinedKey), this key is
-    /// one part, so its colons are escaped there.
+    /// [Passing a key on](Self#passing-a-key-on).
     ///
     /// # Errors
     ///
@@ -120,15 +119,13 @@ impl LockKey {
         match text.as_ref() {
             [] => Err(KeyError::Missing),
             bytes if bytes.len() > MAX_LEN => Self::of_long(bytes),
-            bytes => Ok(Self::of(bytes.into(), Text::Raw)),
+            bytes => Ok(Self::of(bytes.into(), Form::Plain)),
         }
     }
 
     /// Builds a key that is neither escaped nor shortened, for sharing a lock with another program.
     /// The locker still adds its prefix, so the text [must omit it](Self#passing-a-key-on). To share
     /// a lock with a route, use [`lock_key!`](crate::lock_key).
-    ///
-    /// In a [`JoinedKey`](crate::JoinedKey), this key is one part, so its colons are escaped there.
     ///
     /// ```
     /// use tower_redis_lock::LockKey;
@@ -153,15 +150,13 @@ impl LockKey {
                 return Err(KeyError::Invalid(rule.into()));
             }
         }
-        Ok(Self::of(bytes.into(), Text::Raw))
+        Ok(Self::of(bytes.into(), Form::Plain))
     }
 
     #[cold]
     fn of_long(bytes: &[u8]) -> Result<Self, KeyError> {
         let key = shortened(bytes)?;
         long::warn_of_shortening(bytes.len());
-        let mut escaped = Vec::with_capacity(bytes.len());
-        escape_into(&mut escaped, bytes);
-        Ok(Self::of(key, Text::LongParts(WholeText::keep(escaped))))
+        Ok(Self::of(key, Form::Shortened))
     }
 }

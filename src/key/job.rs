@@ -10,7 +10,7 @@
 //!
 //! `NAME` is escaped, and so contains no colon. `TICK` is in milliseconds since 1970.
 
-use super::{LockKey, Text, escape_into};
+use super::{Form, LockKey, escape_into};
 
 const NAMED: &[u8] = b"job::";
 const KEYED: &[u8] = b"job:::";
@@ -46,7 +46,7 @@ impl LockKey {
     pub fn of_job(name: &str) -> Self {
         let mut bytes = NAMED.to_vec();
         escape_into(&mut bytes, name.as_bytes());
-        Self::of(bytes.into(), Text::Raw)
+        Self::of(bytes.into(), Form::Plain)
     }
 
     /// Given a job's lock key, returns the key that stores the job's record (its persistent state).
@@ -69,7 +69,7 @@ impl LockKey {
         debug_assert_eq!(self.0.prefix, 0, "the locker adds its prefix later");
         let has_name = self.as_bytes().strip_prefix(NAMED).is_some_and(|name| !name.contains(&b':'));
         let head = if has_name { b"" } else { KEYED };
-        Self::of([head, self.as_bytes(), b":", last.as_bytes()].concat().into(), Text::Raw)
+        Self::of([head, self.as_bytes(), b":", last.as_bytes()].concat().into(), Form::Plain)
     }
 }
 

@@ -153,13 +153,6 @@ mod tests {
     }
 
     #[test]
-    fn joined_key_inherits_the_concurrency_limit_of_its_part() {
-        let tenant = LockKey::new("acme").expect("valid");
-        let joined = LockKey::join(&[tenant, limited(3)]).expect("valid");
-        assert_eq!(joined.places().len(), 3);
-    }
-
-    #[test]
     fn semaphore_place_fingerprint_is_the_key_fingerprint_plus_the_place_number() {
         let key = limited(2).prefixed(b"shop:");
         let shown: Vec<_> = key.places().iter().map(LockKey::fingerprint).collect();

@@ -42,22 +42,6 @@ fn long_keys_are_bounded_and_stay_distinct() {
 }
 
 #[test]
-fn joining_keys_gives_the_same_key_as_building_it_from_all_their_parts() {
-    let long = "x:".repeat(200);
-    let values = ["acme", "a:b", "100%", long.as_str()];
-    for first in values {
-        for second in values {
-            let whole = LockKey::from_parts([first, "order", second]).expect("valid");
-            let last = LockKey::from_parts(["order", second]).expect("valid");
-            for tenant in [LockKey::without_escaping(first), LockKey::from_parts([first])] {
-                let joined = LockKey::join(&[tenant.expect("valid"), last.clone()]);
-                assert_eq!(joined.as_ref(), Ok(&whole));
-            }
-        }
-    }
-}
-
-#[test]
 fn braces_in_parts_cannot_move_the_cluster_slot() {
     let key = LockKey::from_parts(["a{b}c", "}{"]).expect("valid");
     assert_eq!(key.as_bytes(), b"a%7Bb%7Dc:%7D%7B");

@@ -46,9 +46,7 @@ fuzz_target!(|input: (&[u8], u32)| {
     let Ok(value) = HeaderValue::from_bytes(value) else { return };
     assert!(wait(value.clone()) == Duration::MAX || value.len() <= 9);
     let mut head = Request::builder().header("x-order", &value).body(()).unwrap().into_parts().0;
-    let expected = LockKey::from_parts([value.as_bytes().trim_ascii()]);
-    assert_eq!(
-        HeaderKey::new("x-order").unwrap().typed::<String>().extract(&mut head).and_then(Keys::into_key),
-        expected.map(Some)
-    );
+    let expected = LockKey::from_parts([b"order", value.as_bytes().trim_ascii()]);
+    let key = HeaderKey::new("x-order", "order:{id}").unwrap().typed::<String>().extract(&mut head);
+    assert_eq!(key.and_then(Keys::into_key).ok(), expected.ok().map(Some));
 });

@@ -3,15 +3,11 @@
 
 #![no_main]
 
-use http::Request;
-use http::request::Parts;
 use libfuzzer_sys::fuzz_target;
 use percent_encoding::percent_decode;
-use tower_redis_lock::{JoinedKey, KeyExtractor, Keys, LockKey};
+use tower_redis_lock::LockKey;
 
-fuzz_target!(|input: (Vec<Vec<u8>>, Vec<Vec<u8>>)| {
-    let (first, second) = input;
-    let parts = [&first[..], &second].concat();
+fuzz_target!(|parts: Vec<Vec<u8>>| {
     let key = LockKey::from_parts(&parts);
     assert_eq!(key.is_ok(), !parts.is_empty() && parts.iter().all(|part| !part.is_empty()));
     let Ok(key) = key else { return };
@@ -21,11 +17,4 @@ fuzz_target!(|input: (Vec<Vec<u8>>, Vec<Vec<u8>>)| {
         assert!(read.eq(parts), "{key}");
         assert!(!key.as_bytes().iter().any(|byte| byte.is_ascii_control() || b"{}".contains(byte)), "{key}");
     }
-
-    if first.is_empty() || second.is_empty() {
-        return;
-    }
-    let [first, second] = [first, second].map(|parts| move |_: &Parts| LockKey::from_parts(&parts));
-    let mut head = Request::new(()).into_parts().0;
-    assert_eq!(JoinedKey::new(first).and(second).extract(&mut head).and_then(Keys::into_key), Ok(Some(key)));
 });

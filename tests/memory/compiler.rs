@@ -28,16 +28,18 @@ const MISTAKES: &[Mistake] = &[
             LockLayer::new(locker, path.typed::<String>("id")?.or_route("/v3/{id}")?);"#,
     },
     Mistake {
-        wrong: &[
-            r#"LockLayer::new(locker, HeaderKey::new("x-api-key")?);"#,
-            r#"JoinedKey::new(lock_key!("tenant")?).and(HeaderKey::new("x-tenant")?);"#,
-        ],
+        wrong: &[r#"LockLayer::new(locker, HeaderKey::new("x-api-key", "client:{key}")?);"#],
         message: &[
             "HeaderKey>` cannot derive a lock key from a request",
-            r#"write `HeaderKey::new("x-customer")?.typed::<u64>()`, or `.hashed()` for a secret"#,
+            r#"write `HeaderKey::new("x-customer", "customer:{id}")?.typed::<u64>()`, or `.hashed()` for a secret"#,
         ],
-        right: r#"LockLayer::new(locker.clone(), HeaderKey::new("x-customer")?.typed::<u64>());
-            LockLayer::new(locker, HeaderKey::new("x-api-key")?.hashed());"#,
+        right: r#"LockLayer::new(locker.clone(), HeaderKey::new("x-customer", "customer:{id}")?.typed::<u64>());
+            LockLayer::new(locker, HeaderKey::new("x-api-key", "client:{key}")?.hashed());"#,
+    },
+    Mistake {
+        wrong: &[r#"HeaderKey::new("x-team")?.typed::<String>();"#],
+        message: &["takes 2 arguments but 1 argument was supplied"],
+        right: r#"HeaderKey::new("x-team", "{team}")?.typed::<String>();"#,
     },
     Mistake {
         wrong: &[r#"PathKey::new("/{id}", "item:{id}")?.key("/7")?;"#],
@@ -52,7 +54,6 @@ const MISTAKES: &[Mistake] = &[
         wrong: &[
             r#"LockLayer::new(locker, |head: &Parts| LockKey::from_parts([head.headers.get("x")?]).ok());"#,
             r#"LockLayer::new(locker, |head: &Parts| head.headers.get("x").map(LockKey::hashed).transpose());"#,
-            r#"JoinedKey::new(|_: &Parts| None::<LockKey>);"#,
         ],
         message: &[
             "LockKey>` is not a lock key",

@@ -14,7 +14,7 @@ use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
 use test_support::doubles::key;
 use tower::ServiceExt;
-use tower_redis_lock::{HeaderKey, JoinedKey, KeyError, KeyExtractor, LockKey, LockLayer};
+use tower_redis_lock::{HeaderKey, KeyError, KeyExtractor, LockKey, LockLayer};
 use tower_redis_lock::{Locker, MemoryStore, RouteKey, lock_key};
 
 /// Hides the type of the part from the macro's checks at compile time.
@@ -94,8 +94,7 @@ fn key_as_a_part_in_a_generic_function_is_an_error() {
 
 #[test]
 fn text_of_a_hashed_secret_as_a_part_gives_the_key_of_a_hashed_header() {
-    let route =
-        JoinedKey::new(lock_key!("session").unwrap()).and(HeaderKey::new("x-token").unwrap().hashed());
+    let route = HeaderKey::new("x-token", "session:{token}").unwrap().hashed();
     let mut head = Request::post("/").header("x-token", "a:b").body(()).unwrap().into_parts().0;
     let job = lock_key!("session", LockKey::hashed("a:b").unwrap().to_string()).unwrap();
     assert_eq!(route.extract(&mut head).unwrap().into_key(), Ok(Some(job)));

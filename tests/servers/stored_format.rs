@@ -12,8 +12,8 @@ use test_support::lockers::{builder_on, redis_locker, tolerant, tolerant_locker,
 use test_support::redis_server::RedisServer;
 use tower::ServiceExt;
 use tower_redis_lock::{
-    AcquireError, HeaderKey, HeldLock, JoinedKey, LockKey, LockLayer, OwnerLabel, PathKey, RedisStore,
-    RouteKey, Schedule,
+    AcquireError, HeaderKey, HeldLock, LockKey, LockLayer, OwnerLabel, PathKey, RedisStore, RouteKey,
+    Schedule,
 };
 
 const RUNNING: &str = "0123456789ab4def8123456789abcdef:old-1/request-7";
@@ -69,13 +69,13 @@ async fn request_lock_is_stored_under_the_extracted_key_with_instance_and_reques
     let route = || RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap();
     let by_number = RouteKey::new("order:{id}").unwrap().typed::<u64>("id").unwrap();
     let path = PathKey::new("/{id}", "order:{id}").unwrap().typed::<String>("id").unwrap();
-    let tenant = || HeaderKey::new("x-tenant").unwrap().typed::<String>();
+    let tenant = |template| HeaderKey::new("x-tenant", template).unwrap().typed::<String>();
     for (layer, id, expected) in [
         (LockLayer::new(locker.clone(), route()), "a%3ab%20c", "shop:order:a%3Ab c"),
         (LockLayer::new(locker.clone(), by_number), "042", "shop:order:42"),
         (LockLayer::new(locker.clone(), path), "x:y", "shop:order:x%3Ay"),
-        (LockLayer::new(locker.clone(), tenant()), "1", "shop:ac%3Ame"),
-        (LockLayer::new(locker.clone(), JoinedKey::new(tenant()).and(route())), "1", "shop:ac%3Ame:order:1"),
+        (LockLayer::new(locker.clone(), tenant("{tenant}")), "1", "shop:ac%3Ame"),
+        (LockLayer::new(locker.clone(), tenant("{tenant}:order:1")), "1", "shop:ac%3Ame:order:1"),
     ] {
         let layer = layer.request_label(|_| OwnerLabel::new("request-7").ok());
         let handler = async |lock: HeldLock| lock.hold_at_least(secs(60));

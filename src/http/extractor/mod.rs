@@ -2,7 +2,6 @@
 //! read the body.
 
 mod header;
-mod joined;
 mod path;
 #[cfg(feature = "axum")]
 mod route;
@@ -12,7 +11,6 @@ mod untyped;
 use http::request::Parts;
 
 pub use self::header::HeaderKey;
-pub use self::joined::JoinedKey;
 pub use self::path::PathKey;
 #[cfg(feature = "axum")]
 pub use self::route::RouteKey;
@@ -23,7 +21,7 @@ use crate::store::ConfigError;
 
 /// Derives the lock key of a request.
 ///
-/// Use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, a constant `LockKey`, or a closure.
+/// Use `RouteKey`, `PathKey`, `HeaderKey`, a constant `LockKey`, or a closure.
 /// Annotate the closure's argument type, as in `|head: &Parts| …`. The closure returns a
 /// [`LockKey`], [`Keys`] with at most one key, or a `Result` of either:
 ///
@@ -60,11 +58,11 @@ use crate::store::ConfigError;
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot derive a lock key from a request",
     note = "an `Untyped` key needs the handler's type, or `42` and `042` get two locks: write `RouteKey::new(\"stock:{{shop}}:{{sku}}\")?.typed::<u64>(\"shop\")?.typed::<String>(\"sku\")?`, with one call for each parameter. `PathKey` has the same method",
-    note = "for a header, write `HeaderKey::new(\"x-customer\")?.typed::<u64>()`, or `.hashed()` for a secret",
+    note = "for a header, write `HeaderKey::new(\"x-customer\", \"customer:{{id}}\")?.typed::<u64>()`, or `.hashed()` for a secret",
     note = "unwrap a `Result` with `?`",
     note = "for a constant key, write `lock_key!(\"exports\")?`",
     note = "for an async function, extractors or several keys, write `LockLayer::from_fn(locker, async |…| …)`",
-    note = "use `RouteKey`, `PathKey`, `HeaderKey`, `JoinedKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey` or a `Result`"
+    note = "use `RouteKey`, `PathKey`, `HeaderKey`, or a closure `|head: &http::request::Parts| …` that returns a `LockKey` or a `Result`"
 )]
 pub trait KeyExtractor: Send + Sync + 'static {
     /// Returns `Keys::new(key)` with one key. Only [`Keys::unlocked()`] runs the handler without a
@@ -161,7 +159,7 @@ mod tests {
     }
 
     fn text(header: &str) -> HeaderKey {
-        HeaderKey::new(header).expect("valid").typed::<String>()
+        HeaderKey::new(header, "{value}").expect("valid").typed::<String>()
     }
 
     fn invalid(reason: &'static str) -> Result<Option<&'static [u8]>, KeyError> {
@@ -182,7 +180,7 @@ mod tests {
 
     #[test]
     fn typed_header_gives_one_key_for_all_spellings_of_a_value() {
-        let order = HeaderKey::new("order").expect("valid").typed::<u64>();
+        let order = HeaderKey::new("order", "{id}").expect("valid").typed::<u64>();
         for spelling in ["42", "042", "+42", " 42 "] {
             check(&order, &[("order", spelling.as_bytes())], Ok(Some(b"42")));
         }
@@ -221,10 +219,23 @@ mod tests {
     }
 
     #[test]
-    fn joined_key_escapes_colons_in_its_parts_and_fails_if_a_header_is_missing() {
-        let both = JoinedKey::new(text("a")).and(text("b"));
-        check(&both, &[("a", b"1:2"), ("b", b"3")], Ok(Some(b"1%3A2:3")));
-        check(&both, &[("a", b"1"), ("b", b"2:3")], Ok(Some(b"1:2%3A3")));
-        check(&both, &[("b", b"1")], invalid("the header a is missing or empty"));
+    fn header_key_equals_the_key_built_from_the_parts_of_its_template() {
+        let team = HeaderKey::new("x-team", "100%:team:v1-{name}.x").expect("valid").typed::<String>();
+        for name in [&b"migration"[..], b"a:b", b"50%", b"{x}", b"m\xfcller", &[b':'; 300]] {
+            let key = LockKey::from_parts([&b"100%"[..], b"team", &[b"v1-", name, b".x"].concat()]);
+            check(&team, &[("x-team", name)], Ok(Some(key.expect("valid").as_bytes())));
+        }
+    }
+
+    #[test]
+    fn header_template_without_exactly_one_parameter_is_refused() {
+        for (template, rule) in [
+            ("team", "has no parameter"),
+            ("{tenant}:team:{name}", "has several parameters"),
+            ("team:{name", "has unbalanced braces"),
+        ] {
+            let error = HeaderKey::new("x-team", template).expect_err(template).to_string();
+            assert!(error.starts_with(&format!("key template {template:?} {rule}")), "{error}");
+        }
     }
 }

@@ -1,11 +1,10 @@
-//! "Passing a key on" in the documentation of `LockKey`, and "Constant parts" in that of `JoinedKey`.
+//! "Passing a key on" in the documentation of `LockKey`.
 
 use test_support::doubles::UnlessBusy;
 use test_support::eventually::ms;
 use test_support::lockers::{redis_locker, tolerant};
 use test_support::redis_server::RedisServer;
-use test_support::service::post;
-use tower_redis_lock::{JoinedKey, KeyExtractor, LockKey, Locker, lock_key};
+use tower_redis_lock::{LockKey, Locker, lock_key};
 
 fn instance(redis: &RedisServer, prefix: &str) -> Locker {
     redis_locker(&redis.url(), prefix, tolerant().max_wait(ms(0)))
@@ -76,20 +75,4 @@ async fn key_rebuilt_from_text_has_lost_its_limit() {
     let _guard = instance(&redis, "shop:prod:").acquire(&limited).await.unwrap();
     assert!(!runs(&redis, &LockKey::without_escaping(limited.as_bytes()).unwrap()).await);
     assert!(runs(&redis, &limited).await);
-}
-
-#[tokio::test]
-async fn joined_constant_excludes_a_job_only_if_it_was_built_from_parts() {
-    let (redis, job) = (RedisServer::start().await, lock_key!("billing", "customer", 7).unwrap());
-    let _guard = instance(&redis, "shop:prod:").acquire(&job).await.unwrap();
-    let joined = |constant| {
-        let extractor = JoinedKey::new(constant).and(lock_key!(7).unwrap());
-        extractor.extract(&mut post("/").into_parts().0).unwrap().into_key().unwrap().unwrap()
-    };
-    assert!(!runs(&redis, &joined(lock_key!("billing", "customer").unwrap())).await);
-    for from_text in [LockKey::without_escaping, LockKey::exact] {
-        let key = joined(from_text("billing:customer").unwrap());
-        assert_eq!(key.as_bytes(), b"billing%3Acustomer:7");
-        assert!(runs(&redis, &key).await);
-    }
 }

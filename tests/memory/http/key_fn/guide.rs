@@ -13,8 +13,7 @@ use test_support::doubles::{key, prefixed_locker_builder, quick};
 use test_support::service::{TestBody, send};
 use tower::BoxError;
 use tower_redis_lock::{
-    FromFn, HeaderKey, HeldLock, HeldLocks, JoinedKey, Keys, LockKey, LockLayer, Locker, Rejection, RouteKey,
-    lock_key,
+    FromFn, HeaderKey, HeldLock, HeldLocks, Keys, LockKey, LockLayer, Locker, Rejection, RouteKey, lock_key,
 };
 use uuid::Uuid;
 
@@ -256,7 +255,7 @@ async fn transfer_locks_both_accounts_and_gets_a_fencing_token_for_each() {
 #[tokio::test(start_paused = true)]
 async fn same_order_id_from_a_header_query_or_form_gives_the_same_lock_key() -> Result<(), BoxError> {
     let (store, locker) = shop();
-    let header = JoinedKey::new(lock_key!("order")?).and(HeaderKey::new("order")?.typed::<u64>());
+    let header = HeaderKey::new("order", "order:{id}")?.typed::<u64>();
     let captured = String::from("order");
     let query = async move |query: Query<Refund>| lock_key!(captured, query.order);
     let form = |form: Form<Refund>| async move { lock_key!("order", form.order) };

@@ -9,9 +9,7 @@ use axum::{Json, Router, routing::post};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use http::Request;
-use http::request::Parts;
 use rustix::process::{Resource, Rlimit, setrlimit};
-use sha2::{Digest, Sha256};
 use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::ScriptedStore;
 use test_support::doubles::{key, locker, quick};
@@ -20,9 +18,7 @@ use test_support::process::output_of;
 use test_support::running::{Running, ends};
 use test_support::service::send;
 use tokio::time::sleep;
-use tower_redis_lock::{
-    FromFn, JoinedKey, KeyError, KeyExtractor, Keys, LockKey, LockLayer, Locker, lock_key,
-};
+use tower_redis_lock::{FromFn, LockKey, LockLayer, Locker, lock_key};
 
 use super::json;
 use super::uploads::{KIB, MIB, app, frames, status};
@@ -199,52 +195,6 @@ async fn collected_or_repeated_long_keys_get_400_after_16_mib() {
         });
         let answer = send(&shop(locks.max_keys(10)), json("/", &order(1_000_000, 0..100_000))).await;
         assert_eq!(answer.rejection.unwrap().slug(), "too-many-keys");
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn joining_a_long_key_fails_if_it_was_built_outside_the_closure_after_3_mb_of_other_keys() {
-    if !is_capped("joining_a_long_key_fails_if_it_was_built_outside_the_closure_after_3_mb_of_other_keys", 10)
-    {
-        return;
-    }
-    let part = "w".repeat(100_000);
-    let (constant, expected) = (LockKey::from_parts([&part]).unwrap(), lock_key!(part, part).unwrap());
-    let digest: String = Sha256::digest(&part).iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(constant.to_string(), format!("{}#{digest}", &part[..256]));
-    let joined = JoinedKey::new(constant).and(move |_: &Parts| LockKey::from_parts([&part]));
-
-    let (sender, results) = std::sync::mpsc::channel();
-    let app = shop(LockLayer::from_fn(new_locker(), move |Json(body): Json<Order>| {
-        let keys: Vec<_> = body.items.iter().map(|item| lock_key!(body.warehouse, item).unwrap()).collect();
-        let mut head = Request::new(()).into_parts().0;
-        let without_text = JoinedKey::new(keys[29].clone());
-        sender
-            .send((
-                joined.extract(&mut head).and_then(Keys::into_key),
-                without_text.extract(&mut head).and_then(Keys::into_key),
-            ))
-            .unwrap();
-        async { keys }
-    }));
-    assert_eq!(send(&app, json("/", &order(100_000, 0..30))).await.status, 200);
-    let (of_closure, without_text) = results.try_recv().unwrap();
-    assert_eq!(of_closure, Ok(Some(expected)));
-    assert!(without_text.unwrap_err().to_string().contains("build the key inside the closure"));
-}
-
-#[test]
-fn long_key_from_a_middleware_can_be_joined_while_3_mb_of_long_keys_exist() {
-    let from_extensions = |head: &Parts| Ok::<_, KeyError>(head.extensions.get::<LockKey>().unwrap().clone());
-    let part = "w".repeat(100_000);
-    let keys: Vec<_> = (0..30).map(|item| lock_key!(part, item).unwrap()).collect();
-    let joined = JoinedKey::new(lock_key!("tenant").unwrap()).and(from_extensions);
-    for (item, key) in keys.iter().enumerate() {
-        let mut head = Request::builder().extension(key.clone()).body(()).unwrap().into_parts().0;
-        assert_eq!(
-            joined.extract(&mut head).and_then(Keys::into_key),
-            Ok(Some(lock_key!("tenant", part, item).unwrap()))
-        );
     }
 }
 

@@ -20,7 +20,7 @@ use test_support::service::{TestBody, by_path, done, post, send};
 use tokio::time::sleep;
 use tower::util::ServiceFn;
 use tower::{Layer, ServiceBuilder, ServiceExt, service_fn};
-use tower_redis_lock::{JoinedKey, KeyError, LockKey, LockLayer, Rejection};
+use tower_redis_lock::{KeyError, LockKey, LockLayer, Rejection};
 
 const TWO: NonZeroU8 = NonZeroU8::new(2).unwrap();
 
@@ -135,8 +135,6 @@ async fn lowest_of_several_limits_decides_how_many_requests_run() {
         ("lower key", LockLayer::new(new(), of(2)).at_most(limit(5)), 2),
         ("lower layer", LockLayer::new(new(), of(5)).at_most(limit(2)), 2),
         ("plain key", LockLayer::new(new(), key("k")).at_most(limit(5)), 5),
-        ("joined", LockLayer::new(new(), JoinedKey::new(of(5)).and(of(2))), 2),
-        ("joined with a plain key", LockLayer::new(new(), JoinedKey::new(key("k")).and(of(3))), 3),
     ] {
         let service = layer.layer(slow);
         let answers = join_all((0..8).map(|_| send(&service, post("/")))).await;

@@ -18,8 +18,8 @@ use tokio::time::sleep;
 use tower::ServiceExt;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::{
-    HeaderKey, HeldLock, JoinedKey, KeyError, KeyExtractor, Keys, LockError, LockKey, LockLayer,
-    LockSettings, Locker, MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey,
+    HeaderKey, HeldLock, KeyError, KeyExtractor, Keys, LockError, LockKey, LockLayer, LockSettings, Locker,
+    MemoryStore, OnLost, PathKey, RedisStore, Rejection, RouteKey,
 };
 use tracing::level_filters::LevelFilter;
 
@@ -33,7 +33,7 @@ async fn missing_key_header_gets_400_and_the_log_names_the_header() {
     let traced = Traced::start(LevelFilter::INFO);
     let locks = LockLayer::new(
         locker(ScriptedStore::new(), quick()),
-        HeaderKey::new("x-tenant").unwrap().typed::<String>(),
+        HeaderKey::new("x-tenant", "tenant:{id}").unwrap().typed::<String>(),
     );
     let app = Router::new().route("/", get(|| async {}).route_layer(locks));
     for _ in 0..100 {
@@ -71,7 +71,6 @@ async fn layer_whose_template_has_a_parameter_without_a_type_panics_when_it_is_b
     let template = "{tenant}:order:{id}";
     let route = RouteKey::new(template).unwrap().typed::<u64>("id").unwrap();
     let path = PathKey::new("/{tenant}/{id}", template).unwrap().typed::<u64>("id").unwrap();
-    let joined = JoinedKey::new(key("shop")).and(JoinedKey::new(route.clone()));
     fn panic_of(extractor: impl KeyExtractor) -> String {
         let build = || LockLayer::new(locker(ScriptedStore::new(), quick()), extractor);
         *catch_unwind(AssertUnwindSafe(build)).unwrap_err().downcast().unwrap()
@@ -80,7 +79,7 @@ async fn layer_whose_template_has_a_parameter_without_a_type_panics_when_it_is_b
         get two locks: add .typed::<u64>(\"tenant\")? with the handler's type, or \
         .typed::<String>(\"tenant\")? for text";
     assert_eq!(path.key("/acme/42"), Err(KeyError::Application(expected.into())));
-    assert_eq!([panic_of(route), panic_of(path), panic_of(joined)], [expected; 3]);
+    assert_eq!([panic_of(route), panic_of(path)], [expected; 2]);
 }
 
 #[tokio::test]
@@ -89,14 +88,10 @@ async fn partly_typed_key_in_a_function_fails_each_request_and_does_not_affect_o
     let complete = partly.clone().typed::<String>("shop").unwrap();
     let unused = PathKey::new("/{a}/{b}", "{a}:{b}").unwrap().typed::<u64>("a").unwrap();
     assert!(unused.check().is_err());
-    let apps: [fn(Locker, PathKey) -> Router; 3] = [
+    let apps: [fn(Locker, PathKey) -> Router; 2] = [
         |locker, path| {
             let locks = LockLayer::new(locker, move |head: &Parts| path.key(head.uri.path()));
             Router::new().fallback(async || ()).layer(locks)
-        },
-        |locker, path| {
-            let joined = JoinedKey::new(key("k")).and(move |head: &Parts| path.key(head.uri.path()));
-            Router::new().fallback(async || ()).layer(LockLayer::new(locker, joined))
         },
         |locker, path| {
             let locks = LockLayer::from_fn(locker, move |head: Parts| ready(path.key(head.uri.path())));
@@ -141,10 +136,10 @@ async fn hand_written_extractor_runs_a_request_without_a_lock_only_if_it_returns
 fn closure_that_returns_keys_runs_unlocked_only_if_it_says_so() {
     let extract = |keys: fn() -> Keys| {
         let closure = move |_: &Parts| Ok::<_, KeyError>(keys());
-        JoinedKey::new(key("shop")).and(closure).extract(&mut Request::new(()).into_parts().0)?.into_key()
+        closure.extract(&mut Request::new(()).into_parts().0)?.into_key()
     };
     assert_eq!(extract(Keys::unlocked), Ok(None));
-    assert_eq!(extract(|| Keys::new(key("k"))), Ok(Some(key("shop:k"))));
+    assert_eq!(extract(|| Keys::new(key("k"))), Ok(Some(key("k"))));
     assert_eq!(extract(|| Keys::new(None::<Keys>)), Err(KeyError::Missing));
     assert_eq!(extract(|| Keys::new(Err::<Keys, _>(KeyError::NoRoute))), Err(KeyError::NoRoute));
     for result in [
@@ -161,7 +156,7 @@ fn closure_that_returns_keys_runs_unlocked_only_if_it_says_so() {
 
 #[test]
 fn invalid_header_name_is_refused_with_an_error_that_quotes_it() {
-    let error = HeaderKey::new("x tenant").unwrap_err();
+    let error = HeaderKey::new("x tenant", "tenant:{id}").unwrap_err();
     assert_eq!(error.to_string(), "header name \"x tenant\" is empty or contains a forbidden character");
 }
 

@@ -42,7 +42,13 @@ async fn early_refusals() -> Vec<(Router, u16)> {
         (app().layer(down()), 503),
         (needs_lock.layer(down().on_store_error(OnStoreError::Proceed)), 503),
         (app().layer(LockLayer::new(drained, key("k"))), 503),
-        (app().layer(LockLayer::new(free(), HeaderKey::new("x-missing").unwrap().typed::<String>())), 400),
+        (
+            app().layer(LockLayer::new(
+                free(),
+                HeaderKey::new("x-missing", "k:{id}").unwrap().typed::<String>(),
+            )),
+            400,
+        ),
         (app().layer(LockLayer::from_fn(free(), async || Err::<LockKey, _>(StatusCode::FORBIDDEN))), 403),
         (app().layer(LockLayer::from_fn(free(), async || [key("a"), key("b")]).max_keys(1)), 400),
         (app().layer(LockLayer::from_fn(held(), async || key("k")).read_body_if(|_| false)), 409),

@@ -1,13 +1,17 @@
-//! The layers in the documentation of `KeyExtractor`, `HeaderKey` and `JoinedKey`.
+//! The layers in the documentation of `KeyExtractor` and `HeaderKey`.
 
+use axum::body::Body;
 use axum::extract::{Path, Request};
-use axum::{Router, middleware::map_request, routing::post};
+use axum::{Router, middleware::map_request, routing::MethodRouter, routing::post};
+use http::HeaderMap;
 use http::request::Parts;
 use test_support::eventually::{eventually, secs};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tower::BoxError;
-use tower_redis_lock::{HeaderKey, JoinedKey, KeyError, LockLayer, Locker, PathKey, RouteKey, lock_key};
+use tower_redis_lock::{
+    FromFn, HeaderKey, KeyError, LockKey, LockLayer, Locker, PathKey, RouteKey, lock_key,
+};
 
 use super::semaphore::three_per_tenant;
 use super::{End, Server, Work};
@@ -28,18 +32,24 @@ fn wiki_layers(locker: Locker) -> Result<[LockLayer; 2], BoxError> {
 }
 
 fn per_customer(locker: Locker) -> Result<LockLayer, BoxError> {
-    // One request at a time for each customer, with keys such as `customer:7`. The gateway sets the header, not the client.
-    let key = JoinedKey::new(lock_key!("customer")?).and(HeaderKey::new("x-customer")?.typed::<u64>());
+    // One request at a time for each customer. The gateway sets the header, not the client.
+    let key = HeaderKey::new("x-customer", "customer:{id}")?.typed::<u64>();
     let layer = LockLayer::new(locker, key);
     Ok(layer)
 }
 
-fn per_order_of_a_tenant(locker: Locker) -> Result<LockLayer, BoxError> {
-    // Order 42 of the tenant acme is `acme:order:42`, as from LockKey::from_parts(["acme", "order", "42"]).
-    let tenant = HeaderKey::new("x-tenant")?.typed::<String>(); // set by the gateway, not by the client
-    let key = JoinedKey::new(tenant).and(RouteKey::new("order:{id}")?.typed::<u64>("id")?);
-    let layer = LockLayer::new(locker, key);
-    Ok(layer)
+fn per_order_of_a_tenant(locker: Locker) -> LockLayer<FromFn<Body>> {
+    // Order 42 of the tenant acme is `acme:order:42`. The gateway sets the header, not the client.
+    let key = async |headers: HeaderMap, Path(id): Path<u64>| {
+        let tenant = headers.get("x-tenant").ok_or(KeyError::Missing)?;
+        LockKey::from_parts([tenant.as_bytes().trim_ascii(), b"order", id.to_string().as_bytes()])
+    };
+    let layer = LockLayer::from_fn(locker, key).read_body_if(|_| false);
+    layer.name("orders")
+}
+
+fn write() -> MethodRouter {
+    post(async || Work::run().await.unwrap()).put(async || ())
 }
 
 async fn gateway(mut request: Request) -> Request {
@@ -50,11 +60,11 @@ async fn gateway(mut request: Request) -> Request {
 }
 
 /// Checks that `second` gets 409 during the work of `first`, even if the first client has left.
-async fn check_excludes(layer: fn(Locker) -> LockLayer, first: &'static str, second: &str) {
+async fn check_excludes(locked: fn(Locker) -> MethodRouter, first: &'static str, second: &str) {
     let redis = RedisServer::start().await;
-    let locks = layer(tolerant_locker(&redis.url(), "shop:"));
-    let write = post(async || Work::run().await.unwrap()).put(async || ()).route_layer(locks);
-    let server = Server::start(Router::new().route("/{kind}/{*id}", write).layer(map_request(gateway))).await;
+    let write = locked(tolerant_locker(&redis.url(), "shop:"));
+    let app = Router::new().route("/orders/{id}", write.clone()).route("/{kind}/{*id}", write);
+    let server = Server::start(app.layer(map_request(gateway))).await;
     let second_status = async || server.http.send(http::Method::PUT, second).await.unwrap().status;
 
     let request = server.begin(first).await;
@@ -69,22 +79,33 @@ async fn check_excludes(layer: fn(Locker) -> LockLayer, first: &'static str, sec
 
 #[tokio::test]
 async fn another_spelling_of_a_busy_wiki_page_gets_409() {
-    check_excludes(|locker| wiki_layers(locker).unwrap()[0].clone(), "/wiki/C++", "/wiki/C%2B%2B").await;
+    check_excludes(
+        |locker| write().route_layer(wiki_layers(locker).unwrap()[0].clone()),
+        "/wiki/C++",
+        "/wiki/C%2B%2B",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn second_request_of_a_user_gets_409() {
-    check_excludes(|locker| wiki_layers(locker).unwrap()[1].clone(), "/drafts/1", "/drafts/2").await;
+    check_excludes(
+        |locker| write().route_layer(wiki_layers(locker).unwrap()[1].clone()),
+        "/drafts/1",
+        "/drafts/2",
+    )
+    .await;
 }
 
 #[tokio::test]
 async fn second_request_of_a_customer_gets_409() {
-    check_excludes(|locker| per_customer(locker).unwrap(), "/bills/1", "/bills/2").await;
+    check_excludes(|locker| write().route_layer(per_customer(locker).unwrap()), "/bills/1", "/bills/2").await;
 }
 
 #[tokio::test]
 async fn another_spelling_of_a_tenants_busy_order_gets_409() {
-    check_excludes(|locker| per_order_of_a_tenant(locker).unwrap(), "/orders/42", "/orders/042").await;
+    check_excludes(|locker| write().route_layer(per_order_of_a_tenant(locker)), "/orders/42", "/orders/042")
+        .await;
 }
 
 #[tokio::test]
@@ -96,7 +117,6 @@ async fn each_layer_frees_its_key_after_a_panic_and_serves_a_retry_after_a_redis
         wiki_layers(locker()).unwrap()[0].clone(),
         wiki_layers(locker()).unwrap()[1].clone(),
         per_customer(locker()).unwrap(),
-        per_order_of_a_tenant(locker()).unwrap(),
         three_per_tenant(locker()).unwrap(),
     ];
     for locks in layers {
