@@ -2,7 +2,7 @@
 //! of managed services are imitated.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
@@ -11,6 +11,7 @@ use test_support::front::{Verdict, front};
 use test_support::lockers::{default_locker, tolerant_locker};
 use test_support::redis_server::RedisServer;
 use test_support::twemproxy::Twemproxy;
+use tokio::time::Instant;
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::store::custom::Check;
 use tower_redis_lock::{AcquireError, Locker, RedisStore};
@@ -39,6 +40,10 @@ async fn hidden_policy_passes_with_one_warning_that_allow_eviction_silences() {
     let imitated = [
         Verdict::Refuse("ERR unknown command 'INFO'".to_owned()),
         Verdict::Refuse("ERR invalid request".to_owned()),
+        Verdict::Refuse("ERR command 'INFO' is not allowed".to_owned()),
+        // Envoy sends its errors without a code.
+        Verdict::Refuse("unsupported command 'INFO'".to_owned()),
+        Verdict::Refuse("invalid request".to_owned()),
         Verdict::Close,
         text("role:master"),
         text("role:master maxmemory:1000 maxmemory_policy: "),
@@ -64,6 +69,15 @@ async fn hidden_policy_passes_with_one_warning_that_allow_eviction_silences() {
             assert_eq!(report.contains("-> Verify that maxmemory-policy"), !accepts, "{report}");
         }
     }
+}
+
+#[tokio::test]
+async fn evicting_server_is_refused_if_its_info_is_not_utf8() {
+    const INFO: &[&str] = &["EVAL", r"return 'config_file:/m\252ller\r\n' .. redis.call('INFO')", "0"];
+    let redis = RedisServer::start_with(EVICTING).await;
+    let url = answering_info(&redis, || Verdict::Replace(INFO));
+    assert!(tolerant_locker(&url, "p:").check().await.unwrap_err().allows_two_holders());
+    until_refused(&tolerant_locker(&url, "p:")).await;
 }
 
 #[tokio::test]
@@ -103,8 +117,12 @@ async fn at_maxclients_check_fails_and_locks_are_granted_until_the_store_gets_it
 async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_store_gets_its_answer() {
     let check = async |failure: Verdict| {
         let (redis, works) = (RedisServer::start_with(EVICTING).await, Arc::new(AtomicBool::new(false)));
-        let answers = Arc::clone(&works);
-        let reply = move || if answers.load(Ordering::Relaxed) { Verdict::Pass } else { failure.clone() };
+        let (answers, questions) = (Arc::clone(&works), Arc::new(AtomicU64::new(0)));
+        let counted = Arc::clone(&questions);
+        let reply = move || {
+            counted.fetch_add(1, Ordering::Relaxed);
+            if answers.load(Ordering::Relaxed) { Verdict::Pass } else { failure.clone() }
+        };
         let url = answering_info(&redis, reply);
         let (checked, locker) = (default_locker(&url, "p:"), default_locker(&url, "p:"));
         let error = checked.check().await.unwrap_err();
@@ -117,7 +135,12 @@ async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_stor
             .check(Check::new(b"p:"))
             .await
             .unwrap();
-        eventually("a lock", secs(30), async || locker.acquire(&key("k")).await.is_ok()).await;
+        let (before, began) = (questions.load(Ordering::Relaxed), Instant::now());
+        for _ in 0..10 {
+            eventually("a lock", secs(30), async || locker.with_lock(&key("k"), async |_| ()).await.is_ok())
+                .await;
+        }
+        assert!(questions.load(Ordering::Relaxed) - before <= began.elapsed().as_secs() + 1);
 
         works.store(true, Ordering::Relaxed);
         until_refused(&locker).await;
@@ -126,7 +149,10 @@ async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_stor
     tokio::join!(
         check(Verdict::Hang),
         refuse("BUSY Redis is busy running a script"),
-        refuse("ERR no upstream host")
+        refuse("no upstream host"),
+        refuse("upstream failure"),
+        refuse("ERR Connection timed out"),
+        refuse("ERR service is not available")
     );
 }
 

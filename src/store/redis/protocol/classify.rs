@@ -160,9 +160,49 @@ fn kind_in_text(error: &RedisError) -> StoreErrorKind {
     words.filter(|word| word.len() > 2).find_map(kind_of_code).unwrap_or(StoreErrorKind::Server)
 }
 
+/// Whether the server forbids or lacks `command` (in lower case), so that a repeat would fail too.
+///
+/// Proxies have no error code for that, and use the same `ERR` if their server is down. A refusal is
+/// recognised by its words. Any other error counts as temporary, because a caller that took it for a
+/// refusal would never ask again.
+pub(crate) fn is_declined(error: &StoreError, command: &str) -> bool {
+    const REFUSALS: &[&str] = &[
+        "unknown subcommand",
+        "unsupported",
+        "not support",
+        "not allowed",
+        "not available",
+        "disabled",
+        "forbidden",
+        "denied",
+        "invalid request",
+    ];
+    let reply = error.origin().and_then(|source| source.downcast_ref::<RedisError>());
+    match (error.kind(), reply.map(text_of)) {
+        (StoreErrorKind::NoPermission, _) => true,
+        // In "service is not available", the words are about something other than the command.
+        (StoreErrorKind::Server, Some(text)) => {
+            let names_command = text.contains("command") || text.contains(command);
+            let text = text.strip_prefix("err ").unwrap_or(&text);
+            REFUSALS.iter().any(|words| text == *words || names_command && text.contains(words))
+        }
+        _ => false,
+    }
+}
+
 fn mentions(error: &RedisError, words: &[&str]) -> bool {
-    let text = error.to_string().to_ascii_lowercase();
+    let text = text_of(error);
     words.iter().any(|word| text.contains(word))
+}
+
+/// The text of an error in lower case. For a reply, that is the line that the server has sent. Its
+/// `Display` would split Envoy's `no upstream host`, which has no code, after the first word.
+fn text_of(error: &RedisError) -> String {
+    match (error.kind(), error.code(), error.detail()) {
+        (ErrorKind::Server(_) | ErrorKind::Extension, Some(code), Some(detail)) => format!("{code} {detail}"),
+        _ => error.to_string(),
+    }
+    .to_ascii_lowercase()
 }
 
 #[cfg(test)]
@@ -200,6 +240,29 @@ mod tests {
             let value = parse_redis_value(format!("-{reply}\r\n").as_bytes()).expect("well-formed");
             let Value::ServerError(error) = value else { panic!("{value:?} is no error") };
             assert_eq!(store_error(&error.into()).is_forbidden(), is_forbidden, "{reply}");
+        }
+    }
+
+    #[test]
+    fn only_a_reply_that_forbids_or_lacks_the_command_declines_it() {
+        for (reply, expected) in [
+            ("NOPERM User shop has no permissions to run the 'info' command", true),
+            ("ERR unknown command 'INFO', with args beginning with: ", true),
+            ("unsupported command 'INFO'", true),
+            ("ERR INFO is disabled", true),
+            ("ERR Command is not available: 'INFO'", true),
+            ("ERR not available", true),
+            ("invalid request", true),
+            ("no upstream host", false),
+            ("upstream failure", false),
+            ("ERR Connection timed out", false),
+            ("ERR command timed out", false),
+            ("ERR service is not available", false),
+            ("ERR unknown error", false),
+            ("LOADING Redis is loading the dataset in memory", false),
+        ] {
+            let value = parse_redis_value(format!("-{reply}\r\n").as_bytes()).expect("well-formed");
+            assert_eq!(is_declined(&refusal(&value).expect("an error"), "info"), expected, "{reply}");
         }
     }
 

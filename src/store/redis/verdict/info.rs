@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use redis::from_redis_value;
+use redis::{Value, from_redis_value};
 use tokio::time::timeout;
 
 use crate::key::LockKey;
@@ -16,6 +16,7 @@ use crate::store::redis::commands;
 use crate::store::redis::connection::open::connector::Connector;
 use crate::store::redis::connection::open::is_full;
 use crate::store::redis::connection::open::stage::Progress;
+use crate::store::redis::protocol::classify::is_declined;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::routing::router::Router;
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
@@ -29,6 +30,14 @@ pub(crate) const SAMPLES: usize = 24;
 pub(crate) struct Info(String);
 
 impl Info {
+    fn of(reply: Value) -> Self {
+        Self(match reply {
+            // A path, such as that of the configuration, can contain any bytes.
+            Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
+            other => from_redis_value(other).unwrap_or_default(),
+        })
+    }
+
     /// The value of a field, unless that is missing or empty.
     pub(super) fn field(&self, name: &str) -> Option<&str> {
         let value = self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
@@ -66,14 +75,18 @@ pub(super) async fn read_all(router: &Router, granted: &LockKey, limit: Duration
         let probe = |key| async move { drop(router.run(&key, limit, &commands::holder(&key)).await) };
         join_all((0..SAMPLES).filter_map(|_| sample()).map(probe)).await;
     }
+    let mut failure = None;
     if let Some(cluster) = router.cluster() {
         match cluster.learn(limit).await {
             Ok(()) => keys.extend(cluster.key_of_each_master(sample)),
-            Err(error) if is_declined(&error) => {}
-            Err(error) => return vec![Err(error)],
+            Err(error) if is_declined(&error, "cluster") => {}
+            Err(error) => failure = Some(error),
         }
     }
-    read(router, &keys, limit).await
+    // Without the other masters, the store cannot pass, but the one that it knows can still be refused.
+    let mut answers = read(router, &keys, limit).await;
+    answers.extend(failure.map(Err));
+    answers
 }
 
 /// A random key with the prefix of `key`, so that the Redis user's ACL covers it. A hash tag in the
@@ -93,21 +106,11 @@ async fn ask(server: &Connector, limit: Duration) -> Answer {
     for _ in 0..2 {
         let link = server.apart().open(limit, &Progress::default(), &AtomicBool::new(false)).await?;
         match link.request(&request, limit).await {
-            Ok(reply) => return Ok(Info(from_redis_value(reply.value).unwrap_or_default())),
-            Err(error) if is_declined(&error) => break,
+            Ok(reply) => return Ok(Info::of(reply.value)),
+            Err(error) if is_declined(&error, "info") => break,
             Err(error) if error.kind() == StoreErrorKind::Connect && !is_full(&error) => {}
             Err(error) => return Err(error),
         }
     }
     Ok(Info::default())
-}
-
-/// Whether the server forbids or lacks the command, so that a repeat would fail too.
-fn is_declined(error: &StoreError) -> bool {
-    match error.kind() {
-        StoreErrorKind::NoPermission | StoreErrorKind::Protocol => true,
-        // A proxy that has not forwarded the command has no connection to its server.
-        StoreErrorKind::Server => error.is_unresolved(),
-        _ => false,
-    }
 }
