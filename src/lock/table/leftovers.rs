@@ -3,7 +3,7 @@
 //! busy. A caller that was told "busy" would skip work that no other caller does (rule 6 in
 //! [`super`]).
 
-use super::key_queue::KeyQueue;
+use super::key_queue::{KeyQueue, Presence};
 use super::state::{ClaimState, Phase, Releases};
 use super::{ClaimId, Table, Update};
 use crate::clock::{Moment, OptionalMoment};
@@ -34,6 +34,18 @@ impl<H> Table<H> {
         self.update(id, now, is_behind).unwrap_or(false)
     }
 
+    /// Lets requests send their attempts without waiting for the leftover `id`, whose release gets no
+    /// connection. They then fail as quickly as those for other keys. If an attempt does reach the store,
+    /// and the leftover may have blocked it, [`obstacle`](Self::obstacle) makes the request wait after all.
+    pub(crate) fn removal_has_no_connection(&self, id: &ClaimId, now: Moment) {
+        self.update(id, now, |queue, index, update| {
+            if queue.claims[index].phase == Phase::CleaningUp && queue.claims[index].is_leftover(now) {
+                queue.leave(index, Presence::AwaitingExpiry, None, update);
+                queue.claims[index].is_removal_skipped = true;
+            }
+        });
+    }
+
     /// Examines the `holder` with which the store has refused the last attempt of the claim `id`.
     pub(crate) fn obstacle(&self, id: &ClaimId, holder: &Holder, now: Moment) -> Obstacle {
         let examine =
@@ -59,6 +71,9 @@ impl<H> KeyQueue<H> {
         let token_since = claim.wait.as_ref()?.token_since;
         let mut releases: Option<Box<Releases>> = None;
         for other in &self.claims {
+            if other.is_removal_skipped && other.competes_for(claim.wants) {
+                releases.get_or_insert_default().has_skipped_removal = true;
+            }
             let was_awaited = other.is_predecessor_of(claim);
             let is_overdue = was_awaited && other.orphaned_at.is_some_and(|at| at < token_since);
             // A more recent release counts only for an ordinary lock. A full semaphore nearly
@@ -101,7 +116,7 @@ impl<H> KeyQueue<H> {
         let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {
             return Obstacle::Other;
         };
-        let Releases { tokens, is_removal_overdue } =
+        let Releases { tokens, is_removal_overdue, has_skipped_removal } =
             wait.releases.take().map(|boxed| *boxed).unwrap_or_default();
         // A token that the store still has after its cleanup, as after a failover, is no leftover.
         let sent_at = wait.sent_at.get().unwrap_or(update.now);
@@ -112,7 +127,8 @@ impl<H> KeyQueue<H> {
         if is_removal_overdue && wants.has_limit() {
             return Obstacle::StuckLeftover;
         }
-        if !is_leftover && !holder.token().is_some_and(|token| tokens.contains(token)) {
+        let may_be_leftover = is_leftover || has_skipped_removal && wants.has_limit();
+        if !may_be_leftover && !holder.token().is_some_and(|token| tokens.contains(token)) {
             // One local holder says nothing about the other places of a semaphore.
             return if is_local && !wants.has_limit() { Obstacle::LocalRequest } else { Obstacle::Other };
         }
@@ -129,8 +145,8 @@ impl<H> KeyQueue<H> {
         // A late attempt may have stored the token again, even in another place of its semaphore.
         // The request has to wait for the cleanup's next release, or it would retry without a pause.
         for other in &mut self.claims {
-            if is_named(other) && other.is_leftover(update.now) {
-                (other.phase, other.place) = (Phase::CleaningUp, None);
+            if (is_named(other) || other.is_removal_skipped) && other.is_leftover(update.now) {
+                (other.phase, other.place, other.is_removal_skipped) = (Phase::CleaningUp, None, false);
             }
         }
         Obstacle::Leftover

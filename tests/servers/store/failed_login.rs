@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -12,13 +13,15 @@ use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs, within};
 use test_support::front::{Verdict, front};
-use test_support::lockers::{builder_on, tolerant_locker, ttl_and_wait};
+use test_support::lockers::{builder_on, redis_locker, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;
 use test_support::service::{Answer, post, proceeding, send};
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::store::StoreErrorKind;
-use tower_redis_lock::{AcquireError, KeeperMode, LockSettings, LockSettingsBuilder, Locker, RedisStore};
+use tower_redis_lock::{
+    AcquireError, KeeperMode, LockError, LockSettings, LockSettingsBuilder, Locker, RedisStore,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
@@ -298,6 +301,34 @@ async fn store_with_a_password_in_its_url_fails_at_once() {
     let setup = Setup::start(Kind::PasswordInUrl, waiting(secs(60))).await;
     setup.disconnect(AWS, LASTING).await;
     setup.check_is_refused_at_once().await;
+}
+
+/// A call that waited for the removal of the first call's token would take three `command_timeout`s.
+#[tokio::test]
+async fn key_whose_attempt_lost_its_connection_fails_at_once_while_logins_are_refused() {
+    for key in [key("k"), key("k").at_most(2.try_into().unwrap())] {
+        let (redis, provider) = (RedisServer::start().await, Arc::<Provider>::default());
+        let (logins, has_closed) = (Arc::clone(&provider), AtomicBool::new(false));
+        let url = front(&redis, move |words, _| match (words[0], logins.fault()) {
+            ("AUTH", Some(Fault::Reply(error))) => Verdict::Refuse(error.to_owned()),
+            _ if words.contains(&"p:k") && !has_closed.swap(true, Ordering::Relaxed) => {
+                logins.fail(AWS, LASTING);
+                Verdict::Close
+            }
+            _ => Verdict::Pass,
+        });
+        let settings = waiting(secs(60)).command_timeout(secs(20));
+        let locker = redis_locker(&url.replace("://", "://default:777777@"), "p:", settings);
+        for _ in 0..4 {
+            let result = within("the refusal", secs(20), locker.with_lock(&key, async |_| ())).await;
+            let Err(LockError::Acquire(AcquireError::Store(error))) = result else { panic!("{result:?}") };
+            assert_eq!(error.kind(), StoreErrorKind::Auth, "{error}");
+            // During an outage, only one call in 200 ms tries the store.
+            sleep(ms(250)).await;
+        }
+        provider.fail(AWS, Duration::ZERO);
+        eventually("a lock", secs(60), async || locker.with_lock(&key, async |_| ()).await.is_ok()).await;
+    }
 }
 
 #[tokio::test]

@@ -254,7 +254,15 @@ impl<'a> Pass<'a> {
                     return Ok(());
                 }
                 Err(error) if !error.kind().is_retryable_release() || self.gives_up() => return Err(error),
-                Err(_) => self.pause(backoff.next_delay()).await,
+                Err(error) => {
+                    if error.kind().is_failure_to_connect() {
+                        self.cleanup
+                            .engine
+                            .table
+                            .removal_has_no_connection(&self.cleanup.id, self.cleanup.now());
+                    }
+                    self.pause(backoff.next_delay()).await;
+                }
             }
         }
     }

@@ -7,7 +7,7 @@ use test_support::doubles::{key, locker};
 use test_support::eventually::{ms, secs};
 use test_support::running::Running;
 use tokio::time::{Instant, sleep, timeout};
-use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, Locker};
+use tower_redis_lock::{AcquireError, LockError, LockKey, LockSettings, Locker, StoreErrorKind};
 
 #[derive(Clone, Copy, Debug)]
 enum Cause {
@@ -77,6 +77,30 @@ async fn run_once_runs_if_its_max_wait_outlasts_the_removal_of_an_own_token() {
         assert!(matches!(result, Ok(Ok(true))), "{cause:?}: {result:?}");
     })
     .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_skips_the_wait_for_a_removal_that_gets_no_connection_but_is_never_busy_because_of_it() {
+    for key in [key("k"), key("k").at_most(2.try_into().unwrap())] {
+        let store = ScriptedStore::new();
+        // The rival's place expires first, so the store never names the leftover token.
+        let rival = locker(store.clone(), LockSettings::builder().ttl(secs(20)));
+        let _place = if key.places().len() > 1 { Some(rival.acquire(&key).await.unwrap()) } else { None };
+        let locker = locker(store.clone(), LockSettings::builder()).no_wait();
+        store.next(Op::Acquire, [Act::LateReply(ms(10)), Act::Fail(StoreErrorKind::Connect)]);
+        for op in [Op::Release, Op::CleanUp] {
+            store.always(op, Act::Fail(StoreErrorKind::Connect));
+        }
+        timeout(ms(5), locker.acquire(&key)).await.unwrap_err();
+
+        let started = Instant::now();
+        locker.with_lock(&key, async |_| ()).await.unwrap_err();
+        assert!(started.elapsed() < ms(10), "{:?}", started.elapsed());
+        for op in [Op::Release, Op::CleanUp] {
+            store.always(op, Act::Do);
+        }
+        locker.with_lock(&key, async |_| ()).await.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]
