@@ -50,10 +50,12 @@ impl Leadership {
     }
 }
 
-/// What a leader's work returns: `Ok(leader.stand_by())` or `Ok(leader.leave())`, see [`Leadership`].
+/// A leader's work awaits all that it spawns, and then returns `Ok(leader.stand_by())` or
+/// `Ok(leader.leave())`.
 ///
-/// Returning ends the term. Work that only spawns a consumer would start another one in each term, so
-/// `Ok(())` does not compile. Await the consumer instead. An endless loop needs no value.
+/// Returning ends the term, and after [`stand_by`](Leadership::stand_by) the work starts again. Work that
+/// only spawns a consumer would start another one in each term, so `Ok(())` does not compile. An endless
+/// loop needs no value.
 #[derive(Debug)]
 #[must_use = "this has an effect only if the leader's work returns it"]
 pub struct TermEnd(pub(super) Next);

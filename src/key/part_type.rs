@@ -18,8 +18,8 @@ use super::LockKey;
 #[diagnostic::on_unimplemented(
     message = "a `LockKey` cannot be a part of `lock_key!`, because its colons would be escaped",
     label = "has a part of type `{Self}`",
-    note = "list the key's parts instead: write `lock_key!(\"tenant\", tenant, \"order\", id)`",
-    note = "for a digest, write `lock_key!(\"session\", LockKey::hashed(secret)?.to_string())`. `to_string` also keeps the keys of running instances",
+    note = "list the key's parts instead: write `lock_key!(\"tenant\", tenant, \"order\", id)`. This changes the stored key, so running instances would not exclude the new ones",
+    note = "for a digest, write `lock_key!(\"session\", LockKey::hashed(secret)?.to_string())`. With any key as a part, `to_string` keeps the stored key",
     note = "if the part is no key but a calculation, give its number a type, as in `block + 1_u32`"
 )]
 #[allow(unreachable_pub, reason = "a public method has this bound")]
@@ -40,7 +40,8 @@ macro_rules! pointers_to_a_key {
 pointers_to_a_key!(&T, &mut T, Box<T>, Rc<T>, Arc<T>, Cow<'_, T>);
 
 const KEY_PART: &str = "a part of lock_key! is a LockKey, whose colons would be escaped: list its parts \
-    instead, as in lock_key!(\"tenant\", tenant, \"order\", id)";
+    instead, as in lock_key!(\"tenant\", tenant, \"order\", id). This changes the stored key, whereas the \
+    part's to_string() keeps it";
 
 const JSON_PART: &str = "a part of lock_key! is a serde_json::Value, whose quotes would become a part of the \
     key: convert the value to the route's type, as in lock_key!(\"order\", value.as_str().ok_or(KeyError::Missing)?)";

@@ -134,7 +134,7 @@ const MISTAKES: &[Mistake] = &[
         ],
         message: &[
             "a `LockKey` cannot be a part of `lock_key!`",
-            r#"write `lock_key!("tenant", tenant, "order", id)`"#,
+            r#"write `lock_key!("tenant", tenant, "order", id)`. This changes the stored key"#,
             r#"write `lock_key!("session", LockKey::hashed(secret)?.to_string())`"#,
         ],
         // The compiler learns the types of the last parts only after the macro's call.

@@ -4,6 +4,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair, date_time_ymd};
 use test_support::cluster::Cluster;
 use test_support::doubles::logged::Logged;
 use test_support::redis_server::{RedisServer, free_port};
+use test_support::running::Running;
 use test_support::tls::{Certificates, trusting};
 use tower_redis_lock::RedisStore;
 use tower_redis_lock::store::custom::Check;
@@ -38,7 +39,12 @@ async fn insecure_url_connects_with_one_warning() {
 async fn tls_handshake_error_names_the_likely_cause() {
     let redis = RedisServer::start_over(true, &[]).await;
     let (plain, tls) = (redis.addr().port(), redis.announced().port());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let web = listener.local_addr().unwrap().port();
+    let _web_server = Running::start(async { axum::serve(listener, axum::Router::new()).await });
     for (url, advice) in [
+        (format!("redis://localhost:{web}"), "write rediss://; or the port may not be that of Redis"),
+        (format!("rediss://localhost:{web}"), "write redis://; or the port may not be that of Redis"),
         (format!("rediss://localhost:{tls}"), "ca_certificates"),
         (format!("redis://localhost:{tls}"), "write rediss://"),
         (format!("rediss://localhost:{plain}"), "write redis://"),

@@ -21,8 +21,8 @@ async fn error_message_distinguishes_a_held_lock_from_a_store_outage() {
     redis.kill();
     let outage = locker.with_lock(&key, |_| async {}).await.unwrap_err();
     let store: &StoreError = outage.source().unwrap().downcast_ref().unwrap();
-    let kind = store.kind().as_str();
-    assert_eq!(outage.to_string(), format!("lock was not acquired: lock store cannot be used ({kind})"));
+    assert_eq!(store.kind(), StoreErrorKind::Connect);
+    assert_eq!(outage.to_string(), "lock was not acquired: lock store cannot be used");
     check_names_each_cause_once(busy);
     check_names_each_cause_once(outage);
     check_names_each_cause_once(locker.check().await.unwrap_err());
@@ -30,7 +30,8 @@ async fn error_message_distinguishes_a_held_lock_from_a_store_outage() {
 
 fn check_names_each_cause_once(error: impl Error + Send + Sync + 'static) {
     let chain = format!("{:#}", anyhow::Error::new(error));
-    let causes: Vec<_> = chain.split(": ").collect();
+    let causes: Vec<_> =
+        chain.split([':', '(', ')']).map(str::trim).filter(|cause| !cause.is_empty()).collect();
     assert_eq!(causes.iter().collect::<HashSet<_>>().len(), causes.len(), "{chain}");
 }
 
@@ -38,7 +39,7 @@ fn check_names_each_cause_once(error: impl Error + Send + Sync + 'static) {
 fn error_messages_include_the_cause_but_not_the_redis_address() {
     let store = StoreError::new(StoreErrorKind::Timeout, "no answer from 10.0.0.7");
     for (error, message) in [
-        (LockError::from(store), "lock store did not confirm the command (timeout)"),
+        (LockError::from(store), "lock store did not confirm the command"),
         (LostReason::Deleted.into(), "lock was lost: lock was deleted"),
         (AcquireError::ShuttingDown.into(), "lock was not acquired: locker is shutting down"),
         (
