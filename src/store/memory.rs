@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::{
-    Acquire, AcquirePlace, Attempt, Fence, Holder, LockStore, Owned, OwnerToken, Release, Renewal,
-    StoreError, Unanswered,
+    Acquire, AcquirePlace, Attempt, ChangeSink, Check, Fence, Holder, LockStore, OpenedWatch, Owned,
+    OwnerToken, Release, Renewal, ServerMonitor, StoreError, Unanswered,
 };
 use crate::clock::{Clock, Moment, unix_micros};
 use crate::key::LockKey;
@@ -211,6 +211,18 @@ impl LockStore for MemoryStore {
         let mut locks = self.shared.lock();
         let entry = locks.holder(key, now);
         Ok(entry.map(|entry| entry.holder(now)))
+    }
+
+    async fn open_watch(&self, _: ChangeSink) -> OpenedWatch {
+        Ok(None)
+    }
+
+    async fn check(&self, _: Check<'_>) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn server_monitor(&self) -> Option<ServerMonitor> {
+        None
     }
 
     fn isolated(&self) -> Self {

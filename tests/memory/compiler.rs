@@ -154,6 +154,11 @@ const MISTAKES: &[Mistake] = &[
         }"#,
     },
     Mistake {
+        wrong: &["#[derive(Debug)] struct Traced(RedisStore); impl LockStore for Traced {}"],
+        message: &["not all trait items implemented", "`open_watch`, `check`, `server_monitor`"],
+        right: "fn forward(store: RedisStore) -> Option<store::custom::ServerMonitor> { store.server_monitor() }",
+    },
+    Mistake {
         wrong: &[r#"use tower::{Service, ServiceBuilder};
             let mut service = ServiceBuilder::new()
                 .layer(LockLayer::new(locker, lock_key!("upload")?))

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tower_redis_lock::LockKey;
-use tower_redis_lock::store::custom::{Acquire, AcquirePlace, Attempt, Fence, Owned, Renewal, Unanswered};
+use tower_redis_lock::store::custom::{
+    Acquire, AcquirePlace, Attempt, ChangeSink, Check, Fence, OpenedWatch, Owned, Renewal, ServerMonitor,
+    Unanswered,
+};
 use tower_redis_lock::store::{
     Holder, LockStore, MemoryStore, OwnerToken, Release, StoreError, StoreErrorKind, contract,
 };
@@ -313,6 +316,18 @@ impl LockStore for Broken {
             }
             _ => Ok(found),
         }
+    }
+
+    async fn open_watch(&self, _: ChangeSink) -> OpenedWatch {
+        Ok(None)
+    }
+
+    async fn check(&self, _: Check<'_>) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn server_monitor(&self) -> Option<ServerMonitor> {
+        None
     }
 
     fn isolated(&self) -> Self {

@@ -107,6 +107,10 @@ impl<S: LockStore> LockStore for Observed<S> {
         self.store.server_monitor()
     }
 
+    async fn check(&self, check: Check<'_>) -> Result<(), StoreError> {
+        self.store.check(check).await
+    }
+
     fn isolated(&self) -> Self {
         Self { store: self.store.isolated(), instance: self.instance, journal: self.journal.clone() }
     }

@@ -9,8 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tower_redis_lock::store::custom::{
-    Acquire, AcquirePlace, Attempt, Change, ChangeSink, Fence, KeyWatch, Looking, OpenedWatch, Owned,
-    Ownership, Renewal, Unanswered,
+    Acquire, AcquirePlace, Attempt, Change, ChangeSink, Check, Fence, KeyWatch, Looking, OpenedWatch, Owned,
+    Ownership, Renewal, ServerMonitor, Unanswered,
 };
 use tower_redis_lock::store::{
     Holder, LockStore, MemoryStore, OwnerToken, Release, StoreError, StoreErrorKind,
@@ -523,6 +523,14 @@ impl LockStore for ScriptedStore {
         let no_token = OwnerToken::stored("no_token").unwrap();
         let act = self.begin(Op::Holder, key, &no_token, None);
         self.play(act, timeout, || ready(self.memory.holder(key, timeout))).await
+    }
+
+    async fn check(&self, _: Check<'_>) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn server_monitor(&self) -> Option<ServerMonitor> {
+        None
     }
 
     fn isolated(&self) -> Self {

@@ -8,7 +8,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use test_support::doubles::ready;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tower_redis_lock::store::custom::{Acquire, AcquirePlace, Attempt, Fence, Owned, Renewal, Unanswered};
+use tower_redis_lock::store::custom::{
+    Acquire, AcquirePlace, Attempt, ChangeSink, Check, Fence, OpenedWatch, Owned, Renewal, ServerMonitor,
+    Unanswered,
+};
 use tower_redis_lock::store::{Holder, LockStore, OwnerToken, Release, StoreError, StoreErrorKind};
 use tower_redis_lock::{LockKey, MemoryStore};
 
@@ -127,6 +130,18 @@ impl LockStore for OverloadedStore {
 
     async fn holder(&self, key: &LockKey, limit: Duration) -> Result<Option<Holder>, StoreError> {
         self.send(key, limit, |memory| ready(memory.holder(key, limit))).await
+    }
+
+    async fn open_watch(&self, _: ChangeSink) -> OpenedWatch {
+        Ok(None)
+    }
+
+    async fn check(&self, _: Check<'_>) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn server_monitor(&self) -> Option<ServerMonitor> {
+        None
     }
 
     fn isolated(&self) -> Self {

@@ -362,6 +362,14 @@ impl LockStore for Wrapper {
         self.0.server_monitor()
     }
 
+    async fn open_watch(&self, _: ChangeSink) -> OpenedWatch {
+        Ok(None)
+    }
+
+    async fn check(&self, check: Check<'_>) -> Result<(), StoreError> {
+        self.0.check(check).await
+    }
+
     fn isolated(&self) -> Self {
         Self(self.0.isolated(), Arc::clone(&self.1), self.2)
     }

@@ -187,6 +187,18 @@ impl LockStore for SlowReleases {
         self.0.holder(key, timeout).await
     }
 
+    async fn open_watch(&self, changes: ChangeSink) -> OpenedWatch {
+        self.0.open_watch(changes).await
+    }
+
+    async fn check(&self, check: Check<'_>) -> Result<(), StoreError> {
+        self.0.check(check).await
+    }
+
+    fn server_monitor(&self) -> Option<ServerMonitor> {
+        self.0.server_monitor()
+    }
+
     fn isolated(&self) -> Self {
         Self(self.0.isolated())
     }
