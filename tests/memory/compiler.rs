@@ -154,6 +154,17 @@ const MISTAKES: &[Mistake] = &[
         }"#,
     },
     Mistake {
+        wrong: &[
+            "Rejection::Contended { retry_after: Default::default() };",
+            "Rejection::QueueFull { retry_after: Default::default() };",
+            "Rejection::LimitReached { retry_after: Default::default() };",
+            "Rejection::StoreUnavailable { kind: StoreErrorKind::Timeout };",
+            "Rejection::Interrupted { kind: StoreErrorKind::Timeout };",
+        ],
+        message: &["cannot create non-exhaustive variant"],
+        right: "Rejection::from(AcquireError::QueueFull);",
+    },
+    Mistake {
         wrong: &["#[derive(Debug)] struct Traced(RedisStore); impl LockStore for Traced {}"],
         message: &["not all trait items implemented", "`open_watch`, `check`, `server_monitor`"],
         right: "fn forward(store: RedisStore) -> Option<store::custom::ServerMonitor> { store.server_monitor() }",

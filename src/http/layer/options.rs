@@ -5,9 +5,8 @@ use std::num::NonZeroU8;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use http::Method;
 use http::request::Parts;
-use http::{Method, Response};
 
 use super::LockLayer;
 use crate::http::options::client_timeout::ClientTimeout;
@@ -122,15 +121,13 @@ impl<K: Clone> LockLayer<K> {
     /// response too. For non-gRPC requests, returning HTTP status 200 logs a warning.
     ///
     /// A key function's own errors and the rejections of its extractors are sent unchanged.
-    /// [`on_rejection`](Self::on_rejection) is less flexible, but does not copy the head of each
-    /// request.
+    /// A layer with this callback copies the head of each request.
     #[must_use]
     pub fn reject_with<R: IntoErrorResponse>(
         self,
         response: impl Fn(Rejection, &Parts) -> R + Send + Sync + 'static,
     ) -> Self {
         self.change(|layer_state| {
-            layer_state.on_rejection = None;
             layer_state.reject_with =
                 Some(Arc::new(move |rejection, head| response(rejection, head).into_refusal()));
         })
@@ -206,24 +203,5 @@ impl<K: Clone> LockLayer<K> {
         timeout: impl Fn(&Parts) -> Option<Duration> + Send + Sync + 'static,
     ) -> Self {
         self.change(|layer_state| layer_state.client_timeout = ClientTimeout::new(timeout))
-    }
-
-    /// Customizes rejection responses without access to the request head. Prefer
-    /// [`reject_with`](Self::reject_with) unless cloning every request head is too expensive. If
-    /// both are set, the later call wins.
-    ///
-    /// Your response is sent unchanged, even to gRPC clients, so set the HTTP status and
-    /// `Retry-After` yourself. Returning status 200 to a non-gRPC request logs a warning. The
-    /// rejection is stored in the response extensions. Defaults to [`Rejection::to_response`], or
-    /// [`Rejection::to_grpc_response`] for gRPC.
-    #[must_use]
-    pub fn on_rejection(
-        self,
-        response: impl Fn(&Rejection) -> Response<Bytes> + Send + Sync + 'static,
-    ) -> Self {
-        self.change(|layer_state| {
-            layer_state.reject_with = None;
-            layer_state.on_rejection = Some(Arc::new(response));
-        })
     }
 }

@@ -41,11 +41,29 @@ use crate::telemetry::RejectionStatus;
 ///     Ok(format!("shipped with the fencing token {}", lock.fencing_token().await?))
 /// }
 /// ```
+///
+/// # Building one in a test
+///
+/// A variant with named fields can get more of them. Match it with `..`, and build it from an error:
+///
+/// ```
+/// use tower_redis_lock::{AcquireError, Holder, Rejection, StoreError, StoreErrorKind};
+///
+/// let holder = Holder::from_value(b"another process", None);
+/// let timeout = StoreError::new(StoreErrorKind::Timeout, "no answer");
+///
+/// assert!(matches!(AcquireError::Contended(holder.clone()).into(), Rejection::Contended { .. }));
+/// assert!(matches!(AcquireError::QueueFull.into(), Rejection::QueueFull { .. }));
+/// assert!(matches!(AcquireError::LimitReached(holder).into(), Rejection::LimitReached { .. }));
+/// assert!(matches!(AcquireError::Store(timeout.clone()).into(), Rejection::StoreUnavailable { .. }));
+/// assert!(matches!(Rejection::from(timeout), Rejection::Interrupted { .. }));
+/// ```
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Rejection {
     /// Another request, job or program holds the lock: 409. If the holder does not use this crate,
     /// `Retry-After` may be longer than necessary.
+    #[non_exhaustive]
     Contended {
         /// How long to wait before retrying, in whole seconds. The estimate is how long locks of
         /// this name are typically held (one second until measured), capped at the lock's remaining
@@ -57,17 +75,20 @@ pub enum Rejection {
         retry_after: Duration,
     },
     /// The lock is held, and too many requests are already waiting for it: 409.
+    #[non_exhaustive]
     QueueFull {
         /// When to try again.
         retry_after: Duration,
     },
     /// All places of the key's semaphore are taken: 429. See
     /// [`LockKey::at_most`](crate::LockKey::at_most).
+    #[non_exhaustive]
     LimitReached {
         /// When to try again.
         retry_after: Duration,
     },
     /// The lock store cannot be used: 503.
+    #[non_exhaustive]
     StoreUnavailable {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,
@@ -102,6 +123,7 @@ pub enum Rejection {
     /// A store call such as [`fencing_token`](crate::HeldLock::fencing_token) or
     /// [`holder`](crate::Locker::holder) failed after the handler had started: 503 without
     /// `Retry-After`, or `INTERNAL` in gRPC. The work may be partially done.
+    #[non_exhaustive]
     Interrupted {
         /// The cause, for logs. The default response does not show it.
         kind: StoreErrorKind,

@@ -116,7 +116,7 @@ async fn panic_in_a_layer_callback_fails_only_its_own_request_on_an_http2_connec
         panics(head, "/timeout");
         None
     })
-    .on_rejection(|_| panic!("intended"));
+    .reject_with(|_, _| -> StatusCode { panic!("intended") });
     let service = layer.layer(service_fn(|_: Request<RequestBody>| async {
         tokio::time::sleep(secs(5)).await;
         done()

@@ -86,16 +86,11 @@ async fn outer_layer_does_not_replace_the_custom_rejection_of_an_inner_layer() {
 
 #[tokio::test(start_paused = true)]
 async fn custom_rejection_with_status_200_warns_once_unless_the_request_is_grpc() {
-    for locks in [
-        failing_at(Op::Acquire).on_rejection(|_| Response::new("busy".into())),
-        failing_at(Op::Acquire).reject_with(|_, _| "busy"),
-    ] {
-        let (app, logged) = (app(locks), Logged::start());
-        for (content_type, warnings) in [("application/grpc", 0), ("text/plain", 1), ("text/plain", 1)] {
-            let mut request = post("/");
-            request.headers_mut().insert("content-type", content_type.parse().unwrap());
-            assert_eq!(send(&app, request).await.text, "busy");
-            assert_eq!(logged.lines_with("refused request answered with 200").len(), warnings);
-        }
+    let (app, logged) = (app(failing_at(Op::Acquire).reject_with(|_, _| "busy")), Logged::start());
+    for (content_type, warnings) in [("application/grpc", 0), ("text/plain", 1), ("text/plain", 1)] {
+        let mut request = post("/");
+        request.headers_mut().insert("content-type", content_type.parse().unwrap());
+        assert_eq!(send(&app, request).await.text, "busy");
+        assert_eq!(logged.lines_with("refused request answered with 200").len(), warnings);
     }
 }

@@ -13,7 +13,9 @@ use test_support::service::{Answer, TestBody, by_path, done, post, send};
 use tower::Layer;
 use tower::{ServiceExt, service_fn};
 use tower_redis_lock::store::{OwnerToken, StoreErrorKind};
-use tower_redis_lock::{LockKey, LockLayer, LockService, LockSettingsBuilder, OwnerLabel, Rejection};
+use tower_redis_lock::{
+    AcquireError, LockKey, LockLayer, LockService, LockSettingsBuilder, OwnerLabel, Rejection, StoreError,
+};
 
 const PATH: &str = "/secret-orders/42";
 
@@ -93,19 +95,25 @@ async fn retry_after_is_1_s_in_a_process_that_has_held_no_lock() {
 #[tokio::test(start_paused = true)]
 async fn refused_response_carries_the_rejection_in_its_extensions() {
     let answer = answer_of(held, quick(), post(PATH)).await;
-    assert!(matches!(answer.rejection, Some(Rejection::Contended { retry_after }) if retry_after == secs(1)));
+    assert!(
+        matches!(answer.rejection, Some(Rejection::Contended { retry_after, .. }) if retry_after == secs(1))
+    );
     let answer = answer_of(down, quick(), post(PATH)).await;
-    assert!(matches!(answer.rejection, Some(Rejection::StoreUnavailable { kind: StoreErrorKind::Connect })));
+    assert!(matches!(
+        answer.rejection,
+        Some(Rejection::StoreUnavailable { kind: StoreErrorKind::Connect, .. })
+    ));
     let answer = answer_of(|_| (), quick(), post(PATH)).await;
     assert!(answer.rejection.is_none());
 }
 
 #[tokio::test(start_paused = true)]
-async fn on_rejection_replaces_the_response_and_keeps_the_rejection_in_the_extensions() {
+async fn reject_with_replaces_the_response_and_keeps_the_rejection_in_the_extensions() {
     let store = ScriptedStore::new();
     held(&store);
-    let layer = LockLayer::new(locker(store.clone(), quick()), by_path).on_rejection(|rejection| {
-        let mut response = Response::new(Bytes::from(format!("busy: {}", rejection.slug())));
+    let layer = LockLayer::new(locker(store.clone(), quick()), by_path).reject_with(|rejection, _| {
+        let mut response =
+            Response::new(http_body_util::Full::new(Bytes::from(format!("busy: {}", rejection.slug()))));
         *response.status_mut() = StatusCode::LOCKED;
         response.headers_mut().insert("x-mine", "1".parse().unwrap());
         response
@@ -154,10 +162,10 @@ async fn custom_grpc_rejection_uses_the_content_type_of_the_request() {
 
 #[test]
 fn error_body_flags_possible_partial_work_only_after_an_interruption_or_lock_loss() {
-    let kind = StoreErrorKind::Connect;
+    let error = StoreError::new(StoreErrorKind::Connect, "refused");
     let lost = Rejection::LockLost(tower_redis_lock::LostReason::Expired);
-    let [before, after, lost] = [Rejection::StoreUnavailable { kind }, Rejection::Interrupted { kind }, lost]
-        .map(|rejection| {
+    let [before, after, lost] =
+        [AcquireError::Store(error.clone()).into(), error.into(), lost].map(|rejection| {
             serde_json::from_slice::<serde_json::Value>(rejection.to_response().body()).unwrap()
         });
     assert_eq!((&before["type"], &before["title"]), (&after["type"], &after["title"]));

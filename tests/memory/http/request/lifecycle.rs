@@ -278,7 +278,7 @@ async fn store_outage_gives_503_by_default_and_runs_the_handler_unlocked_if_fail
         (StatusCode::SERVICE_UNAVAILABLE, &"1".parse().unwrap())
     );
     let kind = answer.rejection.unwrap();
-    assert!(matches!(kind, Rejection::StoreUnavailable { kind: StoreErrorKind::Connect }), "{kind:?}");
+    assert!(matches!(kind, Rejection::StoreUnavailable { kind: StoreErrorKind::Connect, .. }), "{kind:?}");
     assert_eq!(send(&open, post("/k")).await.text, "false true");
     assert_eq!(recorded.sum(BYPASSED, &[("reason", "fail_open")]), 1.0);
 
@@ -477,11 +477,11 @@ async fn panic_in_an_application_callback_fails_only_that_request() {
         by_path(parts)
     };
     let rejections = Arc::new(AtomicUsize::new(0));
-    let layer = LockLayer::new(locker(store.clone(), quick()), extractor).on_rejection({
+    let layer = LockLayer::new(locker(store.clone(), quick()), extractor).reject_with({
         let rejections = Arc::clone(&rejections);
-        move |rejection| {
+        move |rejection, _| {
             assert_ne!(rejections.fetch_add(1, Ordering::Relaxed), 0, "in the first rejection");
-            rejection.to_response()
+            rejection
         }
     });
     let service = layer.layer(service_fn(|request: Request<TestBody>| async move {
