@@ -18,9 +18,6 @@ use crate::lock::{Hold, Scope, Work};
 use crate::log::text_of_panic;
 use crate::telemetry::{DetachedOutcome, Details, Event, Throttle};
 
-/// Users filter their logs by this target, so it stays the same even if the module moves.
-const LOG_TARGET: &str = "tower_redis_lock::http::request::run_to_end";
-
 static PANICS: LazyLock<Throttle> =
     LazyLock::new(|| Throttle::new(5, Duration::from_secs(10), &Clock::system()));
 
@@ -102,7 +99,6 @@ fn log_panic(hold: Option<&Hold>, panic: &(dyn Any + Send)) {
     let lock = hold.map(|hold| (&hold.context().metrics, hold.key()));
     PANICS.log(|suppressed| {
         tracing::error!(
-            target: LOG_TARGET,
             lock = lock.map(|(metrics, _)| metrics.name()),
             key = lock.map(|(metrics, key)| tracing::field::debug(metrics.key_display().show(key))),
             panic = text_of_panic(panic),

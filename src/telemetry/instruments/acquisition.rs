@@ -15,9 +15,6 @@ use crate::telemetry::names::*;
 use crate::telemetry::recorder::series_key::{counter, histogram};
 use crate::telemetry::{AcquisitionOutcome, Details, Event, LockMetrics, WakeCause};
 
-/// Users filter their logs by this target, so it stays the same even if the module moves.
-const LOG_TARGET: &str = "tower_redis_lock::telemetry::acquisition_metrics";
-
 /// A guard that records a lock acquisition's metrics on drop. The outcome defaults to `Cancelled`.
 pub(crate) struct AcquisitionMetrics<'a> {
     metrics: &'a LockMetrics,
@@ -36,7 +33,6 @@ impl<'a> AcquisitionMetrics<'a> {
         let waiting = metrics.update(started, |series| RaisedGauge::new(&series.waiting));
         let span = (LevelFilter::current() >= LevelFilter::DEBUG).then(|| {
             tracing::debug_span!(
-                target: LOG_TARGET,
                 "lock.acquire",
                 lock = metrics.name(),
                 key = metrics.log().key(key),

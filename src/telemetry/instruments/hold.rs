@@ -16,9 +16,6 @@ use crate::telemetry::names::LEADER;
 use crate::telemetry::recorder::series_key::gauge;
 use crate::telemetry::recorder::versions::current_recorder;
 
-/// Users filter their logs by this target, so it stays the same even if the module moves.
-const LOG_TARGET: &str = "tower_redis_lock::telemetry::hold_metrics";
-
 /// The metrics and span for one held lock. The lock is included in the held-locks gauge until this
 /// value is dropped.
 pub(crate) struct HoldMetrics {
@@ -64,7 +61,6 @@ impl HoldMetrics {
         let level = LevelFilter::current();
         let own_span = (level >= LevelFilter::DEBUG).then(|| {
             tracing::debug_span!(
-                target: LOG_TARGET,
                 "lock.hold",
                 lock = metrics.name(),
                 key = metrics.log().key(key),

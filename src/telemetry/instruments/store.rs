@@ -17,9 +17,6 @@ use crate::telemetry::recorder::cached_handle::CachedHandle;
 use crate::telemetry::recorder::once::OncePerRecorder;
 use crate::telemetry::recorder::series_key::{SeriesKey, counter};
 
-/// Users filter their logs by this target, so it stays the same even if the module moves.
-const LOG_TARGET: &str = "tower_redis_lock::telemetry::store_metrics";
-
 /// Counts and logs the events of one store. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreMetrics(Arc<Shared>);
@@ -89,9 +86,7 @@ impl StoreMetrics {
                 // `ERROR_LOG_INTERVAL`.
                 failures.iter().for_each(Throttle::restart);
                 let store = *store;
-                log::write(
-                    move || tracing::info!(target: LOG_TARGET, store, suppressed, "lock store restored"),
-                );
+                log::write(move || tracing::info!(store, suppressed, "lock store restored"));
             });
         }
     }
@@ -156,7 +151,7 @@ impl StoreMetrics {
             let error = error.to_string();
             let kind = kind.as_str();
             log::write(move || {
-                tracing::error!(target: LOG_TARGET, store, operation = label, kind, error, suppressed, "lock store failed")
+                tracing::error!(store, operation = label, kind, error, suppressed, "lock store failed")
             });
         });
     }

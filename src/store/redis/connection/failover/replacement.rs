@@ -40,9 +40,6 @@ use crate::log;
 use crate::store::StoreError;
 use crate::store::redis::connection::latency::Latency;
 
-/// Users filter logs by this target, so it stays fixed instead of following the module path.
-const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::replacement";
-
 /// How long new work waits after a server may have been replaced, so that holders of lost locks can
 /// stop first. A holder needs up to 250 ms to find the new master, and as long again to check its
 /// lock and stop its handler.
@@ -339,7 +336,6 @@ impl Server {
             let server = self.name.clone();
             log::write(move || {
                 tracing::warn!(
-                    target: LOG_TARGET,
                     server,
                     reason = evidence.as_str(),
                     delay = ?START_DELAY,

@@ -26,9 +26,6 @@ use crate::store::redis::connection::transport::tracking::Tracking;
 use crate::store::redis::protocol::classify::store_error;
 use crate::store::{Evidence, StoreError, StoreErrorKind};
 
-/// Users filter logs by this target, so it stays fixed instead of following the module path.
-const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::handshake";
-
 /// Why a handshake failed.
 pub(super) struct Failure {
     error: StoreError,
@@ -62,9 +59,7 @@ impl Connector {
         let was_replica = self.shared.is_replica.swap(is_replica, Ordering::Relaxed);
         if is_replica && !was_replica {
             let server = self.name(Stage::Greeting);
-            log::write(
-                move || tracing::warn!(target: LOG_TARGET, server, advice = ON_REPLICA, "lock store is a replica"),
-            );
+            log::write(move || tracing::warn!(server, advice = ON_REPLICA, "lock store is a replica"));
         }
         Ok(())
     }
@@ -188,7 +183,6 @@ impl Connector {
         if hello_failed_twice && greeting != Greeting::Tracking && self.shared.hello.turn_off() {
             log::write(|| {
                 tracing::info!(
-                    target: LOG_TARGET,
                     "lock store closes connections after HELLO (the Redis handshake command), as \
                      some proxies do. New connections skip HELLO, and no action is needed"
                 )
