@@ -8,7 +8,6 @@ use axum::extract::DefaultBodyLimit;
 use axum::{Json, Router, routing::post};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use http::Request;
 use rustix::process::{Resource, Rlimit, setrlimit};
 use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::ScriptedStore;

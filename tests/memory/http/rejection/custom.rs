@@ -3,7 +3,7 @@
 use axum::middleware::map_response;
 use axum::response::AppendHeaders;
 use axum::{Json, Router, routing};
-use http::{Response, StatusCode};
+use http::StatusCode;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};

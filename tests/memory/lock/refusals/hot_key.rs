@@ -224,7 +224,8 @@ async fn run_once_retries_for_its_max_wait_while_earlier_attempts_fail() {
     let result = locker.run_once(&key("k"), secs(60), async |_| Ok::<(), ()>(())).await;
     assert!(matches!(result, Ok(Ok(true))), "{result:?}");
     let error = second.end().await.unwrap_err();
-    assert!(error.to_string().contains(StoreErrorKind::Timeout.as_str()), "{error}");
+    let LockError::Acquire(AcquireError::Store(error)) = error else { panic!("{error}") };
+    assert_eq!(error.kind(), StoreErrorKind::Timeout);
 }
 
 #[tokio::test(start_paused = true)]
