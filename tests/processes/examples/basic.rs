@@ -29,7 +29,7 @@ pub(super) async fn start(redis: &RedisServer) -> (Process, SocketAddr) {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn basic_example_finishes_its_handler_and_releases_the_lock_after_sigterm_or_ctrl_c() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     for signal in [Signal::TERM, Signal::INT] {
         let (mut server, address) = start(&redis).await;
         let client = HttpClient::new(address, Version::H1);
@@ -60,7 +60,7 @@ async fn basic_example_logs_a_refusal_without_rust_log() {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn basic_example_keeps_its_lock_after_a_disconnect_and_serves_the_readme_metrics() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let (_server, address) = start(&redis).await;
     let client = HttpClient::new(address, Version::H1);
 

@@ -113,7 +113,7 @@ async fn transfer_gets_503_while_redis_is_down_and_the_other_routes_get_200() {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn transfer_keeps_its_lock_after_a_disconnect_and_the_shutdown_waits_for_it() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let (mut server, address) = start(command("hyper").env("REDIS_URL", redis.url())).await;
     let began = Instant::now();
     let request = RawRequest::send(address, "POST", TRANSFER).await;

@@ -200,7 +200,7 @@ async fn rolling_deployment_that_lengthens_the_job_period_repeats_no_run() {
 
 #[tokio::test]
 async fn faulty_job_releases_the_lock_of_a_hung_run_after_ctrl_c() {
-    let (redis, mut job) = (RedisServer::start().await, command("faulty_job"));
+    let (redis, mut job) = (RedisServer::start_aged().await, command("faulty_job"));
     job.env("REDIS_URL", redis.url()).args(["--listen", "127.0.0.1:0", "--fault", "hangs"]);
     let mut job = Process::start(job.args(["--every", "366d", "--start-within", "366d"]), BUILD);
     redis.until_key("billing:job::bills").await;

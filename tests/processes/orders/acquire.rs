@@ -279,7 +279,7 @@ async fn request_gets_503_and_leaves_no_key_if_the_replies_to_its_acquire_are_lo
 
 #[tokio::test]
 async fn client_that_disconnects_during_the_first_command_leaves_no_key() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let proxy = Proxy::to(redis.addr()).await;
     let orders = Orders::at(&proxy.url()).stop_on_disconnect().start().await;
     proxy.delay_commands(ms(150));

@@ -183,7 +183,7 @@ async fn log_names_a_missing_permission_as_the_cause() {
 
 #[tokio::test]
 async fn first_request_after_an_idle_time_or_a_restart_of_redis_gets_200() {
-    let mut redis = RedisServer::start().await;
+    let mut redis = RedisServer::start_aged().await;
     let orders = Orders::on(&redis).start().await;
     orders.ship("42", 0).await.shipped();
     // Redis closes connections that were idle for a second.

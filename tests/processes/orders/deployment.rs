@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 #[tokio::test]
 async fn shutdown_leaves_the_lock_of_a_stuck_handler_but_not_of_a_get_stream_or_a_cache_fill() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let mut orders = Orders::on(&redis).ttl("5m").option("--drain-limit", "1s").start().await;
     let mut client = TcpStream::connect(orders.addr).await.unwrap();
     client

@@ -47,7 +47,7 @@ async fn conflicts_within_one_process_log_one_line_that_names_the_holder() {
 
 #[tokio::test]
 async fn each_redis_outage_logs_the_server_address_and_the_recovery() {
-    let mut redis = RedisServer::start().await;
+    let mut redis = RedisServer::start_aged().await;
     let orders = Orders::on(&redis).max_wait("0s").default_timeout().start().await;
     orders.ship_when_available("42").await;
     for _ in 0..2 {
@@ -70,7 +70,7 @@ async fn each_redis_outage_logs_the_server_address_and_the_recovery() {
 
 #[tokio::test]
 async fn outage_logs_less_than_ten_lines_for_all_requests() {
-    let mut redis = RedisServer::start().await;
+    let mut redis = RedisServer::start_aged().await;
     let orders = Orders::on(&redis).max_wait("0s").start().await;
     orders.ship("42", 0).await.shipped();
     redis.kill();

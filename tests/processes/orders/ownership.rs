@@ -34,7 +34,7 @@ async fn handler_in_notify_mode_finishes_after_a_takeover_and_keeps_the_new_lock
 
 #[tokio::test]
 async fn late_release_does_not_delete_the_new_owners_lock() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let (key, rival) = (key_of("42"), redis::Client::open(redis.url()).unwrap());
     // A rival takes the key while the release is on its way. An export asks for no fencing token,
     // so its release is the only script for this key.

@@ -165,7 +165,7 @@ async fn requests_get_503_while_redis_is_stopped_and_200_after_its_restart() {
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn uncontended_request_costs_two_commands() {
     const REQUESTS: u64 = 500;
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let orders = Orders::on(&redis).start().await;
     let export = |order: String| format!("/orders/{order}/export?chunks=1&chunk_ms=0");
     // The first release sends its script.

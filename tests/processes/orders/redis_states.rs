@@ -295,7 +295,7 @@ async fn fail_open_request_for_a_held_lock_gets_503_if_redis_forbids_scripts() {
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn fail_open_request_gets_503_if_the_process_is_out_of_file_descriptors() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     check_503_without_file_descriptors(&redis, Orders::on(&redis)).await;
 }
 
@@ -303,7 +303,7 @@ async fn fail_open_request_gets_503_if_the_process_is_out_of_file_descriptors() 
 #[tokio::test]
 #[cfg(target_os = "linux")]
 async fn fail_open_request_gets_503_if_no_file_descriptor_is_left_for_the_certificates() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let url = test_support::tunnel::with_tls(&redis.url());
     check_503_without_file_descriptors(&redis, Orders::trusting(&url)).await;
 }

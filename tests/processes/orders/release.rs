@@ -84,7 +84,7 @@ async fn half_closed_connection_releases_the_lock_without_an_error() {
 
 #[tokio::test]
 async fn sigterm_finishes_requests_and_releases_all_locks() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let proxy = Proxy::to(redis.addr()).await;
     let mut orders = Orders::at(&proxy.url()).ttl("60s").start().await;
     proxy.delay_commands(ms(50));

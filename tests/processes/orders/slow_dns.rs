@@ -34,7 +34,7 @@ async fn check_slow_lookup_is_no_outage(option: &str, value: &str) {
     let built = output_of(Command::new("cc").args(["-shared", "-fPIC", "-o", &library, &source]));
     assert!(built.status.success(), "{built:?}");
 
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let orders = Orders::at(&format!("redis://localhost:{}", distant(redis.addr(), ms(60))));
     let orders = orders.env("LD_PRELOAD", &library).env("DNS_PAUSE", &pause).default_timeout();
     let orders = orders.option("--on-store-error", "proceed").option(option, value).start().await;

@@ -36,6 +36,13 @@ impl Cluster {
         cluster
     }
 
+    /// See [`RedisServer::until_aged`].
+    pub async fn until_aged(&self) {
+        for node in &self.nodes {
+            node.until_aged().await;
+        }
+    }
+
     /// Only the masters.
     pub async fn without_replicas() -> Self {
         Self::start(3, &[]).await

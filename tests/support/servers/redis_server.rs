@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
@@ -29,12 +29,26 @@ pub struct RedisServer {
     folder: PathBuf,
     arguments: Vec<String>,
     process: Process,
+    started: Instant,
 }
 
 impl RedisServer {
     /// Starts an empty server.
     pub async fn start() -> Self {
         Self::start_with(&[]).await
+    }
+
+    /// Starts an empty server that [has run for 2 s](Self::until_aged).
+    pub async fn start_aged() -> Self {
+        let server = Self::start().await;
+        server.until_aged().await;
+        server
+    }
+
+    /// Waits until the server has run for 2 s. On a younger server, a new store delays its first work.
+    pub async fn until_aged(&self) {
+        // Redis updates the clock of its uptime only every 100 ms.
+        tokio::time::sleep(ms(2200).saturating_sub(self.started.elapsed())).await;
     }
 
     /// Starts an empty server with more options, for example `&["--maxmemory", "3mb"]`.
@@ -58,7 +72,7 @@ impl RedisServer {
             let port = free_port();
             let mut process = spawn(port, &folder, &arguments);
             if answers(port, &mut process).await {
-                return Self { port, tls_port: None, folder, arguments, process };
+                return Self { port, tls_port: None, folder, arguments, process, started: Instant::now() };
             }
         }
         panic!("redis-server did not start on any of 20 ports");
@@ -165,6 +179,7 @@ impl RedisServer {
         for _ in 0..50 {
             self.process = spawn(self.port, &self.folder, &arguments);
             if answers(self.port, &mut self.process).await {
+                self.started = Instant::now();
                 return;
             }
         }
@@ -334,7 +349,7 @@ fn spawn(port: u16, folder: &std::path::Path, arguments: &[String]) -> Process {
 
 /// Returns `true` when the server accepts connections, and `false` if it has ended because its port is in use.
 async fn answers(port: u16, process: &mut Process) -> bool {
-    let start = std::time::Instant::now();
+    let start = Instant::now();
     while process.exit_status().is_none() {
         let signs = ["Ready to accept connections", "Server initialized", "Sentinel ID is"];
         let up = signs.iter().any(|sign| process.stdout.find(sign).is_some());

@@ -1,4 +1,4 @@
-//! Reads `INFO` from each master that can store a lock.
+//! Reads `INFO` from each master that can store a lock, and passes its uptime on to the start delay.
 //!
 //! Each read has a connection of its own, because a proxy that does not support `INFO` may close the
 //! connection. The reads also bypass the router, which would take such a failure for a sign of a
@@ -106,7 +106,13 @@ async fn ask(server: &Connector, limit: Duration) -> Answer {
     for _ in 0..2 {
         let link = server.apart().open(limit, &Progress::default(), &AtomicBool::new(false)).await?;
         match link.request(&request, limit).await {
-            Ok(reply) => return Ok(Info::of(reply.value)),
+            Ok(reply) => {
+                let info = Info::of(reply.value);
+                if let Some(uptime) = info.field("uptime_in_seconds").and_then(|uptime| uptime.parse().ok()) {
+                    server.server().note_uptime(uptime);
+                }
+                return Ok(info);
+            }
             Err(error) if is_declined(&error, "info") => break,
             Err(error) if error.kind() == StoreErrorKind::Connect && !is_full(&error) => {}
             Err(error) => return Err(error),

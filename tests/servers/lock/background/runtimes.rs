@@ -35,7 +35,7 @@ async fn short_lived_runtimes_on_four_threads_are_not_mistaken_for_a_failover() 
             std::thread::sleep(ms(fastrand::u64(..2)));
         }
     }
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let locker = tolerant_locker(&redis.url(), "p:");
     let lock_and_end = async |name: String| {
         for _ in 0..fastrand::u8(..8) {

@@ -108,7 +108,7 @@ async fn each_instance_delays_new_locks_after_failover_even_if_haproxy_keeps_the
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn connection_that_hangs_for_1_s_and_then_closes_is_treated_as_a_failover() {
-    let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let (mut old, new) = tokio::join!(RedisServer::start_aged(), RedisServer::start_aged());
     new.use_connection_ids(200).await;
     let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
     let (locker, key) = (instance_on_this_thread(&endpoint.url()), key("k"));
@@ -126,7 +126,7 @@ async fn connection_that_hangs_for_1_s_and_then_closes_is_treated_as_a_failover(
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn closed_auxiliary_connection_does_not_delay_new_locks_but_a_later_failover_does() {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let (old, new) = tokio::join!(RedisServer::start_aged(), RedisServer::start_aged());
     new.use_connection_ids(200).await;
     let (endpoint, recorded) = (Proxy::to(old.addr()).await, Recorded::start());
     let locker = instance_on_this_thread(&endpoint.url());
@@ -167,6 +167,7 @@ async fn closed_auxiliary_connection_does_not_delay_new_locks_but_a_later_failov
 #[tokio::test]
 async fn idle_timeout_during_a_process_freeze_is_not_treated_as_a_failover() {
     let (redis, recorded) = (RedisServer::start_with(&["--timeout", "1"]).await, Recorded::start());
+    redis.until_aged().await;
     let locker = instance_on_this_thread(&redis.url());
     for _ in 0..2 {
         take_turn(&locker, &key("k")).await;
@@ -182,7 +183,7 @@ async fn idle_timeout_during_a_process_freeze_is_not_treated_as_a_failover() {
 async fn constant_or_decreasing_client_ids_from_a_proxy_are_not_treated_as_a_failover() {
     let ids: [fn(usize) -> usize; 2] = [|_| 0, |number| 1000 - number];
     for id in ids {
-        let (redis, recorded) = (RedisServer::start().await, Recorded::start());
+        let (redis, recorded) = (RedisServer::start_aged().await, Recorded::start());
         let url = front(&redis, move |words, number| match words {
             ["HELLO"] => Verdict::Send(
                 ["EVAL", &format!("return {{'id', {}}}", id(number)), "0"].map(Into::into).into(),

@@ -134,7 +134,7 @@ async fn replaced_under_standbys(
     mut random: fastrand::Rng,
     start: impl Fn(Locker, Starts) -> Running<()>,
 ) -> Result<(), String> {
-    let (old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let (old, new) = tokio::join!(RedisServer::start_aged(), RedisServer::start_aged());
     new.use_connection_ids(200).await;
     let (endpoint, starts) = (Proxy::to(old.addr()).await, Starts::default());
     // The holder stays with the old server, so a standby gets the lock on the new one.
@@ -194,7 +194,7 @@ fn is_delayed_on(runtime: &tokio::runtime::Runtime, locker: &Locker, name: &str)
 
 #[tokio::test]
 async fn new_connection_is_treated_as_a_failover_once_if_an_older_connection_hangs() {
-    let (mut old, new) = tokio::join!(RedisServer::start(), RedisServer::start());
+    let (mut old, new) = tokio::join!(RedisServer::start_aged(), RedisServer::start_aged());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
     // With a short timeout, a renewal whose handshake is slow would borrow the silent connection. Its
@@ -212,7 +212,7 @@ async fn new_connection_is_treated_as_a_failover_once_if_an_older_connection_han
 
 #[tokio::test]
 async fn idle_or_short_lived_runtimes_are_not_treated_as_a_failover() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let locker = tolerant_locker(&redis.url(), "p:");
     let delays = tokio::task::spawn_blocking(move || {
         let (resting, mut delays) = ([runtime(), runtime(), runtime()], Vec::new());

@@ -36,6 +36,7 @@ fn pooled(url: &str) -> Locker {
 #[tokio::test]
 async fn idle_timeout_of_a_pooled_connection_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
+    redis.until_aged().await;
     let (locker, mut turns) = (pooled(&redis.url()), Vec::new());
     take_turn(&locker, &key("k")).await;
     for _ in 0..2 {
@@ -109,7 +110,7 @@ async fn renewals_back_off_while_a_restarted_redis_refuses_writes() {
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn redis_stall_during_the_first_release_does_not_disable_the_wait_queue() {
-    let (mut redis, logged) = (RedisServer::start().await, Logged::start());
+    let (mut redis, logged) = (RedisServer::start_aged().await, Logged::start());
     let locker = at(&redis.url());
     let guard = locker.acquire(&key("k")).await.unwrap();
     redis.pause().await;
@@ -123,6 +124,7 @@ async fn redis_stall_during_the_first_release_does_not_disable_the_wait_queue() 
 #[tokio::test]
 async fn tls_server_at_maxclients_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_over(true, &[]).await, Logged::start());
+    redis.until_aged().await;
     let url = format!("rediss://localhost:{}/", redis.announced().port());
     let locker = tolerant_on(trusting(&url).build().unwrap());
     take_turn(&locker, &key("k")).await;
@@ -144,6 +146,7 @@ async fn tls_server_at_maxclients_is_not_treated_as_a_failover() {
 #[tokio::test]
 async fn idle_timeout_on_a_blocked_runtime_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
+    redis.until_aged().await;
     let locker = tolerant_on(RedisStore::new(&redis.url()).unwrap());
     take_turn(&locker, &key("k")).await;
     std::thread::sleep(secs(3));

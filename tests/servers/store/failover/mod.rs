@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `delay` | each sign of a failover delays new work |
 //! | `delay_without_sign` | so does a grant that comes before any sign |
+//! | `new_process` | so does the uptime, for a process that never knew the old server |
 //! | `long_holders` | a process whose only handler runs for long |
 //! | `slow_master` | a new master that needs long for a handshake |
 //! | `handshake_rate` | how many handshakes an instance starts while it looks for a new master |
@@ -15,6 +16,7 @@
 
 mod delay;
 mod delay_without_sign;
+mod new_process;
 mod long_holders;
 mod slow_master;
 mod handshake_rate;

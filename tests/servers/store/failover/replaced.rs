@@ -26,7 +26,7 @@ const DELAY: Duration = ms(500);
 /// A locker whose server has restarted while it was idle, and a time before that restart. The only
 /// evidence is the id of the next connection.
 async fn restarted_while_idle() -> (RedisServer, Locker, Instant) {
-    let mut redis = RedisServer::start().await;
+    let mut redis = RedisServer::start_aged().await;
     redis.use_connection_ids(200).await;
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
@@ -119,7 +119,7 @@ async fn second_restart_during_the_failover_delay_counts_a_loss_although_the_wor
 
 #[tokio::test]
 async fn failed_connection_is_treated_as_a_failover_even_if_redis_client_ids_were_not_reset() {
-    let (mut redis, logged) = (RedisServer::start().await, Logged::start());
+    let (mut redis, logged) = (RedisServer::start_aged().await, Logged::start());
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
     redis.kill();
@@ -133,7 +133,8 @@ async fn failed_connection_is_treated_as_a_failover_even_if_redis_client_ids_wer
 /// The old master becomes a replica, and keeps its connections.
 #[tokio::test]
 async fn read_only_error_is_treated_as_a_failover_even_if_redis_client_ids_were_not_reset() {
-    let ((old, new), logged) = (tokio::join!(RedisServer::start(), RedisServer::start()), Logged::start());
+    let ((old, new), logged) =
+        (tokio::join!(RedisServer::start_aged(), RedisServer::start_aged()), Logged::start());
     new.use_connection_ids(200).await;
     let endpoint = Proxy::to(old.addr()).await;
     let locker = instance_on_this_thread(&endpoint.url());
@@ -168,6 +169,7 @@ async fn first_connections_of_a_process_are_not_treated_as_a_failover() {
 #[tokio::test]
 async fn connection_closed_by_the_redis_idle_timeout_is_not_treated_as_a_failover() {
     let (redis, logged) = (RedisServer::start_with(&["--timeout", "1"]).await, Logged::start());
+    redis.until_aged().await;
     let locker = instance_on_this_thread(&redis.url());
     take_turn(&locker, &key("k")).await;
     let newer: u64 = redis.command(&["CLIENT", "ID"]).await;
@@ -184,7 +186,7 @@ async fn connection_closed_by_the_redis_idle_timeout_is_not_treated_as_a_failove
 #[tokio::test]
 #[ignore = "needs an idle machine: ./tests/run.sh timing"]
 async fn hung_connection_is_treated_as_a_failover_but_a_slow_one_is_not() {
-    let (redis, logged) = (RedisServer::start().await, Logged::start());
+    let (redis, logged) = (RedisServer::start_aged().await, Logged::start());
     let faults: [fn(&Proxy); 2] = [|proxy| proxy.delay_replies(ms(400)), |proxy| proxy.swallow(1)];
     for (number, fault) in faults.into_iter().enumerate() {
         let (proxy, k) = (Proxy::to(redis.addr()).await, key(&format!("k{number}")));

@@ -27,6 +27,7 @@ async fn check_next_lock_is_delayed(locker: &Locker, recorded: &Recorded) {
 async fn check_empty_restart(idle: Duration) {
     let recorded = Recorded::start();
     let mut cluster = Cluster::without_replicas().await;
+    cluster.until_aged().await;
     cluster.nodes[0].use_connection_ids(200).await;
     let locker = seeded_instance(&cluster).await;
     sleep(idle).await;
@@ -48,6 +49,7 @@ async fn restart_of_a_cluster_seed_node_delays_new_locks_of_an_idle_process() {
 async fn restart_of_a_cluster_seed_node_delays_new_locks_even_if_another_master_is_used_first() {
     let recorded = Recorded::start();
     let mut cluster = Cluster::without_replicas().await;
+    cluster.until_aged().await;
     let locker = seeded_instance(&cluster).await;
     cluster.nodes[0].restart().await;
     take_turn(&locker, &key("{c}")).await;
@@ -58,6 +60,7 @@ async fn restart_of_a_cluster_seed_node_delays_new_locks_even_if_another_master_
 async fn first_redirect_from_a_healthy_seed_node_is_not_treated_as_a_failover() {
     let recorded = Recorded::start();
     let cluster = Cluster::without_replicas().await;
+    cluster.until_aged().await;
     let locker = seeded_instance(&cluster).await;
     for tag in KEYS {
         take_turn(&locker, &key(&format!("{{{tag}}}"))).await;

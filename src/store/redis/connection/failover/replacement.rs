@@ -23,8 +23,10 @@
 //! connections. A standby instance, whose connection may be idle, could therefore miss a failover,
 //! so it uses a separate rule: see [`standby_start_delay`].
 //!
-//! The store cannot query the server directly for a restart. The documented ACL does not allow
-//! `INFO`, and a marker key would not disappear, because snapshots and replicas preserve it.
+//! A new process has seen no sign, so it relies on the uptime in the `INFO` that the store reads at
+//! its start: see [`Server::note_uptime`]. That cannot replace the signs, because a server may forbid
+//! `INFO`, and a promoted replica has a long uptime. A marker key would not disappear either, because
+//! snapshots and replicas preserve it.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -44,6 +46,9 @@ use crate::store::redis::connection::latency::Latency;
 /// stop first. A holder needs up to 250 ms to find the new master, and as long again to check its
 /// lock and stop its handler.
 const START_DELAY: Duration = Duration::from_millis(500);
+/// Up to this `uptime_in_seconds`, a server may have started less than [`START_DELAY`] ago. Redis
+/// subtracts two times in whole seconds, so it can report 1 just after its start.
+const UPTIME_AFTER_RESTART: i64 = 1;
 /// How many IP addresses are remembered for one host name. A load balancer rotates through several
 /// addresses, and that must not be mistaken for a move to another server.
 const MAX_ADDRESSES: usize = 16;
@@ -102,7 +107,8 @@ pub(crate) struct Replacements {
 struct Signals {
     /// The [`Moment`] until which work under newly acquired locks must wait, so that holders of
     /// locks lost in a failover can stop first. Set only when a possibly replaced server executes
-    /// an acquire attempt. The wait also applies to locks passed between tasks of this process.
+    /// an acquire attempt, or a server reports that it has just started. The wait also applies to locks
+    /// passed between tasks of this process.
     work_starts_at: AtomicU64,
     /// Tells the lock engine to renew held locks, which reveals whether they still exist. The
     /// channel carries two signals. An incremented value means "renew every lock now". A
@@ -290,6 +296,15 @@ impl Server {
         // Connections opened while the server was still a replica now reach the new master too.
         self.suspect(EVERY_CONNECTION, FailoverSign::Promoted);
         self.request_recheck();
+    }
+
+    /// Delays new work if the server has just started, because another process may still be running
+    /// under a lock of its predecessor. This logs no warning, because a first start looks the same.
+    pub(crate) fn note_uptime(&self, seconds: i64) {
+        if seconds <= UPTIME_AFTER_RESTART {
+            let until = Clock::system().now() + START_DELAY;
+            self.signals.work_starts_at.fetch_max(until.0, Ordering::AcqRel);
+        }
     }
 
     /// Called after each lock command that the server executed, on a connection that was opened at
