@@ -72,7 +72,7 @@ impl Network for ProxiedRedis {
 
 #[tokio::test]
 async fn random_workload_on_broken_connections_keeps_locks_exclusive_and_leaks_none() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let network = ProxiedRedis { proxy: Proxy::to(redis.addr()).await, redis };
     let _lockers = check(1, secs(3), &network).await;
     // A short `at_least` leaves the success of `run_once` under a second key, which is no lock.

@@ -283,7 +283,7 @@ async fn forty_timed_out_acquires_open_at_most_12_connections_and_leave_no_lock(
 
 #[tokio::test]
 async fn hung_connection_is_replaced_once_the_server_accepts_connections_again() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let proxy = Proxy::to(redis.addr()).await;
     let store = store_at(&proxy.url());
     lock_once(&store, &key("warm")).await.unwrap();

@@ -57,6 +57,7 @@ impl Setup {
             Kind::Cluster => Cluster::without_replicas().await.nodes,
             _ => vec![RedisServer::start_over(kind == Kind::Tls, &[]).await],
         };
+        join_all(servers.iter().map(RedisServer::until_aged)).await;
         let sentinel = match kind {
             Kind::Sentinel => Some(Sentinel::start(servers[0].addr(), &[]).await),
             _ => None,

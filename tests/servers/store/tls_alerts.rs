@@ -67,7 +67,7 @@ async fn loss_counts_after_an_alert_on_a_connection_without_a_command_in_flight(
 
 #[tokio::test]
 async fn alert_instead_of_the_reply_to_a_failed_acquisition_leaves_no_lock() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let proxy = Proxy::to(redis.addr()).await;
     let (locker, key) = (locker_behind(&proxy).await, key("k"));
     proxy.swallow(1);
@@ -95,7 +95,7 @@ async fn check_late_token_is_removed(redis: &RedisServer, proxy: &Proxy) {
 #[tokio::test]
 async fn acquire_command_that_reaches_redis_after_the_alert_leaves_no_lock() {
     for can_reconnect in [true, false] {
-        let redis = RedisServer::start().await;
+        let redis = RedisServer::start_aged().await;
         let proxy = Proxy::to(redis.addr()).await;
         let locker = locker_behind(&proxy).await;
         proxy.hold_back("p:k", Connection::Closes);

@@ -56,7 +56,7 @@ async fn acquire_command_delayed_by_2_s_of_packet_loss_leaves_no_lock() {
 
 #[tokio::test]
 async fn failed_acquire_command_that_reaches_redis_after_its_connection_closed_leaves_no_lock() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let proxy = Proxy::to(redis.addr()).await;
     let locker = warm_locker(&proxy).await;
     proxy.hold_back("p:k", Connection::Closes);

@@ -67,7 +67,7 @@ async fn running_job_can_wait_for_and_acquire_more_locks_during_a_drain() {
 
 #[tokio::test]
 async fn drain_allows_new_locks_only_for_tasks_that_hold_a_lock_of_the_same_locker() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let (locker, other, (go, gone)) =
         (patient_locker(&redis.url()), patient_locker(&redis.url()), oneshot::channel::<()>());
     let own = locker.clone();
@@ -91,7 +91,7 @@ async fn drain_allows_new_locks_only_for_tasks_that_hold_a_lock_of_the_same_lock
 
 #[tokio::test]
 async fn drain_timeout_stops_a_leader_and_a_job_and_leaves_their_locks_to_expire() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let locker = patient_locker(&redis.url());
     let leader = Running::start(locker.run_as_leader(&key("leader"), |_| pending::<std::io::Result<_>>()));
     let own = locker.clone();
@@ -106,7 +106,7 @@ async fn drain_timeout_stops_a_leader_and_a_job_and_leaves_their_locks_to_expire
 
 #[tokio::test]
 async fn lock_of_work_that_outlasts_a_drain_is_logged_and_renewed_until_the_work_ends() {
-    let (redis, logged) = (RedisServer::start().await, Logged::start());
+    let (redis, logged) = (RedisServer::start_aged().await, Logged::start());
     let settings = LockSettings::builder()
         .ttl(secs(6))
         .command_timeout(secs(2))
@@ -163,7 +163,7 @@ async fn response_stream_can_lock_during_a_drain_and_loses_its_lock_at_the_drain
 
 #[tokio::test]
 async fn drain_stops_a_dispatcher_loop_that_keeps_acquiring_locks_for_other_tasks() {
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let locker = patient_locker(&redis.url());
     let own = locker.clone();
     let dispatcher = Running::start(async move {

@@ -159,7 +159,7 @@ async fn process_with_a_stream_a_leader_and_a_job_ends_within_25_s_and_leaves_no
     if is_instance().await {
         return;
     }
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let test = "process_with_a_stream_a_leader_and_a_job_ends_within_25_s_and_leaves_no_lock";
     let mut instance = Instance::start(&redis, test).await;
     let mut client = TcpStream::connect(instance.addr).await.unwrap();
@@ -177,7 +177,7 @@ async fn request_that_runs_at_sigterm_gets_its_response() {
     if is_instance().await {
         return;
     }
-    let redis = RedisServer::start().await;
+    let redis = RedisServer::start_aged().await;
     let mut instance = Instance::start(&redis, "request_that_runs_at_sigterm_gets_its_response").await;
     let http = HttpClient::new(instance.addr, Version::H1);
     let packing = Running::start(async move { http.post("/big/pack").await });
