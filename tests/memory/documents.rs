@@ -57,7 +57,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/uploads.md", "fn upload", "tests/servers/guide/recipes/partial_upload.rs"),
     ("guide/uploads.md", "post(upload)", "tests/servers/guide/recipes/stalled_upload.rs"),
     ("src/http/extractor/header.rs", "x-customer", "tests/servers/guide/recipes/extractors.rs"),
-    ("src/http/extractor/joined.rs", "x-tenant", "tests/servers/guide/recipes/extractors.rs"),
+    ("src/http/extractor/header.rs", "x-tenant", "tests/servers/guide/recipes/extractors.rs"),
     ("src/http/extractor/mod.rs", "per_page", "tests/servers/guide/recipes/extractors.rs"),
     ("src/http/key_fn/keys.rs", "fn note_key", "tests/memory/http/key_fn/guide.rs"),
     ("src/http/layer/from_body_fn.rs", "fn file_locks", "tests/servers/guide/recipes/file_server.rs"),

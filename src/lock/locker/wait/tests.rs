@@ -57,6 +57,18 @@ impl LockStore for Suspended {
         Ok(None)
     }
 
+    async fn open_watch(&self, _: ChangeSink) -> OpenedWatch {
+        Ok(None)
+    }
+
+    async fn check(&self, _: Check<'_>) -> Result<(), StoreError> {
+        Ok(())
+    }
+
+    fn server_monitor(&self) -> Option<ServerMonitor> {
+        None
+    }
+
     fn isolated(&self) -> Self {
         self.clone()
     }

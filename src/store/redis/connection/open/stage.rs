@@ -97,9 +97,11 @@ impl Stage {
                 "Sentinel or the cluster announced this address; if it is unreachable from here, translate \
                  it with `map_address`"
             }
-            (Self::Tls, Connect | Timeout) => "no TLS handshake: if this port has no TLS, write redis://",
+            (Self::Tls, Connect | Timeout) => {
+                "no TLS handshake: if this port has no TLS, write redis://; or the port may not be that of Redis"
+            }
             (Self::PlainGreeting, Connect | Protocol | Timeout) => {
-                "if this port requires TLS, write rediss://"
+                "if this port requires TLS, write rediss://; or the port may not be that of Redis"
             }
             _ => return None,
         })
