@@ -28,16 +28,18 @@ const MISTAKES: &[Mistake] = &[
             LockLayer::new(locker, path.typed::<String>("id")?.or_route("/v3/{id}")?);"#,
     },
     Mistake {
-        wrong: &[
-            r#"LockLayer::new(locker, HeaderKey::new("x-api-key")?);"#,
-            r#"JoinedKey::new(lock_key!("tenant")?).and(HeaderKey::new("x-tenant")?);"#,
-        ],
+        wrong: &[r#"LockLayer::new(locker, HeaderKey::new("x-api-key", "client:{key}")?);"#],
         message: &[
             "HeaderKey>` cannot derive a lock key from a request",
-            r#"write `HeaderKey::new("x-customer")?.typed::<u64>()`, or `.hashed()` for a secret"#,
+            r#"write `HeaderKey::new("x-customer", "customer:{id}")?.typed::<u64>()`, or `.hashed()` for a secret"#,
         ],
-        right: r#"LockLayer::new(locker.clone(), HeaderKey::new("x-customer")?.typed::<u64>());
-            LockLayer::new(locker, HeaderKey::new("x-api-key")?.hashed());"#,
+        right: r#"LockLayer::new(locker.clone(), HeaderKey::new("x-customer", "customer:{id}")?.typed::<u64>());
+            LockLayer::new(locker, HeaderKey::new("x-api-key", "client:{key}")?.hashed());"#,
+    },
+    Mistake {
+        wrong: &[r#"HeaderKey::new("x-team")?.typed::<String>();"#],
+        message: &["takes 2 arguments but 1 argument was supplied"],
+        right: r#"HeaderKey::new("x-team", "{team}")?.typed::<String>();"#,
     },
     Mistake {
         wrong: &[r#"PathKey::new("/{id}", "item:{id}")?.key("/7")?;"#],
@@ -52,7 +54,6 @@ const MISTAKES: &[Mistake] = &[
         wrong: &[
             r#"LockLayer::new(locker, |head: &Parts| LockKey::from_parts([head.headers.get("x")?]).ok());"#,
             r#"LockLayer::new(locker, |head: &Parts| head.headers.get("x").map(LockKey::hashed).transpose());"#,
-            r#"JoinedKey::new(|_: &Parts| None::<LockKey>);"#,
         ],
         message: &[
             "LockKey>` is not a lock key",
@@ -143,7 +144,7 @@ const MISTAKES: &[Mistake] = &[
         ],
         message: &[
             "a `LockKey` cannot be a part of `lock_key!`",
-            r#"write `lock_key!("tenant", tenant, "order", id)`"#,
+            r#"write `lock_key!("tenant", tenant, "order", id)`. This changes the stored key"#,
             r#"write `lock_key!("session", LockKey::hashed(secret)?.to_string())`"#,
         ],
         // The compiler learns the types of the last parts only after the macro's call.
@@ -161,6 +162,22 @@ const MISTAKES: &[Mistake] = &[
         right: r#"struct Own; impl KeyExtractor for Own {
             fn extract(&self, _: &mut Parts) -> Result<Keys, KeyError> { Ok(Keys::unlocked()) }
         }"#,
+    },
+    Mistake {
+        wrong: &[
+            "Rejection::Contended { retry_after: Default::default() };",
+            "Rejection::QueueFull { retry_after: Default::default() };",
+            "Rejection::LimitReached { retry_after: Default::default() };",
+            "Rejection::StoreUnavailable { kind: StoreErrorKind::Timeout };",
+            "Rejection::Interrupted { kind: StoreErrorKind::Timeout };",
+        ],
+        message: &["cannot create non-exhaustive variant"],
+        right: "Rejection::from(AcquireError::QueueFull);",
+    },
+    Mistake {
+        wrong: &["#[derive(Debug)] struct Traced(RedisStore); impl LockStore for Traced {}"],
+        message: &["not all trait items implemented", "`open_watch`, `check`, `server_monitor`"],
+        right: "fn forward(store: RedisStore) -> Option<store::custom::ServerMonitor> { store.server_monitor() }",
     },
     Mistake {
         wrong: &[r#"use tower::{Service, ServiceBuilder};

@@ -23,8 +23,10 @@
 //! connections. A standby instance, whose connection may be idle, could therefore miss a failover,
 //! so it uses a separate rule: see [`standby_start_delay`].
 //!
-//! The store cannot query the server directly for a restart. The documented ACL does not allow
-//! `INFO`, and a marker key would not disappear, because snapshots and replicas preserve it.
+//! A new process has seen no sign, so it relies on the uptime in the `INFO` that the store reads at
+//! its start: see [`Server::note_uptime`]. That cannot replace the signs, because a server may forbid
+//! `INFO`, and a promoted replica has a long uptime. A marker key would not disappear either, because
+//! snapshots and replicas preserve it.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -40,13 +42,13 @@ use crate::log;
 use crate::store::StoreError;
 use crate::store::redis::connection::latency::Latency;
 
-/// Users filter logs by this target, so it stays fixed instead of following the module path.
-const LOG_TARGET: &str = "tower_redis_lock::store::redis::connection::replacement";
-
 /// How long new work waits after a server may have been replaced, so that holders of lost locks can
 /// stop first. A holder needs up to 250 ms to find the new master, and as long again to check its
 /// lock and stop its handler.
 const START_DELAY: Duration = Duration::from_millis(500);
+/// Up to this `uptime_in_seconds`, a server may have started less than [`START_DELAY`] ago. Redis
+/// subtracts two times in whole seconds, so it can report 1 just after its start.
+const UPTIME_AFTER_RESTART: i64 = 1;
 /// How many IP addresses are remembered for one host name. A load balancer rotates through several
 /// addresses, and that must not be mistaken for a move to another server.
 const MAX_ADDRESSES: usize = 16;
@@ -105,7 +107,8 @@ pub(crate) struct Replacements {
 struct Signals {
     /// The [`Moment`] until which work under newly acquired locks must wait, so that holders of
     /// locks lost in a failover can stop first. Set only when a possibly replaced server executes
-    /// an acquire attempt. The wait also applies to locks passed between tasks of this process.
+    /// an acquire attempt, or a server reports that it has just started. The wait also applies to locks
+    /// passed between tasks of this process.
     work_starts_at: AtomicU64,
     /// Tells the lock engine to renew held locks, which reveals whether they still exist. The
     /// channel carries two signals. An incremented value means "renew every lock now". A
@@ -295,6 +298,15 @@ impl Server {
         self.request_recheck();
     }
 
+    /// Delays new work if the server has just started, because another process may still be running
+    /// under a lock of its predecessor. This logs no warning, because a first start looks the same.
+    pub(crate) fn note_uptime(&self, seconds: i64) {
+        if seconds <= UPTIME_AFTER_RESTART {
+            let until = Clock::system().now() + START_DELAY;
+            self.signals.work_starts_at.fetch_max(until.0, Ordering::AcqRel);
+        }
+    }
+
     /// Called after each lock command that the server executed, on a connection that was opened at
     /// `opened_at`. Does nothing in the usual case. If the server may have been replaced,
     /// `update_start_delay` decides whether new work has to wait.
@@ -339,7 +351,6 @@ impl Server {
             let server = self.name.clone();
             log::write(move || {
                 tracing::warn!(
-                    target: LOG_TARGET,
                     server,
                     reason = evidence.as_str(),
                     delay = ?START_DELAY,
