@@ -88,7 +88,9 @@ impl Scheduled for Supervisor {
         // recorder, and a panic there must not prevent future scans.
         engine.background.schedule(&self);
         for (abandoned, options) in revoked {
-            let clean_up = Cleanup::new(&engine, &self.metrics, abandoned, &options, None);
+            let is_only_tried = abandoned.token_state.is_only_tried();
+            let metrics = if is_only_tried { &self.metrics.of_tried_key() } else { &self.metrics };
+            let clean_up = Cleanup::new(&engine, metrics, abandoned, &options, None);
             log_revocation(clean_up.metrics(), clean_up.key());
             clean_up.start(End::MaybeStored);
         }

@@ -33,6 +33,9 @@ struct State {
     /// Notified when the in-flight acquire attempt ends, to wake a cleanup that started during the
     /// attempt.
     attempt_ended: Option<Arc<Notify>>,
+    /// Set while the key is only tried. Counts the key against the limit of tried keys, until the
+    /// call keeps the key or the token's cleanup has ended.
+    tried: Option<Arc<()>>,
 }
 
 /// Tracks every way in which a token may be in the store, or may still be written to it. A cleanup
@@ -113,12 +116,20 @@ impl Traces {
 
 impl TokenState {
     pub(crate) fn new(token: OwnerToken, task: TaskTrackerToken) -> Arc<Self> {
-        let state = State { traces: Traces::default(), task: Some(task), attempt_ended: None };
+        let state = State { traces: Traces::default(), task: Some(task), attempt_ended: None, tried: None };
         Arc::new(Self { token, unanswered: Unanswered::new(), state: Mutex::new(state) })
     }
 
     pub(crate) fn traces(&self) -> Traces {
         self.state.lock().traces.clone()
+    }
+
+    pub(crate) fn set_tried(&self, tried: Option<Arc<()>>) {
+        self.state.lock().tried = tried;
+    }
+
+    pub(crate) fn is_only_tried(&self) -> bool {
+        self.state.lock().tried.is_some()
     }
 
     /// Whether the token may hold the lock, or may have an entry in the store's queue.

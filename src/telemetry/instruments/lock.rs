@@ -25,7 +25,12 @@ pub(crate) type LogLine = Box<dyn FnOnce() + Send>;
 
 /// Counts and logs the events of one lock name. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct LockMetrics(Arc<Shared>);
+pub(crate) struct LockMetrics {
+    shared: Arc<Shared>,
+    /// Whether these are the metrics of a key that a call only tried. Its cleanup is routine, and
+    /// counts only if it fails.
+    is_of_tried_key: bool,
+}
 
 #[derive(Debug)]
 struct Shared {
@@ -99,7 +104,7 @@ impl LockMetrics {
     }
 
     fn with_role(lock: &'static str, keys: KeyDisplay, clock: Clock, is_leader: bool) -> Self {
-        Self(Arc::new(Shared {
+        let shared = Arc::new(Shared {
             log: LockLog::new(lock, keys, &clock),
             is_leader,
             clock,
@@ -110,50 +115,56 @@ impl LockMetrics {
             acquired: acquisitions(lock, AcquisitionOutcome::Acquired),
             called: TimedKeys::calls(lock, AcquisitionOutcome::Acquired),
             released: TimedKeys::releases(lock, ReleaseOutcome::Released),
-        }))
+        });
+        Self { shared, is_of_tried_key: false }
     }
 
     /// Returns metrics for a different lock name, keeping the clock and the `KeyDisplay` setting.
     pub(crate) fn renamed(&self, lock: &'static str) -> Self {
-        Self::new(lock, self.key_display(), self.0.clock.clone())
+        let renamed = Self::new(lock, self.key_display(), self.shared.clock.clone());
+        Self { is_of_tried_key: self.is_of_tried_key, ..renamed }
+    }
+
+    pub(crate) fn of_tried_key(&self) -> Self {
+        Self { is_of_tried_key: true, ..self.clone() }
     }
 
     /// Returns the leader election variant of these metrics, with the same lock name.
     pub(crate) fn of_leader(&self) -> Self {
-        Self::with_role(self.name(), self.key_display(), self.0.clock.clone(), true)
+        Self::with_role(self.name(), self.key_display(), self.shared.clock.clone(), true)
     }
 
     pub(crate) fn is_leader(&self) -> bool {
-        self.0.is_leader
+        self.shared.is_leader
     }
 
     pub(crate) fn name(&self) -> &'static str {
-        self.0.log.lock
+        self.shared.log.lock
     }
 
     pub(crate) fn key_display(&self) -> KeyDisplay {
-        self.0.log.keys
+        self.shared.log.keys
     }
 
     pub(crate) fn clock(&self) -> &Clock {
-        &self.0.clock
+        &self.shared.clock
     }
 
     pub(crate) fn log(&self) -> &LockLog {
-        &self.0.log
+        &self.shared.log
     }
 
     pub(crate) fn once_per_recorder(&self, register: impl FnOnce()) {
-        self.0.registered.run(register);
+        self.shared.registered.run(register);
     }
 
     pub(super) fn update<T>(&self, now: Moment, update: impl FnOnce(&Series) -> T) -> T {
-        self.0.series.with(now, || self.look_up(), update)
+        self.shared.series.with(now, || self.look_up(), update)
     }
 
     #[cold]
     fn look_up(&self) -> Series {
-        let Shared { waiting, held, acquired, called, released, .. } = &*self.0;
+        let Shared { waiting, held, acquired, called, released, .. } = &*self.shared;
         Series {
             waiting: waiting.gauge(),
             held: held.gauge(),
@@ -262,6 +273,7 @@ impl LockMetrics {
     /// Records the result of a cleanup, which removes a leftover lock token from the store.
     pub(crate) fn cleaned_up(&self, key: &LockKey, result: &Result<Release, StoreError>) {
         self.count_clean_up(match result {
+            Ok(_) if self.is_of_tried_key => return,
             Ok(Release::Released | Release::PassedOn) => CleanupOutcome::Removed,
             Ok(_) => CleanupOutcome::NotOwned,
             Err(error) => {

@@ -5,6 +5,7 @@
 //! that specific place.
 //!
 //! 1. **Exclusive keys come first, in sorted order.** Each stays held while the next is awaited.
+//!    If all keys are ordinary, the call first tries them together (see [`free_keys`]).
 //! 2. **Keys that belong to the same semaphore are acquired together** (see [`places`]). This
 //!    covers both specific places and the `at_most` key.
 //! 3. **A call avoids holding one semaphore's place while waiting for another's.** Given
@@ -17,6 +18,7 @@
 //!    call releases every key that sorts after A. This deadlock requires that the second call uses
 //!    A without `at_most`, or lists specific places.
 
+mod free_keys;
 mod places;
 
 use std::num::NonZeroU8;
@@ -36,12 +38,12 @@ use crate::lock::hold::{Locks, Reference};
 use crate::lock::table::{AcquireOptions, IfHeld};
 use crate::store::{StoreError, StoreErrorKind};
 
-/// A call tries its keys one at a time for at least this long, even if `max_wait` is shorter. Only
-/// then does it send concurrent batches. Batches are a last resort, because two competing calls can
-/// each win some of the keys and both fail. One at a time, in sorted order, one call wins them all.
+/// A call that has no time to wait tries its keys one at a time for this long, and only then in
+/// batches. Such batches are a last resort, because two competing calls can each win some of the
+/// keys and both fail. One at a time, in sorted order, one call wins them all.
 const MIN_ONE_BY_ONE: Duration = Duration::from_millis(100);
-/// After `max_wait`, a call tries its remaining keys in concurrent batches of this size. Smaller
-/// batches would need more round trips, and larger ones would flood the store with commands.
+/// The most keys that a call tries concurrently. Smaller batches would need more round trips, and
+/// larger ones would flood the store with commands.
 const BATCH: usize = 128;
 /// A call suspects a deadlock after waiting this long for a semaphore, or for half of its remaining
 /// `max_wait` if that is shorter. The call then releases the keys that it acquired out of order:
@@ -132,17 +134,26 @@ async fn release(locks: Vec<Reference>) {
     join_all(locks.into_iter().map(Reference::release)).await;
 }
 
+/// Runs the acquisitions of one batch concurrently.
+async fn send_batch(batch: Vec<impl Future<Output = Result<(), Refused>>>) -> Result<(), Refused> {
+    // If several keys in the batch failed, prefer to report contention over a store error.
+    // Contention proves that the call could not have succeeded, whereas a store error leaves the
+    // key's state unknown.
+    let errors = join_all(batch).await.into_iter().filter_map(Result::err);
+    errors.min_by_key(|refused| matches!(refused.error, AcquireError::Store(_))).map_or(Ok(()), Err)
+}
+
 impl Several<'_> {
     async fn acquire_all(&self) -> Result<(), Refused> {
-        self.acquire_exclusive().await?;
+        let acquired = self.acquire_free().await?;
+        self.acquire_exclusive(acquired).await?;
         self.acquire_limited().await
     }
 
-    /// Acquires the keys in sorted order, except for the semaphores that `acquire_limited` handles
-    /// afterwards (rules 1 and 2 at the top of this file).
-    async fn acquire_exclusive(&self) -> Result<(), Refused> {
+    /// Acquires the keys from `index` on in sorted order, except for the semaphores that
+    /// `acquire_limited` handles afterwards (rules 1 and 2 at the top of this file).
+    async fn acquire_exclusive(&self, mut index: usize) -> Result<(), Refused> {
         let mut one_by_one = Vec::new();
-        let mut index = 0;
         while index < self.keys.len() {
             let group = self.group_of(index);
             index = group.end;
@@ -214,7 +225,10 @@ impl Several<'_> {
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.
     async fn acquire_key(&self, index: usize, options: AcquireOptions) -> Result<(), Refused> {
-        let result = self.acquire_one(self.keys[index].prefixed.clone(), options).await;
+        self.keep(index, self.acquire_one(self.keys[index].prefixed.clone(), options).await)
+    }
+
+    fn keep(&self, index: usize, result: Result<Reference, AcquireError>) -> Result<(), Refused> {
         self.locks.put(index, result.map_err(|error| Refused { index, error })?);
         Ok(())
     }
@@ -270,16 +284,7 @@ impl Several<'_> {
             has_sent_batch = now >= batches_from;
             let batch;
             (batch, left) = left.split_at(if has_sent_batch { left.len().min(BATCH) } else { 1 });
-            let results = join_all(batch.iter().map(|index| self.acquire_key(*index, options))).await;
-            // If several keys in the batch failed, prefer to report contention over a store error.
-            // Contention proves that the call could not have succeeded, whereas a store error
-            // leaves the key's state unknown.
-            let errors = results.into_iter().filter_map(Result::err);
-            if let Some(refused) =
-                errors.min_by_key(|refused| matches!(refused.error, AcquireError::Store(_)))
-            {
-                return Err(refused);
-            }
+            send_batch(batch.iter().map(|index| self.acquire_key(*index, options)).collect()).await?;
         }
         Ok(())
     }

@@ -8,4 +8,5 @@ mod limit;
 mod prefix;
 mod settings;
 mod shutdown;
+mod together;
 mod yielding;

@@ -4,3 +4,4 @@ mod acquire_all;
 mod holder;
 mod limit;
 mod shutdown;
+mod together;
