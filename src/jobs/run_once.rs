@@ -229,11 +229,13 @@ impl Locker {
     ) -> Result<Option<LockGuard>, AcquireError> {
         let (standby, settings) = (Standby::new(self, key), self.settings());
         standby.found_held();
+        let long_wait = self.context.long_wait();
+        let still_held = |place: &LockKey, holder| long_wait.note(self.metrics(), place, || Some(holder));
         loop {
             let is_finished = tokio::select! {
                 biased;
                 () = self.context.engine.caller_refused() => return Err(AcquireError::ShuttingDown),
-                is_finished = self.until_free_or_finished(key, is_done) => is_finished,
+                is_finished = self.until_free_or_finished(key, is_done, &still_held) => is_finished,
             };
             if is_finished {
                 return Ok(None);
@@ -255,6 +257,7 @@ impl Locker {
         &self,
         key: &LockKey,
         is_done: &impl Fn() -> F,
+        still_held: &impl Fn(&LockKey, Holder),
     ) -> bool {
         let (places, timeout) = (self.context.prefixed(key).places(), self.settings().command_timeout());
         let mut polls = 0;
@@ -270,7 +273,7 @@ impl Locker {
                     Ok(Some(holder)) if holder.remaining().is_none() => {
                         self.metrics().no_expiry(place, &holder)
                     }
-                    Ok(Some(_)) => {}
+                    Ok(Some(holder)) => still_held(place, holder),
                     Ok(None) | Err(_) => return false,
                 }
             }

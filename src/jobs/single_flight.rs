@@ -238,6 +238,7 @@ impl Locker {
         // below records the call as skipped.
         let mut is_counted = false;
         let mut has_waited = false;
+        let long_wait = self.context.long_wait();
         let (guard, _permit) = loop {
             // Only a fill that is known to run extends the wait, so a store that fails ends it as usual.
             let (end, known_until) = (began + longest_wait, caller.next_look().unwrap_or(began).max(began));
@@ -271,6 +272,10 @@ impl Locker {
                     let permit = if let Woken::Permit(permit) = woken { Some(permit) } else { None };
                     let options = self.context.skipping(give_up.since(engine.clock.now()));
                     match self.run_acquisition(key, options).await {
+                        Err(AcquireError::Contended(holder) | AcquireError::LimitReached(holder)) => {
+                            long_wait.note(self.metrics(), key, || Some(holder));
+                            is_counted = true;
+                        }
                         Err(error) if error.is_busy() => is_counted = true,
                         guard => break (guard?, permit),
                     }

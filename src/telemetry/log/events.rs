@@ -86,6 +86,8 @@ events! {
         "lock limit reached: the lock was not acquired, because the key already has its maximum number of \
          concurrent holders (at_most)";
     QueueFull: INFO, OneInAMinute, "lock queue full: the request was rejected without waiting";
+    LongWait: INFO, FiveInAMinute,
+        "still waiting for a lock: if this wait is unexpected, check what the holder is doing";
     NoExpiry: WARN, OneIn10s,
         "lock key has no expiry: another program set it without a TTL, so the lock cannot be acquired. \
          The key may be that program's data: delete it only if it is a lock whose work has finished";

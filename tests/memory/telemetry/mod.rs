@@ -3,6 +3,7 @@
 mod buckets;
 mod calls;
 mod install;
+mod long_waits;
 mod losses;
 mod metrics;
 mod panicking_recorder;

@@ -3,9 +3,10 @@
 use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
+use crate::lock::claim::Claim;
 use crate::lock::engine::LockContext;
 use crate::lock::hold::is_of_current_work;
-use crate::lock::table::{IfHeld, WaitReason};
+use crate::lock::table::{IfHeld, KnownHolder, WaitReason};
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.
@@ -23,6 +24,20 @@ impl Acquisition<'_> {
         if self.logged_wait.replace(text) != Some(text) {
             self.context().metrics.log().debug(key, format_args!("waiting for lock: {text}"));
         }
+    }
+
+    /// Logs a long wait, except for a standby. `run_once` and fills do not wait in an acquisition,
+    /// and log their waits themselves.
+    pub(super) fn log_long_wait(&self, claim: &Claim) {
+        if !self.options.waits() || self.options.is_of_scheduled_job() {
+            return;
+        }
+        let LockContext { engine, metrics, .. } = self.context();
+        let holder = || match engine.table.known_holder(&claim.id)? {
+            KnownHolder::Local(hold) => Some(hold.upgrade()?.holder()),
+            KnownHolder::Reported(holder) => Some(holder),
+        };
+        self.wait_of_call.unwrap_or(&self.own_wait).note(metrics, claim.key(), holder);
     }
 
     /// Records contention in the metrics, at most once per acquisition.

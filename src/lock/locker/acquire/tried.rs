@@ -15,13 +15,13 @@ use std::time::Duration;
 use futures_util::future::try_join;
 use tokio::sync::oneshot::{Receiver, Sender};
 
+use super::Acquisition;
 use super::attempt::send_attempt;
-use super::{Acquisition, StartDelay};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::claim::Claim;
-use crate::lock::engine::LockContext;
+use crate::lock::engine::{LockContext, LongWait};
 use crate::lock::hold::{Hold, LockGuard};
 use crate::lock::locker::Locker;
 use crate::lock::table::{AcquireOptions, Next, Step};
@@ -89,11 +89,11 @@ impl<'a> Tried<'a> {
         self,
         turn: Receiver<()>,
         next_turn: Sender<()>,
+        wait: &LongWait,
     ) -> Option<Result<LockGuard, AcquireError>> {
         let Self { locker, claim, options } = self;
         let (key, mut next_turn) = (claim.key().clone(), Some(next_turn));
-        let in_turn =
-            async { turn.await.map(|()| Acquisition::new(locker, &key, options, StartDelay::LeaveToCaller)) };
+        let in_turn = async { turn.await.map(|()| Acquisition::among_several(locker, &key, options, wait)) };
         let answered = async {
             // The background task has revoked the token if this thread stalled since `batch`.
             if claim.token_state.begin_attempt().is_none() {

@@ -29,11 +29,12 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::Locker;
-use super::acquire::{StartDelay, acquire};
+use super::acquire::acquire_among_several;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::claim::ProvisionalLocks;
+use crate::lock::engine::LongWait;
 use crate::lock::hold::{Locks, Reference};
 use crate::lock::table::{AcquireOptions, IfHeld};
 use crate::store::{StoreError, StoreErrorKind};
@@ -58,6 +59,7 @@ struct Several<'a> {
     /// name a specific place, then the `at_most` key, which asks for any free place.
     keys: &'a [Key<'a>],
     locks: &'a ProvisionalLocks,
+    wait: &'a LongWait,
     options: AcquireOptions,
 }
 
@@ -90,11 +92,12 @@ pub(super) async fn acquire_all(
     // Within each semaphore, sort the `at_most` key last. That key takes any free place. If it
     // went first, it could take a place that the caller also requested by number.
     keys.sort_by(|one, other| limit_last(&one.prefixed).cmp(&limit_last(&other.prefixed)));
+    let wait = LongWait::new(options.arrived);
     loop {
         // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
         // wait for multiple places of a semaphore.
         let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
-        let several = Several { locker, keys: &keys, locks: &locks, options };
+        let several = Several { locker, keys: &keys, locks: &locks, wait: &wait, options };
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,
             Ok(Err(Refused { index, error })) => {
@@ -220,7 +223,7 @@ impl Several<'_> {
 
     async fn acquire_one(&self, key: LockKey, options: AcquireOptions) -> Result<Reference, AcquireError> {
         let options = AcquireOptions { since: self.now(), ..options };
-        Ok(acquire(self.locker, key, options, StartDelay::LeaveToCaller).await?.into_reference())
+        Ok(acquire_among_several(self.locker, key, options, self.wait).await?.into_reference())
     }
 
     /// Acquires the key at `index` and adds the lock to those acquired so far.
