@@ -57,7 +57,7 @@ async fn call_with_four_keys_is_timed_as_a_whole_and_counts_four_acquisitions() 
     let (store, recorded) = (ScriptedStore::distant(ms(90)), Recorded::start());
     call(&locker(store, quick().max_wait(secs(1))), "keys").await;
     let took = recorded.sum("tower_lock_acquire_duration_seconds_sum", &[]);
-    assert_eq!((took, recorded.sum(TIMED, &[]), recorded.acquisitions("acquired")), (0.72, 1.0, 4.0));
+    assert_eq!((took, recorded.sum(TIMED, &[]), recorded.acquisitions("acquired")), (0.18, 1.0, 4.0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -112,7 +112,7 @@ async fn keys_after_a_busy_one_are_released_and_count_nowhere() {
 async fn tried_keys_do_not_shorten_retry_after() {
     let store = distant();
     let locks = LockLayer::from_fn(waiting(&store, ms(200)), async || keys("a z"));
-    let service: Router = Router::new().route("/", any(async || sleep(ms(2500)).await).route_layer(locks));
+    let service: Router = Router::new().route("/", any(async || sleep(ms(2500)).await)).route_layer(locks);
     assert_eq!(send(&service, post("/")).await.status, 200);
     store.rival_takes(&key("a"));
     for _ in 0..20 {
