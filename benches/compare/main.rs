@@ -19,8 +19,8 @@ mod workers;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::contention::{crowd, hot_key, instances, single_flight};
-use self::cost::{calls, curve, instructions, jobs, many, service};
+use self::contention::{crowd, hot_key, instances, several_keys, single_flight};
+use self::cost::{curve, instructions, jobs, many, service};
 use self::faults::{failover, races, recovery};
 use self::harness::plan::Plan;
 use self::harness::report::Report;
@@ -80,14 +80,14 @@ async fn measure(plan: Plan) {
     if plan.includes("curve") {
         curve::measure(&server, &plan, &mut report).await;
     }
-    if plan.includes("calls") {
-        calls::measure(&server, &plan, &mut report).await;
-    }
     if plan.includes("many") {
         many::measure(&server, &plan, &mut report).await;
     }
     if plan.includes("hot_key") {
         hot_key::measure(&server, &plan, &mut report).await;
+    }
+    if plan.includes("several_keys") {
+        several_keys::measure(&server, &plan, &mut report).await;
     }
     if plan.includes("single_flight") {
         single_flight::measure(&server, &plan, &mut report).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use redis::aio::{ConnectionManager, ConnectionManagerConfig, MultiplexedConnection};
 use redis::io::tcp::TcpSettings;
-use redis::{IntoConnectionInfo, Script};
+use redis::{IntoConnectionInfo, Script, ScriptInvocation};
 use tokio::time::sleep;
 use tower_redis_lock::{LockGuard, LockKey, LockSettings, Locker, RedisStore};
 use uuid::Uuid;
@@ -102,6 +102,10 @@ impl Handwritten {
         set.arg(key).arg(&token).arg("NX").arg("PX").arg(TTL_MS);
         let acquired: Option<String> = set.query_async(&mut self.0.clone()).await.expect("SET");
         acquired.map(|_| token)
+    }
+
+    pub(crate) async fn invoke(&self, script: &ScriptInvocation<'_>) -> bool {
+        script.invoke_async(&mut self.0.clone()).await.expect("the script")
     }
 
     pub(crate) async fn release(&self, key: &str, token: &str) {

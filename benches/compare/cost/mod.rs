@@ -6,7 +6,6 @@
 //! | `instructions` | instructions for one request |
 //! | `curve` | throughput by the number of tasks |
 //! | `chart` | draws that curve |
-//! | `calls` | `with_locks` beside `acquire_all` |
 //! | `many` | many held locks |
 //! | `jobs` | thousands of scheduled jobs |
 
@@ -14,6 +13,5 @@ pub(crate) mod service;
 pub(crate) mod instructions;
 pub(crate) mod curve;
 pub(crate) mod chart;
-pub(crate) mod calls;
 pub(crate) mod many;
 pub(crate) mod jobs;
