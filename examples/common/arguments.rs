@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Parser};
+use jiff::{Span, SpanRelativeTo};
 
 /// Variables that are used as they are. Another prefix means other locks, and an empty URL must not
 /// silently lead to locks in memory.
@@ -55,15 +56,14 @@ pub(crate) fn address(text: &str) -> Result<SocketAddr, String> {
     found.min_by_key(SocketAddr::is_ipv6).ok_or_else(|| "the host has no address".to_owned())
 }
 
-/// A duration such as `500ms`, `30s` or `5m`.
+/// A duration such as `500ms`, `30s`, `5m` or `1d`.
 #[allow(dead_code, reason = "not every example has a duration")]
-pub(crate) fn duration(text: &str) -> Result<Duration, humantime::DurationError> {
-    let duration = humantime::parse_duration(text)?;
-    if text.contains('M') {
-        let read = humantime::format_duration(duration);
-        eprintln!("warning: {text} is read as {read}, because M means months. For minutes, write m.");
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    if text == "0" {
+        return Ok(Duration::ZERO);
     }
-    Ok(duration)
+    let parse = || text.trim().parse::<Span>()?.to_duration(SpanRelativeTo::days_are_24_hours())?.try_into();
+    parse().map_err(|_: jiff::Error| "write a duration as 500ms, 30s, 5m, 2h, 1d or 1w".to_owned())
 }
 
 /// Whether the log on stderr may have colour codes: only on a terminal, and unless `NO_COLOR` is set.

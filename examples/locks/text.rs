@@ -1,8 +1,9 @@
 //! Turns keys, tokens and times into text for a terminal.
 
 use std::fmt::Write;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
+use jiff::{SignedDuration, Timestamp};
 use tower_redis_lock::{Holder, LockKey};
 
 use crate::output::errln;
@@ -96,21 +97,19 @@ pub(crate) fn seconds(span: Duration) -> String {
     format!("{:.1} s", span.as_secs_f64())
 }
 
-/// An age in whole seconds, such as `3h 20m 5s ago`.
+/// An age in whole seconds, such as `2d 3h 20m 5s ago`.
 pub(crate) fn ago(age: Duration) -> String {
-    format!("{} ago", humantime::format_duration(Duration::from_secs(age.as_secs())))
+    const DAY: u64 = 86_400;
+    let (days, rest) = (age.as_secs() / DAY, SignedDuration::from_secs((age.as_secs() % DAY).cast_signed()));
+    if days == 0 { format!("{rest:#} ago") } else { format!("{days}d {rest:#} ago") }
 }
 
-/// A tick, which is in milliseconds since 1970, as a date in UTC.
+/// A tick, which is in milliseconds since 1970, as a date in UTC. After the year 9999, the tick is
+/// shown as a number.
 pub(crate) fn date(tick: u64) -> String {
-    /// The format has four digits for the year.
-    const YEAR_10000: u64 = 253_402_300_800_000;
-    if tick >= YEAR_10000 {
-        return tick.to_string();
-    }
-    let time = UNIX_EPOCH + Duration::from_millis(tick);
-    match tick % 1000 {
-        0 => humantime::format_rfc3339_seconds(time).to_string(),
-        _ => humantime::format_rfc3339_millis(time).to_string(),
+    match i64::try_from(tick).map(Timestamp::from_millisecond) {
+        Ok(Ok(time)) if tick.is_multiple_of(1000) => time.to_string(),
+        Ok(Ok(time)) => format!("{time:.3}"),
+        _ => tick.to_string(),
     }
 }

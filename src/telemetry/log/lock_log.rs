@@ -4,25 +4,22 @@
 //! Text that a client or another program can choose is logged as a string, which the formatter
 //! quotes. This prevents a client from injecting log fields or lines.
 
-use std::fmt::{Arguments, Display};
+use std::fmt::{self, Arguments, Display};
 use std::time::Duration;
 
-use humantime::{format_rfc3339_millis, format_rfc3339_seconds};
+use jiff::Timestamp;
 use tracing::Level;
 use tracing::field::{DebugValue, debug};
 use tracing::level_filters::LevelFilter;
 
 use super::events::{EVENTS, Event, Rate, Row, cause_of_loss};
 use super::throttle::{Throttle, contain_panic};
-use crate::clock::{Clock, WallTime, from_unix_millis, unix_millis};
+use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::LostReason;
 use crate::key::LockKey;
 use crate::log;
 use crate::store::{Holder, OwnerToken, StoreError};
 use crate::telemetry::{KeyDisplay, ShownKey};
-
-/// Users filter their logs by this target, so it stays the same even if the module moves.
-const LOG_TARGET: &str = "tower_redis_lock::telemetry::lock_log";
 
 /// Logs the events of one lock name.
 #[derive(Debug)]
@@ -67,11 +64,11 @@ impl<'a> Details<'a> {
 
 /// Formats `time` in UTC, as in `2026-12-27T02:00:00Z`. Milliseconds are included if nonzero.
 fn date(time: WallTime) -> impl Display {
-    // `humantime` fails for times before 1970 and after the year 9999.
-    const LAST: u64 = 253_402_300_799_999;
-    let millis = unix_millis(time).min(LAST);
-    let time = from_unix_millis(millis);
-    if millis.is_multiple_of(1000) { format_rfc3339_seconds(time) } else { format_rfc3339_millis(time) }
+    let millis = i64::try_from(unix_millis(time)).unwrap_or(i64::MAX);
+    // A `Timestamp` ends in the year 9999.
+    let time = Timestamp::from_millisecond(millis).unwrap_or(Timestamp::MAX);
+    let digits = if time.subsec_millisecond() == 0 { 0 } else { 3 };
+    fmt::from_fn(move |f| write!(f, "{time:.digits$}"))
 }
 
 impl LockLog {
@@ -102,7 +99,7 @@ impl LockLog {
     #[cold]
     fn write_debug(&self, key: LockKey, text: String) {
         let lock = self.lock;
-        log::write(move || tracing::debug!(target: LOG_TARGET, lock, key = %key.fingerprint(), "{text}"));
+        log::write(move || tracing::debug!(lock, key = %key.fingerprint(), "{text}"));
     }
 
     /// Logs an event whose only detail is its reason, such as why a request is refused.
@@ -144,7 +141,6 @@ impl LockLog {
         macro_rules! log {
             ($level:ident) => {
                 tracing::$level!(
-                    target: LOG_TARGET,
                     lock = self.lock,
                     key = details.key.map(|key| self.key(key)),
                     tick = details.tick.map(|tick| display(date(tick))),
@@ -172,6 +168,24 @@ impl LockLog {
             Level::WARN => log!(warn),
             Level::INFO => log!(info),
             _ => log!(debug),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::clock::from_unix_millis;
+
+    #[test]
+    fn date_has_milliseconds_only_if_nonzero_and_ends_in_the_year_9999() {
+        for (millis, text) in [
+            (0, "1970-01-01T00:00:00Z"),
+            (1_700_000_000_000, "2023-11-14T22:13:20Z"),
+            (1_700_000_000_500, "2023-11-14T22:13:20.500Z"),
+            (999_999_999_999_999, "9999-12-30T22:00:00.999Z"),
+        ] {
+            assert_eq!(date(from_unix_millis(millis)).to_string(), text);
         }
     }
 }

@@ -66,10 +66,9 @@ impl LogLines {
 /// When a line was logged, µs since 1970, by the time that `tracing` writes first.
 pub fn logged_at_us(line: &str) -> u64 {
     let time = line.split_whitespace().next().unwrap_or_default();
-    let time = humantime::parse_rfc3339(time)
-        .unwrap_or_else(|error| panic!("{error}: no time at the start of {line:?}"));
-    let since = time.duration_since(std::time::UNIX_EPOCH).expect("a time after 1970");
-    u64::try_from(since.as_micros()).expect("a time before the year 500000")
+    let time: jiff::Timestamp =
+        time.parse().unwrap_or_else(|error| panic!("{error}: no time at the start of {line:?}"));
+    u64::try_from(time.as_microsecond()).expect("a time after 1970")
 }
 
 /// The lowest level of the lines that a test needs.

@@ -94,7 +94,7 @@ impl Orders {
     fn chosen_ttl(&self) -> Option<Duration> {
         let mut settings = self.options.iter().chain(&self.environment);
         match settings.find(|(name, _)| name == "--ttl" || name == "LOCK_TTL") {
-            Some((_, ttl)) => humantime::parse_duration(ttl).ok(),
+            Some((_, ttl)) => ttl.parse::<jiff::SignedDuration>().ok()?.try_into().ok(),
             None => Some(secs(30)),
         }
     }
@@ -287,7 +287,6 @@ impl RunningOrders {
 
     /// Waits until `count` running handlers have received their fencing tokens.
     pub async fn until_handlers_have_their_tokens(&self, count: usize) {
-        // Not from the histogram of store operations: the exporter can lose a sample during a scrape.
         eventually("the answer to a request for a fencing token", secs(20), async || {
             let inspection = self.inspection().await;
             let held = inspection["held"].as_array().expect("a list of held locks");
