@@ -1,7 +1,8 @@
 //! Histogram buckets for any version of `metrics-exporter-prometheus`.
 
 /// Sets this crate's histogram buckets on a `PrometheusBuilder` of any version, and returns
-/// `Result<PrometheusBuilder, BuildError>`. Other histograms are not changed.
+/// `Result<PrometheusBuilder, BuildError>`. Other histograms are not changed. Without buckets, the
+/// exporter produces summaries, whose quantiles cannot be aggregated across instances.
 ///
 /// The macro does not require a Cargo feature. It expands to code that uses your own
 /// `metrics_exporter_prometheus` dependency, which must be available under that name.

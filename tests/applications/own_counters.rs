@@ -2,9 +2,9 @@
 
 mod service;
 
-use axum::{Router, routing::get};
+use axum::Router;
 use metrics_exporter_prometheus::PrometheusBuilder;
-use tower_redis_lock::telemetry::prometheus::install;
+use tower_redis_lock::telemetry::prometheus::{install, install_with};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -12,10 +12,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for step in std::env::args().skip(1) {
         match step.as_str() {
             "install" => app = app.route_service("/metrics", install()?),
-            "own-recorder" => {
-                let handle = PrometheusBuilder::new().install_recorder()?;
-                app = app.route("/own-metrics", get(move || async move { handle.render() }));
-            }
+            "install-with" => app = app.route_service("/metrics", install_with(PrometheusBuilder::new())?),
+            "own-recorder" => drop(PrometheusBuilder::new().install_recorder()?),
             "locker" => app = app.merge(service::orders()?.0),
             "record" => service::count_stock(),
             "record-in-a-task" => tokio::spawn(async { service::count_stock() }).await?,

@@ -1,6 +1,6 @@
 use axum::Router;
-use axum_prometheus::metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 use axum_prometheus::{PrometheusMetricLayer, utils};
+use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
 use tower_redis_lock::telemetry::prometheus::install_with;
 
 pub fn with_metrics(app: Router) -> Result<Router, Box<dyn std::error::Error>> {

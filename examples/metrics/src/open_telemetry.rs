@@ -19,7 +19,7 @@ pub fn export_to(meter: Meter, locker: &Locker) -> Result<(), Box<dyn std::error
     for (name, edges) in BUCKETS {
         bridge.set_histogram_bounds(&name.into(), edges.to_vec());
     }
-    tower_redis_lock::metrics::set_global_recorder(bridge)?;
+    metrics::set_global_recorder(bridge)?;
     locker.register_metrics();
     Ok(())
 }

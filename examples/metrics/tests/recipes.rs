@@ -69,7 +69,7 @@ async fn open_telemetry_gets_counters_and_buckets_and_a_second_recorder_is_refus
     metrics_recipes::open_telemetry::export_to(provider.meter("shop"), &locker).unwrap();
 
     let error = tower_redis_lock::telemetry::prometheus::install().unwrap_err().to_string();
-    assert!(error.starts_with("metrics recorder is installed already") && error.contains("with_buckets"));
+    assert!(error.starts_with("metrics recorder is installed already") && error.contains("install_with"));
 
     locker.with_lock(&LockKey::new("42").unwrap(), async |_| ()).await.unwrap();
     provider.force_flush().unwrap();

@@ -1,5 +1,5 @@
 //! Looks up series in the current recorder. This module avoids the `metrics` macros, because they
-//! only use the 0.24 recorder and the application may have installed a 0.25 recorder instead.
+//! only use the 0.25 recorder and the application may have installed a 0.24 recorder instead.
 
 use metrics::{Counter, Gauge, Histogram, Key, Level, Metadata};
 

@@ -1,14 +1,18 @@
 //! Supports both `metrics` 0.24 and 0.25. Each version has a global recorder of its own.
 //!
-//! Internally, this crate uses the 0.24 API. Each event goes to exactly one recorder: the 0.24
-//! recorder if one is installed, and otherwise the 0.25 recorder.
+//! Internally, this crate uses the 0.25 API. Each event goes to exactly one recorder: the
+//! application's 0.24 recorder if it has one, and otherwise the 0.25 recorder.
 //!
-//! `prometheus::install` also exports the application's 0.25 metrics, by installing a 0.25 recorder
-//! that forwards to 0.24.
+//! `prometheus::install` also exports the application's 0.24 metrics, by installing a 0.24 recorder
+//! that forwards to 0.25. This crate's own metrics skip that recorder.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use metrics::Recorder;
+
+/// Whether the global 0.24 recorder is this crate's own, which only forwards to 0.25.
+static FORWARDS_0_24: AtomicBool = AtomicBool::new(false);
 
 /// Returns the address of `recorder`, or `None` if it is the no-op recorder that `metrics` uses
 /// until one is installed.
@@ -61,106 +65,85 @@ macro_rules! forward_updates {
     };
 }
 
-/// Passes this crate's metrics to the `metrics` 0.25 recorder.
-struct To0_25;
+/// Passes this crate's metrics to the `metrics` 0.24 recorder.
+struct To0_24;
 
-impl Recorder for To0_25 {
-    forward_metric!(metrics => metrics_0_25, describe_counter, register_counter, Counter);
-    forward_metric!(metrics => metrics_0_25, describe_gauge, register_gauge, Gauge);
-    forward_metric!(metrics => metrics_0_25, describe_histogram, register_histogram, Histogram);
+impl Recorder for To0_24 {
+    forward_metric!(metrics => metrics_0_24, describe_counter, register_counter, Counter);
+    forward_metric!(metrics => metrics_0_24, describe_gauge, register_gauge, Gauge);
+    forward_metric!(metrics => metrics_0_24, describe_histogram, register_histogram, Histogram);
 }
 
-forward_updates!(metrics::CounterFn => metrics_0_25::Counter, u64, increment absolute);
-forward_updates!(metrics::GaugeFn => metrics_0_25::Gauge, f64, increment decrement set);
-forward_updates!(metrics::HistogramFn => metrics_0_25::Histogram, f64, record);
+forward_updates!(metrics::CounterFn => metrics_0_24::Counter, u64, increment absolute);
+forward_updates!(metrics::GaugeFn => metrics_0_24::Gauge, f64, increment decrement set);
+forward_updates!(metrics::HistogramFn => metrics_0_24::Histogram, f64, record);
 
-fn address_of_0_25() -> Option<usize> {
-    metrics_0_25::with_recorder(|recorder| address_if_installed(recorder))
+/// The address of the application's own 0.24 recorder, if it has one.
+fn address_of_0_24() -> Option<usize> {
+    if FORWARDS_0_24.load(Ordering::Relaxed) {
+        return None;
+    }
+    metrics_0_24::with_recorder(|recorder| address_if_installed(recorder))
 }
 
 /// Calls `f` with the active recorder and its id. The id is the recorder's address, so it may be
 /// reused after that recorder is dropped.
 pub(crate) fn with_recorder<T>(f: impl FnOnce(&dyn Recorder, usize) -> T) -> T {
-    metrics::with_recorder(|of_0_24| {
-        if let Some(address) = address_if_installed(of_0_24) {
-            f(of_0_24, address)
-        } else if let Some(address) = address_of_0_25() {
-            f(&To0_25, address)
-        } else {
-            // No recorder seems to be installed. Call the 0.24 recorder anyway: it may be a
-            // zero-sized local recorder, which looks like the no-op one.
-            f(of_0_24, std::ptr::from_ref(of_0_24).addr())
-        }
-    })
-}
-
-/// Forwards what the application records with `metrics` 0.25 to the 0.24 recorder.
-#[cfg(feature = "prometheus")]
-pub(crate) mod of_0_25 {
-    use metrics_0_25::Recorder;
-
-    use super::{Arc, Handle};
-
-    pub(super) struct To0_24;
-
-    impl Recorder for To0_24 {
-        forward_metric!(metrics_0_25 => metrics, describe_counter, register_counter, Counter);
-        forward_metric!(metrics_0_25 => metrics, describe_gauge, register_gauge, Gauge);
-        forward_metric!(metrics_0_25 => metrics, describe_histogram, register_histogram, Histogram);
-    }
-
-    forward_updates!(metrics_0_25::CounterFn => metrics::Counter, u64, increment absolute);
-    forward_updates!(metrics_0_25::GaugeFn => metrics::Gauge, f64, increment decrement set);
-    forward_updates!(metrics_0_25::HistogramFn => metrics::Histogram, f64, record);
-
-    /// Installs [`To0_24`] as the global `metrics` 0.25 recorder, unless the application has its own.
-    pub(crate) fn collect() {
-        drop(metrics_0_25::set_global_recorder(To0_24));
+    match address_of_0_24() {
+        Some(address) => f(&To0_24, address),
+        None => metrics::with_recorder(|recorder| f(recorder, std::ptr::from_ref(recorder).addr())),
     }
 }
 
-/// Returns the current recorder's id (see [`with_recorder`]). This is called for every event, so
-/// there is a fast path for the common case of a `metrics` 0.24 recorder.
+/// Returns the current recorder's id (see [`with_recorder`]).
 #[inline(never)]
 pub(crate) fn current_recorder() -> usize {
-    #[inline(never)]
-    fn of_any_version() -> usize {
-        with_recorder(|_, number| number)
+    with_recorder(|_, id| id)
+}
+
+/// Installs one recorder for both versions.
+#[cfg(feature = "prometheus")]
+pub(crate) mod both {
+    use super::{Arc, FORWARDS_0_24, Handle, Ordering, address_if_installed};
+
+    /// Passes what the application records with `metrics` 0.24 to the 0.25 recorder.
+    struct To0_25;
+
+    impl metrics_0_24::Recorder for To0_25 {
+        forward_metric!(metrics_0_24 => metrics, describe_counter, register_counter, Counter);
+        forward_metric!(metrics_0_24 => metrics, describe_gauge, register_gauge, Gauge);
+        forward_metric!(metrics_0_24 => metrics, describe_histogram, register_histogram, Histogram);
     }
-    metrics::with_recorder(|of_0_24| address_if_installed(of_0_24)).unwrap_or_else(of_any_version)
+
+    forward_updates!(metrics_0_24::CounterFn => metrics::Counter, u64, increment absolute);
+    forward_updates!(metrics_0_24::GaugeFn => metrics::Gauge, f64, increment decrement set);
+    forward_updates!(metrics_0_24::HistogramFn => metrics::Histogram, f64, record);
+
+    /// Either version has a recorder already.
+    pub(crate) struct InstalledAlready;
+
+    /// Makes `recorder` the global recorder of both versions.
+    pub(crate) fn install(recorder: impl metrics::Recorder + Sync + 'static) -> Result<(), InstalledAlready> {
+        // A global recorder cannot be removed, so check 0.25 before changing 0.24.
+        if metrics::with_recorder(|recorder| address_if_installed(recorder).is_some()) {
+            return Err(InstalledAlready);
+        }
+        metrics_0_24::set_global_recorder(To0_25).map_err(|_| InstalledAlready)?;
+        FORWARDS_0_24.store(true, Ordering::Relaxed);
+        metrics::set_global_recorder(recorder).map_err(|_| InstalledAlready)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use metrics::{NoopRecorder, with_local_recorder};
-
     use super::*;
-
-    #[cfg(feature = "prometheus")]
-    #[test]
-    fn counter_increments_once_if_metrics_0_25_forwards_to_a_0_24_recorder() {
-        use metrics_util::debugging::{DebugValue, DebuggingRecorder};
-
-        use super::super::series_key::counter;
-        use super::of_0_25::To0_24;
-
-        let recorder = DebuggingRecorder::new();
-        metrics_0_25::with_local_recorder(&*Box::new(To0_24), || {
-            with_local_recorder(&recorder, || {
-                counter("events", &[("from", "crate")]).increment(1);
-                metrics_0_25::counter!("events", "from" => "application").increment(1);
-            });
-        });
-        let values: Vec<_> =
-            recorder.snapshotter().snapshot().into_vec().into_iter().map(|it| it.3).collect();
-        assert_eq!(values, [DebugValue::Counter(1), DebugValue::Counter(1)]);
-    }
 
     #[test]
     fn zero_sized_boxed_recorder_is_detected_as_installed() {
-        let is_installed = || metrics::with_recorder(|recorder| address_if_installed(recorder).is_some());
-        assert!(!is_installed());
-        assert!(with_local_recorder(&*Box::new(NoopRecorder), is_installed));
-        assert!(metrics_0_25::with_recorder(|recorder| address_if_installed(recorder).is_none()));
+        let has_0_25 = || metrics::with_recorder(|recorder| address_if_installed(recorder).is_some());
+        let has_0_24 = || address_of_0_24().is_some();
+        assert!(!has_0_25() && !has_0_24());
+        assert!(metrics::with_local_recorder(&*Box::new(metrics::NoopRecorder), has_0_25));
+        assert!(metrics_0_24::with_local_recorder(&*Box::new(metrics_0_24::NoopRecorder), has_0_24));
     }
 }

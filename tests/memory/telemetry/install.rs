@@ -3,10 +3,13 @@
 use http::Request;
 use http_body_util::BodyExt;
 use metrics_exporter_prometheus::PrometheusBuilder;
+use metrics_util::layers::FanoutBuilder;
 use test_support::process::output_of_this_test;
 use tower::ServiceExt;
 use tower_redis_lock::telemetry::prometheus::{MetricsService, install, install_with};
-use tower_redis_lock::{Locker, MemoryStore};
+use tower_redis_lock::{Locker, MemoryStore, with_buckets};
+
+const HELD: &str = r#"tower_lock_held{lock="default"} 0"#;
 
 /// Runs the current test in a new process and returns `false`. There, it returns `true`.
 fn is_alone() -> bool {
@@ -27,8 +30,8 @@ fn locker() -> Locker {
     Locker::new(MemoryStore::new(), "shop:").unwrap()
 }
 
-fn counter_of_another_thread() -> metrics_0_25::Counter {
-    std::thread::scope(|scope| scope.spawn(|| metrics_0_25::counter!("new_total")).join().unwrap())
+fn counter_of_another_thread() -> metrics::Counter {
+    std::thread::scope(|scope| scope.spawn(|| metrics::counter!("new_total")).join().unwrap())
 }
 
 #[tokio::test]
@@ -40,13 +43,13 @@ async fn install_exports_a_counter_created_on_another_thread_before_any_locker()
     let counter = counter_of_another_thread();
     let _locker = locker();
     counter.increment(2);
-    metrics::counter!("old_total").increment(3);
-    metrics_0_25::describe_gauge!("stock", "Items in stock.");
-    metrics_0_25::gauge!("stock").set(7);
-    let held = r#"tower_lock_held{lock="default"} 0"#;
+    metrics_0_24::counter!("old_total").increment(3);
+    metrics_0_24::describe_gauge!("stock", "Items in stock.");
+    metrics_0_24::gauge!("stock").set(7);
+    metrics_0_24::histogram!("old_seconds").record(4);
     assert_exported(
         service,
-        &["new_total 2", "old_total 3", "# HELP stock Items in stock.", "stock 7", held],
+        &["new_total 2", "old_total 3", "# HELP stock Items in stock.", "stock 7", "old_seconds_sum 4", HELD],
     )
     .await;
     let error = install().unwrap_err().to_string();
@@ -63,23 +66,47 @@ async fn custom_prometheus_builder_applies_to_a_locker_created_before_installati
     assert_exported(service, &[r#"tower_lock_held{region="eu",lock="default"} 0"#]).await;
 }
 
-#[test]
-fn install_succeeds_if_a_metrics_0_25_recorder_exists() {
-    if !is_alone() {
-        return;
-    }
-    metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
-    install().unwrap();
+fn assert_install_is_refused() {
+    let error = install().unwrap_err().to_string();
+    assert!(error.contains("installed already") && error.contains("install_with"), "{error}");
 }
 
 #[test]
-fn install_fails_if_a_metrics_0_24_recorder_exists_and_sets_no_0_25_recorder() {
+fn install_fails_if_a_metrics_0_25_recorder_exists_and_sets_no_0_24_recorder() {
     if !is_alone() {
         return;
     }
     PrometheusBuilder::new().install_recorder().unwrap();
-    let error = install().unwrap_err().to_string();
-    assert!(error.contains("installed already") && error.contains("with_buckets"), "{error}");
-    let _locker = locker();
-    metrics_0_25::set_global_recorder(metrics_0_25::NoopRecorder).unwrap();
+    assert_install_is_refused();
+    metrics_0_24::set_global_recorder(metrics_0_24::NoopRecorder).unwrap();
+}
+
+#[test]
+fn install_fails_if_a_metrics_0_24_recorder_exists_which_keeps_the_lock_metrics() {
+    if !is_alone() {
+        return;
+    }
+    metrics_0_24::set_global_recorder(metrics_0_24::NoopRecorder).unwrap();
+    assert_install_is_refused();
+    let of_0_25 = PrometheusBuilder::new().install_recorder().unwrap();
+    locker().register_metrics();
+    assert_eq!(of_0_25.render(), "");
+}
+
+/// The step for an application that also exports to another recorder, such as statsd.
+#[tokio::test]
+async fn fanout_gives_both_recorders_the_metrics_of_the_application_and_of_the_lock() {
+    if !is_alone() {
+        return;
+    }
+    let prometheus = with_buckets!(PrometheusBuilder::new()).unwrap().build_recorder();
+    let other = PrometheusBuilder::new().build_recorder();
+    let handles = [prometheus.handle(), other.handle()];
+    let both = FanoutBuilder::default().add_recorder(prometheus).add_recorder(other).build();
+    metrics::set_global_recorder(both).unwrap();
+    locker().register_metrics();
+    counter_of_another_thread().increment(2);
+    for handle in handles {
+        assert_exported(MetricsService::new(handle), &["new_total 2", HELD]).await;
+    }
 }
