@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use tower_redis_lock::RedisStore;
-#[cfg(feature = "tls-rustls")]
+#[cfg(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring"))]
 use tower_redis_lock::store::Certificates;
 
 // PEM text begins with hyphens. Without `allow_hyphen_values`, clap would print it as an unknown option.
@@ -28,7 +28,7 @@ pub(crate) struct Tls {
 }
 
 /// The contents of the files.
-#[cfg_attr(not(feature = "tls-rustls"), allow(dead_code))]
+#[cfg_attr(not(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring")), allow(dead_code))]
 pub(crate) struct Pem {
     pub(crate) authorities: Option<Vec<u8>>,
     /// Certificate and key.
@@ -42,10 +42,10 @@ impl Tls {
         let given = self.files().into_iter().filter_map(|(option, file)| Some(shown(option, file?)));
         let given = given.collect::<Vec<_>>().join(", ");
         if !given.is_empty() {
-            if cfg!(not(feature = "tls-rustls")) {
+            if cfg!(not(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring"))) {
                 return Err(format!("{given} needs --all-features: this program was built without TLS"));
             }
-            #[cfg(feature = "tls-rustls")]
+            #[cfg(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring"))]
             {
                 let options = self.clone();
                 store = store.reload_certificates(move || Ok(options.certificates()?));
@@ -70,7 +70,7 @@ impl Tls {
     }
 
     /// Each connection uses the files as they are then.
-    #[cfg_attr(not(feature = "tls-rustls"), allow(dead_code))]
+    #[cfg_attr(not(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring")), allow(dead_code))]
     pub(crate) fn read(&self) -> io::Result<Pem> {
         let [authorities, certificate, key] =
             self.files().map(|(option, file)| file.map(|file| read_file(option, file)).transpose());
@@ -82,7 +82,7 @@ impl Tls {
         Ok(Pem { authorities: authorities?, client })
     }
 
-    #[cfg(feature = "tls-rustls")]
+    #[cfg(any(feature = "tls-rustls-aws-lc", feature = "tls-rustls-ring"))]
     fn certificates(&self) -> io::Result<Certificates> {
         let Pem { authorities, client } = self.read()?;
         let mut certificates = Certificates::default();

@@ -4,9 +4,8 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
 
-from servers import HOST, post, redis, redis_with_tls, service
+from servers import get, post, redis, redis_with_tls, service
 
 OF_THE_LOCK = {
     'tower_lock_acquisitions_total{lock="orders",outcome="acquired"} 1',
@@ -18,37 +17,33 @@ OF_THE_LOCK = {
 OF_THE_APPLICATION = {'shipped_total{by="post"} 1', "work_seconds_sum 0.25", "stock 7", "# HELP stock Items in stock."}
 
 
-def check_metrics(command: list[str], expected: dict[str, set[str]]) -> None:
-    """After one request, each path has the expected lines, and none of the others."""
+def check_metrics(command: list[str]) -> None:
+    """After one request, /metrics has the lines of the lock and of the application."""
     with redis() as store, service(store, *command) as port:
         assert post(port, "/orders/42/ship?work_ms=250")[0] == 200
-        for path, lines in expected.items():
-            text = build_opener(ProxyHandler({})).open(f"http://{HOST}:{port}{path}").read().decode()
-            found = set(text.splitlines()) & (OF_THE_LOCK | OF_THE_APPLICATION)
-            assert found == lines, (command, path, found ^ lines)
+        missing = (OF_THE_LOCK | OF_THE_APPLICATION) - set(get(port, "/metrics")[1].splitlines())
+        assert not missing, (command, missing)
 
 
 def main(folder: str) -> None:
-    everything = {"/metrics": OF_THE_LOCK | OF_THE_APPLICATION}
-    check_metrics([f"{folder}/own_exporter"], everything)
-    apart = {"/metrics": OF_THE_LOCK, "/own-metrics": OF_THE_APPLICATION}
-    for steps, expected in [
-        ("install record locker", everything),
-        ("install locker record-in-a-task", everything),
-        ("locker install record-in-a-task", everything),
-        ("locker own-recorder install record", apart),
-        ("own-recorder install locker record", apart),
-        ("own-recorder install record locker", apart),
-    ]:
-        check_metrics([f"{folder}/own_counters", *steps.split()], expected)
+    check_metrics([f"{folder}/own_exporter"])
+    for steps in "install record locker", "install-with locker record-in-a-task", "locker install record-in-a-task":
+        check_metrics([f"{folder}/own_counters", *steps.split()])
+    refused = subprocess.run(
+        [f"{folder}/own_counters", "own-recorder", "install"], check=False, capture_output=True, text=True, timeout=120
+    )
+    assert refused.returncode != 0 and "install_with" in refused.stderr, refused
 
     with tempfile.TemporaryDirectory() as files, redis_with_tls(Path(files)) as port:
         certificate = f"{files}/certificate.pem"
-        environment = {"REDIS_URL": f"rediss://localhost:{port}/", "CERTIFICATE": certificate}
-        for arguments in [], ["server-first"]:
-            subprocess.run([f"{folder}/own_rustls", *arguments], env=environment, check=True, timeout=120)
-        environment["SSL_CERT_FILE"] = certificate
-        subprocess.run([f"{folder}/own_native_tls"], env=environment, check=True, timeout=120)
+        environment = {"REDIS_URL": f"rediss://localhost:{port}/", "REDIS_PORT": str(port), "CERTIFICATE": certificate}
+        for program, roots in [
+            ("own_aws_lc", {}),
+            ("own_ring", {"SSL_CERT_FILE": "/dev/null"}),
+            ("both_providers", {"SSL_CERT_FILE": certificate}),
+            ("own_native_tls", {"SSL_CERT_FILE": certificate}),
+        ]:
+            subprocess.run([f"{folder}/{program}"], env=environment | roots, check=True, timeout=120)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ build_application() { # NAME FEATURE [ARGUMENT of cargo add]...
   echo "building $1"
   new_application "$1" "${@:3}"
   cp "tests/applications/$1.rs" "$app/src/main.rs"
-  cp tests/applications/service.rs "$app/src"
+  cp tests/applications/{service,own_rustls}.rs "$app/src"
   add_lock_and_build "$2"
 }
 
@@ -79,8 +79,10 @@ step_applications() {
 
   build_own_exporter
   build_application own_counters prometheus metrics@0.25 metrics-exporter-prometheus@0.19
-  build_application own_rustls tls-rustls-aws-lc rustls@0.23
-  build_application own_native_tls tls-rustls-aws-lc redis@1 --features tokio-native-tls-comp
+  build_application own_aws_lc tls-rustls-aws-lc rustls@0.23
+  build_application own_ring tls-rustls-ring rustls@0.23 --no-default-features --features ring,std
+  build_application both_providers tls-rustls-ring rustls@0.23 redis@1 --features redis/tokio-rustls-comp
+  build_application own_native_tls tls-rustls-ring redis@1 --features tokio-native-tls-comp
   python3 tests/steps/applications.py "$outside/target/debug"
 }
 
@@ -92,12 +94,12 @@ step_own_exporter() {
 }
 
 # The versions in a lock file are the same for all features, so two builds are enough. The second
-# one has the code that `axum` and `tls-rustls` replace, and few features of the dependencies.
+# one has the code that `axum` and `tls-rustls-aws-lc` replace, and few features of the dependencies.
 check_features() { # lowest | newest
   echo "$1 versions, with all features"
   cargo check --quiet --locked --all-features
-  echo "$1 versions, with tls-rustls-aws-lc alone"
-  cargo check --quiet --locked --no-default-features --features tls-rustls-aws-lc
+  echo "$1 versions, with tls-rustls-ring alone"
+  cargo check --quiet --locked --no-default-features --features tls-rustls-ring
 }
 
 # src/telemetry/recorder/versions.rs relies on the memory layout of `metrics`, which a type check

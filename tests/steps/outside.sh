@@ -43,7 +43,7 @@ quick_start() { # [SED_COMMAND for the dependencies]
   grep 'lock not acquired' "$app/log"
 }
 
-# Changes the last quick start: its TLS is a feature of `redis`, and `tls-rustls` is off.
+# Changes the last quick start: its TLS is a feature of `redis`, not of the lock.
 quick_start_with_own_tls() {
   local app=$outside/quick-start
   cat >>"$app/Cargo.toml" <<'END'

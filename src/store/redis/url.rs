@@ -30,7 +30,7 @@ pub(super) enum Topology {
     },
 }
 
-const HAS_TLS: bool = cfg!(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"));
+const HAS_TLS: bool = cfg!(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"));
 /// The default port of Redis Sentinel, used if the URL gives none.
 const SENTINEL_PORT: u16 = 26_379;
 const SCHEMES: &str = "must be redis://, redis+sentinel://, redis-cluster:// or unix://. For TLS, replace \
@@ -52,7 +52,7 @@ pub(super) fn parse(url: &str) -> Result<Location, ConfigError> {
         ("rediss" | "valkeys", _) => {
             return Err(refuse(
                 "scheme",
-                "asks for TLS, which needs the crate feature `tls-rustls` or `tls-rustls-aws-lc`",
+                "asks for TLS, which needs the crate feature `tls-rustls-aws-lc` or `tls-rustls-ring`",
             ));
         }
         _ => return Err(refuse("scheme", SCHEMES)),

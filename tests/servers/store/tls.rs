@@ -21,6 +21,9 @@ async fn make_store() -> (RedisStore, RedisServer) {
     let options = certificates.server_options(port, false);
     let options: Vec<_> = options.iter().map(String::as_str).collect();
     let redis = RedisServer::start_with(&options).await;
+    // With `--all-features`, rustls has two providers, and the `redis` crate cannot choose one.
+    #[cfg(feature = "tls-rustls-aws-lc")]
+    let _installed_already = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let trust = TlsCertificates { client_tls: None, root_cert: Some(certificates.read("ca.pem")) };
     let client = Client::build_with_tls(format!("rediss://localhost:{port}/"), trust).unwrap();
     (RedisStore::from_client(&client), redis)

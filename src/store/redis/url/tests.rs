@@ -114,7 +114,7 @@ fn url_in_the_syntax_of_another_client_is_refused_with_the_correct_syntax_as_a_h
     }
 }
 
-#[cfg(feature = "tls-rustls")]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 #[test]
 fn only_the_insecure_url_fragment_disables_tls_verification() {
     for (url, expected) in [

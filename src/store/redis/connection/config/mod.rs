@@ -8,9 +8,9 @@
 //! | `tls` | the TLS configuration, and which certificates it trusts |
 
 pub(crate) mod settings;
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 pub(crate) mod certificates;
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 pub(crate) mod pem;
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 pub(crate) mod tls;

@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use redis::io::tcp::socket2::TcpKeepalive;
 use redis::{ConnectionAddr, ConnectionInfo, ErrorKind, RedisConnectionInfo, RedisError, RedisResult};
 
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 use super::certificates::Certificates;
 use crate::store::redis::protocol::classify::out_of_files;
 use crate::store::redis::protocol::topology::Address;
@@ -18,25 +18,26 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// The application's callback that returns a username and a password. An empty username means the
 /// default user of Redis.
 type GetCredentials = dyn Fn() -> BoxFuture<'static, Result<(String, String), BoxError>> + Send + Sync;
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 type ReadCertificates = dyn Fn() -> Result<Certificates, BoxError> + Send + Sync;
 type MapAddress = dyn Fn(&str, u16) -> Address + Send + Sync;
 
 /// The builder's options, which apply to all servers of a store.
 #[derive(Clone, Default)]
 pub(crate) struct Options {
+    #[cfg_attr(not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")), allow(dead_code))]
     pub(crate) server_name: Option<String>,
     /// The host names in the URL. If a cluster or a sentinel announces a server by its IP address,
     /// a certificate for one of these names is accepted too.
-    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+    #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
     pub(crate) hosts_in_url: Vec<String>,
-    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+    #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
     pub(crate) certificates: Option<Arc<ReadCertificates>>,
     pub(crate) credentials: Option<Arc<GetCredentials>>,
     pub(crate) map_address: Option<Arc<MapAddress>>,
 }
 
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 impl Options {
     /// Calls the application's callback for the certificates. This runs for each new connection, so
     /// that renewed certificates are used without a restart.

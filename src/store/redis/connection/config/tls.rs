@@ -12,7 +12,9 @@ use rustls::crypto::{self, CryptoProvider, WebPkiSupportedAlgorithms};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use rustls::{
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, RootCertStore, SignatureScheme,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -45,7 +47,7 @@ pub(crate) async fn connect(
     let Parsed { given, roots, identity } = parse(certificates).map_err(unusable)?;
     let roots = (!peer.is_insecure).then(|| roots.map_or_else(system_roots, Arc::new));
     let has_no_roots = roots.as_ref().is_some_and(|roots| roots.is_empty());
-    let config = ClientConfig::builder_with_provider(ensure_provider())
+    let config = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_safe_default_protocol_versions()
         .map_err(unusable)?;
     let algorithms = config.crypto_provider().signature_verification_algorithms;
@@ -53,7 +55,7 @@ pub(crate) async fn connect(
     let config = config.dangerous().with_custom_certificate_verifier(verifier);
     let config = match identity {
         Some((chain, key)) => {
-            check_order(&chain, &key)?;
+            check_order(&chain, &key, config.crypto_provider())?;
             config.with_client_auth_cert(chain, key).map_err(unusable)?
         }
         None => config.with_no_client_auth(),
@@ -67,23 +69,28 @@ pub(crate) async fn connect(
     }
 }
 
-/// Returns the process's default crypto provider, and installs ours if the application has
-/// installed none. Without a default, rustls panics unless the enabled features select exactly one
-/// provider.
-#[allow(deprecated, reason = "programs that want post-quantum algorithms install another provider")]
-pub(crate) fn ensure_provider() -> Arc<CryptoProvider> {
-    #[cfg(not(feature = "tls-rustls"))]
-    use crypto::aws_lc_rs::default_provider;
-    #[cfg(feature = "tls-rustls")]
-    use crypto::ring::default_provider;
-    loop {
-        match CryptoProvider::get_default() {
-            Some(provider) => return Arc::clone(provider),
-            // The installation fails only if another thread has just installed a provider. The next
-            // round of the loop then returns that one.
-            None => drop(default_provider().install_default()),
-        }
+/// Returns the crypto provider for one connection: a copy of the one that the application has
+/// installed, or else the one of this crate's feature. The store installs none, because the
+/// application's own `install_default` would then fail.
+fn provider() -> CryptoProvider {
+    #[cfg(feature = "tls-rustls-aws-lc")]
+    let of_feature = crypto::aws_lc_rs::default_provider;
+    #[cfg(not(feature = "tls-rustls-aws-lc"))]
+    #[allow(deprecated, reason = "the application has chosen the feature `tls-rustls-ring`")]
+    let of_feature = crypto::ring::default_provider;
+    let mut provider =
+        CryptoProvider::get_default().map_or_else(of_feature, |installed| (**installed).clone());
+
+    // rustls prefers P-384, whose key exchange costs OpenSSL 3.0 about 28 times as much as X25519.
+    // Redis runs handshakes on its only thread, so a fleet that reconnects would overload it.
+    let groups = &mut provider.kx_groups;
+    let position = |name| groups.iter().position(|group| group.name() == name);
+    if let (Some(slow), Some(fast)) = (position(NamedGroup::secp384r1), position(NamedGroup::X25519))
+        && slow < fast
+    {
+        groups[slow..=fast].rotate_right(1);
     }
+    provider
 }
 
 pub(crate) struct Parsed {
@@ -120,10 +127,13 @@ pub(crate) fn parse(certificates: &Certificates) -> Result<Parsed, String> {
 
 /// Fails with a clear message if the client's own certificate is not the first in its chain. rustls
 /// compares the key with the first certificate only, and would report a wrong key instead.
-fn check_order(chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'static>) -> RedisResult<()> {
-    let provider = ensure_provider();
+fn check_order(
+    chain: &[CertificateDer<'static>],
+    key: &PrivateKeyDer<'static>,
+    provider: &CryptoProvider,
+) -> RedisResult<()> {
     let is_own = |certificate: &CertificateDer<'static>| {
-        CertifiedKey::from_der(vec![certificate.clone()], key.clone_key(), &provider).is_ok()
+        CertifiedKey::from_der(vec![certificate.clone()], key.clone_key(), provider).is_ok()
     };
     match chain.iter().position(is_own) {
         None | Some(0) => Ok(()),
@@ -133,7 +143,7 @@ fn check_order(chain: &[CertificateDer<'static>], key: &PrivateKeyDer<'static>) 
     }
 }
 
-pub(crate) fn unusable(reason: impl Display) -> RedisError {
+fn unusable(reason: impl Display) -> RedisError {
     (ErrorKind::InvalidClientConfig, "the TLS settings cannot be used", reason.to_string()).into()
 }
 

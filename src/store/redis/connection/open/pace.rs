@@ -139,7 +139,7 @@ impl Pace {
 
     /// Records that the server needed `took` for the TLS part of a handshake. Redis can accept new
     /// connections for seconds before it answers a command, so this shows an overload first.
-    #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+    #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
     pub(super) fn tls_finished(&self, took: Duration, usual_handshake: Duration) {
         if took > INTERVAL.max(usual_handshake) {
             self.state.lock().late_tls_reply_at = Some(self.clock.now());

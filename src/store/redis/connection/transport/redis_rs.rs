@@ -5,25 +5,21 @@
 //! This transport needs about a third more instructions per request than `pipe`. With 1 ms of
 //! latency to Redis, throughput is the same.
 
-use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bb8_redis::{RedisConnectionManager, bb8};
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use redis::aio::MultiplexedConnection;
-use redis::io::AsyncDNSResolver;
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, Pipeline, ProtocolVersion, PushInfo,
+    AsyncConnectionConfig, Client, ConnectionInfo, ErrorKind, Pipeline, ProtocolVersion, PushInfo,
     RedisResult, Value,
 };
-use tokio::net::lookup_host;
 
 use super::reply_counter::{ReplyCount, ReplySnapshot};
 use super::tracking::Tracking;
 use crate::store::StoreError;
-use crate::store::redis::connection::config::settings::Options;
 use crate::store::redis::protocol::classify::store_error;
 
 /// The capacity of the `redis` crate's command queue for one connection. Large enough that callers
@@ -36,17 +32,13 @@ pub(crate) struct Multiplexed(MultiplexedConnection, ReplyCount);
 
 impl Multiplexed {
     pub(crate) async fn from_pool(pool: &Pool) -> RedisResult<Self> {
-        let mut connection = pool.dedicated_connection().await?;
+        let mut connection = or_provider_error(pool.dedicated_connection()).await?;
         connection.set_response_timeout(Duration::MAX);
         Ok(Self(connection, ReplyCount::default()))
     }
 
     /// Connects and logs in.
-    pub(crate) async fn open(
-        mut info: ConnectionInfo,
-        options: &Options,
-        tracking: Option<Arc<Tracking>>,
-    ) -> RedisResult<Self> {
+    pub(crate) async fn open(mut info: ConnectionInfo, tracking: Option<Arc<Tracking>>) -> RedisResult<Self> {
         let mut config = AsyncConnectionConfig::new()
             .set_connection_timeout(None)
             .set_response_timeout(None)
@@ -59,28 +51,9 @@ impl Multiplexed {
                 Ok::<_, ()>(())
             });
         }
-        let mut server = info.addr().clone();
-        if let (ConnectionAddr::TcpTls { host, .. }, Some(name)) = (&mut server, &options.server_name) {
-            // To verify the certificate for `server_name`, give that name to the `redis` crate as
-            // the host, with a resolver that still connects to the real host.
-            config = config.set_dns_resolver(Fixed(std::mem::replace(host, name.clone())));
-        }
-        #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
-        crate::store::redis::connection::config::tls::ensure_provider();
-        let client = match info.set_addr(server) {
-            #[cfg(feature = "tls-rustls")]
-            info if options.certificates.is_some() => {
-                let given = options.read_certificates()?;
-                let client_tls = given.client.map(|(certificate, key)| redis::ClientTlsConfig {
-                    client_cert: certificate.into(),
-                    client_key: key.into(),
-                });
-                let root_cert = given.authorities.map(Vec::from);
-                Client::build_with_tls(info, redis::TlsCertificates { client_tls, root_cert })
-            }
-            info => Client::open(info),
-        };
-        let connection = client?.get_multiplexed_async_connection_with_config(&config).await?;
+        let client = Client::open(info)?;
+        let connection =
+            or_provider_error(client.get_multiplexed_async_connection_with_config(&config)).await?;
         Ok(Self(connection, ReplyCount::default()))
     }
 
@@ -117,19 +90,19 @@ impl Multiplexed {
     }
 }
 
-/// A DNS resolver that ignores the requested name and always resolves a fixed host. This lets the
-/// `redis` crate connect to the real host while verifying the certificate against `server_name`.
-struct Fixed(String);
-
-impl AsyncDNSResolver for Fixed {
-    fn resolve<'a, 'b: 'a>(
-        &'a self,
-        _: &'b str,
-        port: u16,
-    ) -> BoxFuture<'a, RedisResult<Box<dyn Iterator<Item = SocketAddr> + Send + 'a>>> {
-        Box::pin(async move {
-            let addresses: Vec<_> = lookup_host((&*self.0, port)).await?.collect();
-            Ok(Box::new(addresses.into_iter()) as Box<dyn Iterator<Item = SocketAddr> + Send>)
-        })
-    }
+/// Runs `connecting`, and returns an error instead of the panic with which rustls reports that it
+/// cannot choose a crypto provider. The `redis` crate leaves that choice to rustls, which has no
+/// way to ask beforehand. The panic would otherwise recur with each connection, and `check` would
+/// not name the cause.
+async fn or_provider_error(
+    connecting: impl Future<Output = RedisResult<MultiplexedConnection>>,
+) -> RedisResult<MultiplexedConnection> {
+    AssertUnwindSafe(connecting).catch_unwind().await.unwrap_or_else(|panic| {
+        if !panic.downcast_ref::<String>().is_some_and(|text| text.contains("CryptoProvider")) {
+            resume_unwind(panic);
+        }
+        let message = "the `redis` crate has no TLS provider, because rustls is built with both or none: \
+            call `CryptoProvider::install_default` at the start of `main`";
+        Err((ErrorKind::InvalidClientConfig, message).into())
+    })
 }

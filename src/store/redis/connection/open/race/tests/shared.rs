@@ -251,7 +251,7 @@ async fn store_that_starts_during_a_silence_opens_its_second_connection_within_1
     }
 }
 
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 #[tokio::test(start_paused = true)]
 async fn slow_tls_handshake_slows_the_turns_unless_the_server_is_always_that_slow() {
     for (took, usual, wait) in [(200, 2, 250), (300, 2, 1000), (300, 600, 250)] {
