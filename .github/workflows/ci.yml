@@ -29,7 +29,7 @@ jobs:
       matrix:
         arguments: ${{ fromJSON((github.event_name == 'push' || github.event_name == 'pull_request') && '["", "--checks"]' || '["--all"]') }}
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # some steps compare with earlier commits
           persist-credentials: false
@@ -40,3 +40,26 @@ jobs:
         with:
           init-shell: none
       - run: ./tests/run.sh ${{ matrix.arguments }}
+
+  # The tests need Linux, so the other systems are only type-checked.
+  other-systems:
+    name: cargo check on ${{ matrix.system }}
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {system: windows-latest, targets: --lib}
+          - {system: macos-latest, targets: --all-targets}
+    env:
+      RUSTFLAGS: -Dwarnings
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
+      - run: cargo check --locked --all-features ${{ matrix.targets }}

@@ -32,7 +32,7 @@ install_programs_for() { # STEP...
       scripts | licences) programs+=(git=git) ;;
     esac
     case $step in
-      dashboards | versions | scripts | licences | other-systems) has_micromamba "the step '$step' will fail" ;;
+      dashboards | versions | scripts | licences) has_micromamba "the step '$step' will fail" ;;
     esac
   done
   [ ${#programs[@]} -eq 0 ] || tests/install.sh "${programs[@]}"
@@ -120,32 +120,6 @@ step_links() {
 step_fuzz_targets() {
   cp Cargo.lock tests/fuzz/ # the versions that are compiled already
   cargo check --no-default-features --manifest-path tests/fuzz/Cargo.toml --target-dir "$target"
-}
-
-# Only checks types, so it needs neither a linker nor the SDK of these systems.
-#
-# Rust 1.96 is the newest for which the step can get their standard libraries from conda-forge. It cannot
-# compile smallvec 2, so version 1 stands in for that.
-step_other_systems() {
-  local version=1.96 windows=x86_64-pc-windows-msvc macos=aarch64-apple-darwin host folder ring
-  host=$(rustc --print host-tuple)
-  folder=$(from_conda_forge {rust,"rust-std-$host","rust-std-$windows","rust-std-$macos"}"=$version" --no-deps)
-  ring=$(cargo pkgid ring | sed 's/.*@//; s/\./_/g')
-  copy_checkout_outside
-  cargo new --quiet --vcs none --lib "$work/smallvec"
-  cargo add --quiet --manifest-path "$work/smallvec/Cargo.toml" smallvec@1.16 --rename first --features const_generics
-  echo 'pub type SmallVec<T, const N: usize> = first::SmallVec<[T; N]>;' >"$work/smallvec/src/lib.rs"
-  sed -i "s|^smallvec = .*|smallvec.path = '$work/smallvec'|" Cargo.toml
-  unset CARGO_BUILD_BUILD_DIR
-  export RUSTC=$folder/rustc RUSTFLAGS=-Dwarnings CARGO_TARGET_DIR=$target/other-systems
-  "$RUSTC" --version
-  check_for() { # TARGET ARGUMENT...
-    # The setting replaces ring's build script, which would compile C code for the target.
-    "$folder/cargo" check --ignore-rust-version --keep-going \
-      --config "target.$1.ring_core_${ring}_.rustc-link-lib=[]" --target "$@"
-  }
-  check_for "$windows" --lib --features inspect,prometheus,store-contract,tls-rustls
-  check_for "$macos" --all-targets
 }
 
 step_licences() {
