@@ -1,4 +1,4 @@
-FROM rust:1.100-slim-bookworm AS build
+FROM rust:1.100-slim-trixie AS build
 WORKDIR /src
 COPY Cargo.toml Cargo.lock ./
 COPY src src
@@ -8,7 +8,7 @@ COPY tests tests
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/src/target \
     cargo build --locked --release --example orders && cp target/release/examples/orders /orders
 
-FROM debian:bookworm-slim
+FROM debian:trixie-slim
 COPY --from=build /orders /usr/local/bin/orders
 USER nobody
 CMD ["orders"]

@@ -21,7 +21,7 @@ x-orders: &orders
 
 services:
   redis:
-    image: redis:7.4-alpine
+    image: redis:8.10-alpine
     command: [redis-server, --save, "", --appendonly, "no", --maxmemory-policy, noeviction]
     healthcheck:
       test: [CMD, redis-cli, ping]
@@ -40,14 +40,14 @@ services:
     ports: ["127.0.0.1:3002:8080"]
 
   load:
-    image: alpine:3.21
+    image: alpine:3.23
     command: [sh, /load.sh, orders-1:8080, orders-2:8080]
     volumes: ["./load.sh:/load.sh:ro"]
     depends_on: [orders-1, orders-2]
     restart: unless-stopped
 
   prometheus:
-    image: prom/prometheus:v2.55.1
+    image: prom/prometheus:v3.17.0
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
@@ -60,7 +60,7 @@ services:
       - prometheus-data:/prometheus
 
   grafana:
-    image: grafana/grafana:11.6.0
+    image: grafana/grafana:13.2.3
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
