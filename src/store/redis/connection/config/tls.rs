@@ -143,7 +143,7 @@ fn check_order(
     }
 }
 
-fn unusable(reason: impl Display) -> RedisError {
+pub(crate) fn unusable(reason: impl Display) -> RedisError {
     (ErrorKind::InvalidClientConfig, "the TLS settings cannot be used", reason.to_string()).into()
 }
 
