@@ -28,7 +28,7 @@ use self::servers::server::Server;
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    #[allow(deprecated, reason = "the provider of the feature `tls-rustls`")]
+    #[allow(deprecated, reason = "the provider of the feature `tls-rustls-ring`")]
     rustls::crypto::ring::default_provider().install_default().expect("no other provider");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     if runtime.block_on(workers::run(&arguments)) {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use test_support::doubles::key;
-use test_support::eventually::{eventually, secs};
-use tower_redis_lock::metrics::{
-    self, Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
+use metrics::{
+    Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder,
     SharedString, Unit,
 };
+use test_support::doubles::key;
+use test_support::eventually::{eventually, secs};
 use tower_redis_lock::store::LockStore;
 use tower_redis_lock::{LockSettings, Locker};
 

@@ -6,12 +6,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use axum::{Router, body::Body, routing::get};
 use futures_util::future::join_all;
 use http::Request;
+use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep};
 use tower::ServiceExt;
 use tower_redis_lock::telemetry::names::JOB_LAST_SUCCESS;
-use tower_redis_lock::telemetry::prometheus::{metrics_exporter_prometheus::PrometheusBuilder, *};
 use tower_redis_lock::{LockLayer, Locker, RedisStore, RouteKey, Schedule, lock_key};
 
 use crate::faults::failover::range;
@@ -152,7 +152,8 @@ async fn requests_until(locker: &Locker, from: Instant, end: impl Future) -> [f6
 /// its number of runs and of series, and then with the job and the lateness of each run.
 pub(crate) async fn run(url: &str, tick: Duration, jobs: usize) {
     const DAY: Duration = Duration::from_secs(86_400);
-    let recorder = with_buckets(PrometheusBuilder::new()).expect("buckets").build_recorder();
+    let recorder =
+        tower_redis_lock::with_buckets!(PrometheusBuilder::new()).expect("buckets").build_recorder();
     let metrics = recorder.handle();
     metrics::set_global_recorder(recorder).expect("no other recorder");
     let locker = Locker::new(RedisStore::new(url).expect("a valid URL"), "ours:").expect("a locker");

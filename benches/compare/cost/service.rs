@@ -9,12 +9,13 @@ use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
+use metrics_exporter_prometheus::PrometheusBuilder;
 use redis::IntoConnectionInfo;
 use redis::io::tcp::TcpSettings;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tower_redis_lock::bb8_redis::{RedisConnectionManager, bb8};
-use tower_redis_lock::telemetry::prometheus::{metrics_exporter_prometheus::PrometheusBuilder, *};
+use tower_redis_lock::telemetry::prometheus::upkeep;
 use tower_redis_lock::{LockLayer, Locker, RedisStore, ReleaseMode, RouteKey};
 
 use crate::contenders::peers::{Handwritten, Ours, Peer, Rslock};
@@ -80,7 +81,8 @@ async fn lock_with_rslock(
 
 /// The server process: answers each line on its standard input with its port and its CPU time in µs.
 pub(crate) async fn serve(url: &str, variant: &str) {
-    let recorder = with_buckets(PrometheusBuilder::new()).expect("buckets").build_recorder();
+    let recorder =
+        tower_redis_lock::with_buckets!(PrometheusBuilder::new()).expect("buckets").build_recorder();
     tokio::spawn(upkeep(recorder.handle()));
     metrics::set_global_recorder(recorder).expect("no other recorder");
 

@@ -53,8 +53,8 @@ use crate::store::ConfigError;
 /// | `/orders/%ff` | 400: not UTF-8 | 400 |
 ///
 /// **The key is the parsed value's text,** from `Display`, so choose a type with one text for each
-/// value. Equal values of `DateTime<FixedOffset>` or of a decimal, such as `1.5` and `1.50`, can print
-/// differently, and then get two locks. Use `DateTime<Utc>`, or a type of your own whose `Display`
+/// value. Equal values of jiff's `ZonedDateTime` or of a decimal, such as `1.5` and `1.50`, can print
+/// differently, and then get two locks. Use `Timestamp`, or a type of your own whose `Display`
 /// normalizes the value. The same applies if the application treats `ABC` and `abc` as one order.
 ///
 /// # Where to put the layer

@@ -319,7 +319,7 @@ async fn credentials_callback_without_a_file_descriptor_is_no_outage() {
     }
 }
 
-#[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+#[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
 #[test]
 fn each_kind_of_tls_error_gets_its_own_troubleshooting_advice() {
     use rustls::{AlertDescription, CertificateError, Error, InconsistentKeys, OtherError};

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use http::{Request, StatusCode};
 use http_body_util::BodyExt;
+use metrics::set_default_local_recorder;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_util::debugging::{DebugValue, DebuggingRecorder};
 use metrics_util::{MetricKind, MetricKindMask};
@@ -17,10 +18,10 @@ use test_support::service::{TestBody, by_path, done, post, request, send};
 use tokio::time::sleep;
 use tower::Layer;
 use tower::{ServiceExt, service_fn};
-use tower_redis_lock::metrics::set_default_local_recorder;
 use tower_redis_lock::store::StoreErrorKind;
 use tower_redis_lock::telemetry::names::*;
-use tower_redis_lock::telemetry::prometheus::{MetricsService, with_buckets};
+use tower_redis_lock::telemetry::prometheus::MetricsService;
+use tower_redis_lock::with_buckets;
 use tower_redis_lock::{LockLayer, LockSettings, Locker};
 
 /// A metric of the catalogue: its kind, and the values that each of its labels may have.
@@ -380,7 +381,7 @@ async fn prometheus_recommended_naming_option_changes_no_metric_name() {
     let mut scrapes = Vec::new();
     for recommended in [false, true] {
         let builder = PrometheusBuilder::new().with_recommended_naming(recommended);
-        let recorder = Box::leak(Box::new(with_buckets(builder).unwrap().build_recorder()));
+        let recorder = Box::leak(Box::new(with_buckets!(builder).unwrap().build_recorder()));
         let _recording = set_default_local_recorder(&*recorder);
         orders(&ScriptedStore::new()).register_metrics();
         let text = recorder.handle().render();
@@ -414,7 +415,7 @@ async fn oldest_hold_gauge_reports_the_longest_held_lock_across_lockers_with_the
 #[tokio::test]
 async fn events_are_exported_after_the_exporter_dropped_idle_series() {
     let builder = PrometheusBuilder::new().idle_timeout(MetricKindMask::ALL, Some(ms(50)));
-    let recorder = Box::leak(Box::new(with_buckets(builder).unwrap().build_recorder()));
+    let recorder = Box::leak(Box::new(with_buckets!(builder).unwrap().build_recorder()));
     let handle = recorder.handle();
     let _recording = set_default_local_recorder(&*recorder);
     let locker = orders(&ScriptedStore::new());
@@ -436,7 +437,7 @@ async fn events_are_exported_after_the_exporter_dropped_idle_series() {
 
 #[tokio::test(start_paused = true)]
 async fn metrics_service_returns_the_metrics_as_text() {
-    let recorder = Box::leak(Box::new(with_buckets(PrometheusBuilder::new()).unwrap().build_recorder()));
+    let recorder = Box::leak(Box::new(with_buckets!(PrometheusBuilder::new()).unwrap().build_recorder()));
     let handle = recorder.handle();
     let _recording = set_default_local_recorder(&*recorder);
     orders(&ScriptedStore::new()).register_metrics();

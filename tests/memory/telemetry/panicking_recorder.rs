@@ -8,7 +8,6 @@ use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::eventually::{ms, secs};
 use tokio::time::{Instant, sleep};
-use tower_redis_lock::metrics::{self};
 use tower_redis_lock::store::MemoryStore;
 
 use crate::scenarios::panicking_recorder::{PanickingRecorder, check_lock_is_released};

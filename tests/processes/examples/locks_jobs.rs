@@ -39,7 +39,7 @@ fn instance(redis: &RedisServer, name: &str) -> Locker {
 fn due_now() -> (Schedule, String) {
     let tick = UNIX_EPOCH.elapsed().unwrap().as_secs() - 1;
     let daily = Schedule::every(secs(86_400)).unwrap().offset(secs(tick % 86_400));
-    (daily, humantime::format_rfc3339_seconds(UNIX_EPOCH + secs(tick)).to_string())
+    (daily, jiff::Timestamp::from_second(tick.cast_signed()).unwrap().to_string())
 }
 
 /// Starts a job whose work returns `result`, or never ends if that is `None`.

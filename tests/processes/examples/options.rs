@@ -10,17 +10,6 @@ use test_support::tls::Certificates;
 use super::{command, failure, output};
 
 #[tokio::test]
-async fn duration_option_with_a_capital_m_prints_that_it_means_months() {
-    let worker =
-        Process::start(command("worker").args(["--every", "1M"]), "build it with: cargo build --examples");
-    worker.stderr.until("1M is read as 1month, because M means months").await;
-    for example in ["orders", "leader"] {
-        let error = failure(command(example).env("LOCK_TTL", "5M")).await;
-        assert!(error.contains("5M is read as 5months") && error.contains("1 hour"), "{error}");
-    }
-}
-
-#[tokio::test]
 async fn boolean_env_variable_accepts_1_yes_true_0_and_empty() {
     for (value, is_on) in [("1", true), ("YES", true), ("\"true\"\r\n", true), ("0", false), ("", false)] {
         let orders = Orders::in_memory().not_inspected().env("LOCK_INSPECT", value).start().await;
@@ -115,7 +104,9 @@ async fn listen_address_option_accepts_a_host_name() {
 async fn out_of_range_duration_option_fails_with_a_readable_message() {
     for (example, option, value, words) in [
         ("worker", "--every", "0s", "'--every <EVERY>': the period must be between 1 ms and"),
-        ("worker", "--every", "2y", "'--every <EVERY>': the period must be between 1 ms and"),
+        ("worker", "--every", "800d", "'--every <EVERY>': the period must be between 1 ms and"),
+        ("worker", "--every", "1M", "'--every <EVERY>': write a duration as 500ms"),
+        ("leader", "--ttl", "0", "error: ttl must be"),
         ("leader", "--ttl", "0s", "error: ttl must be"),
     ] {
         let error = failure(command(example).args([option, value])).await;

@@ -27,6 +27,7 @@ mod slow_start;
 mod stalls;
 mod tls;
 mod tls_alerts;
+mod tls_provider;
 mod trust;
 mod versions;
 mod without_check;

@@ -1,9 +1,9 @@
 //! Records the metrics of one test, with a recorder for its thread.
 
+use metrics::LocalRecorderGuard;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
-use tower_redis_lock::metrics::{self, LocalRecorderGuard};
 use tower_redis_lock::telemetry::names::{ACQUISITIONS, HELD, RELEASES, WAITING};
-use tower_redis_lock::telemetry::prometheus::with_buckets;
+use tower_redis_lock::with_buckets;
 
 use crate::checks::eventually::{eventually, secs};
 use crate::checks::metrics_text::Metrics;
@@ -16,7 +16,7 @@ pub struct Recorded {
 
 impl Recorded {
     pub fn start() -> Self {
-        let recorder = with_buckets(PrometheusBuilder::new()).unwrap().build_recorder();
+        let recorder = with_buckets!(PrometheusBuilder::new()).unwrap().build_recorder();
         let handle = recorder.handle();
         // Leaked, because the crate recognises a recorder by its address, which must not be used again.
         let recorder = Box::leak(Box::new(recorder));

@@ -11,8 +11,8 @@ use axum::http::{Method, Request, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use chrono::{DateTime, FixedOffset, Utc};
 use http_body_util::BodyExt;
+use jiff::{Timestamp, ZonedDateTime};
 use test_support::doubles::logged::Logged;
 use test_support::doubles::recorded::Recorded;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
@@ -303,14 +303,13 @@ async fn handler_that_returns_a_lock_error_answers_409_if_held_and_400_for_an_in
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_time_with_two_offsets_gets_two_keys_as_fixed_offset_and_one_as_utc() {
-    let times = ["2027-01-05T12:00:00Z", "2027-01-05T13:00:00.000+01:00"];
-    let [first, second] = times.map(|time| time.parse::<DateTime<FixedOffset>>().unwrap());
+async fn one_time_with_two_offsets_gets_two_keys_as_zoned_and_one_as_timestamp() {
+    let times = ["2027-01-05T12:00:00Z[UTC]", "2027-01-05T13:00:00.000+01:00[+01:00]"];
+    let [first, second] = times.map(|time| time.parse::<ZonedDateTime>().unwrap());
     assert_eq!(first, second);
 
     let slot = || RouteKey::new("slot:{at}").unwrap();
-    let cases =
-        [(slot().typed::<DateTime<FixedOffset>>("at"), false), (slot().typed::<DateTime<Utc>>("at"), true)];
+    let cases = [(slot().typed::<ZonedDateTime>("at"), false), (slot().typed::<Timestamp>("at"), true)];
     for (per_slot, is_one_key) in cases {
         let locks = LockLayer::new(locker(ScriptedStore::new(), quick()), per_slot.unwrap());
         let show_key = async |held: HeldLock| held.key().to_string();

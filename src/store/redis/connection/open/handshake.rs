@@ -240,12 +240,15 @@ impl Connector {
 
     async fn connect(
         &self,
+        #[cfg_attr(
+            not(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc")),
+            expect(unused_variables)
+        )]
         settings: &Settings,
         info: &ConnectionInfo,
         tracking: Option<Arc<Tracking>>,
         progress: &Progress,
     ) -> RedisResult<Transport> {
-        let by_redis_rs = |tracking| Box::pin(Multiplexed::open(info.clone(), &settings.options, tracking));
         let (transport, stage) = match info.addr() {
             ConnectionAddr::Tcp(host, port) => {
                 let stream = tcp::connect(host, *port, info.tcp_settings(), &self.server(), progress).await?;
@@ -256,48 +259,18 @@ impl Connector {
                 let stream = tokio::net::UnixStream::connect(path).await?;
                 (Transport::Pipe(Pipe::new(stream, tracking)), Stage::Greeting)
             }
-            #[cfg(any(feature = "tls-rustls", feature = "tls-rustls-aws-lc"))]
+            #[cfg(any(feature = "tls-rustls-ring", feature = "tls-rustls-aws-lc"))]
             ConnectionAddr::TcpTls { host, port, insecure, tls_params: None } => {
+                use crate::store::redis::connection::config::tls;
+
                 let certificates = settings.options.read_certificates()?;
                 let stream = tcp::connect(host, *port, info.tcp_settings(), &self.server(), progress).await?;
                 progress.reach(Stage::Tls);
                 let began = Clock::system().now();
-                let peer = crate::store::redis::connection::config::tls::Peer {
-                    host,
-                    is_announced: self.announced.is_some(),
-                    is_insecure: *insecure,
-                };
-                let transport = match Box::pin(crate::store::redis::connection::config::tls::connect(
-                    stream,
-                    peer,
-                    &settings.options,
-                    &certificates,
-                ))
-                .await
-                {
-                    // The server's certificate is not signed by any of the system's root CAs. Try
-                    // to connect through the `redis` crate, which the application may have set up
-                    // with other roots.
-                    Err(error)
-                        if certificates.authorities.is_none()
-                            && error.to_string().contains("UnknownIssuer") =>
-                    {
-                        let other = by_redis_rs(tracking).await.map_err(|other| match other.kind() {
-                            // The `redis` crate could not connect either. Report our own
-                            // certificate error, which names the cause. `InvalidClientConfig`
-                            // would only say that the `redis` crate is compiled without TLS.
-                            redis::ErrorKind::Io | redis::ErrorKind::InvalidClientConfig => error,
-                            _ => other,
-                        });
-                        Transport::Multiplexed(other?)
-                    }
-                    stream => {
-                        let stream = stream?;
-                        self.pace().tls_finished(Clock::system().now().since(began), self.usual_handshake());
-                        Transport::Pipe(Pipe::new(stream, tracking))
-                    }
-                };
-                (transport, Stage::Greeting)
+                let peer = tls::Peer { host, is_announced: self.announced.is_some(), is_insecure: *insecure };
+                let stream = Box::pin(tls::connect(stream, peer, &settings.options, &certificates)).await?;
+                self.pace().tls_finished(Clock::system().now().since(began), self.usual_handshake());
+                (Transport::Pipe(Pipe::new(stream, tracking)), Stage::Greeting)
             }
             _ => {
                 // Leave all other kinds of address to the `redis` crate, which connects, logs in
@@ -305,7 +278,8 @@ impl Connector {
                 // the last stage up front, so that an error message does not wrongly blame an
                 // earlier one.
                 progress.reach(Stage::Greeting);
-                (Transport::Multiplexed(by_redis_rs(tracking).await?), Stage::Greeting)
+                let connection = Box::pin(Multiplexed::open(info.clone(), tracking)).await?;
+                (Transport::Multiplexed(connection), Stage::Greeting)
             }
         };
         progress.reach(stage);
