@@ -4,6 +4,7 @@ use std::future::ready;
 use std::iter::successors;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use smallvec::SmallVec;
 use tokio::runtime::Handle;

@@ -37,7 +37,7 @@ fn start(kind: &'static str, locker: &Locker) -> Running<()> {
             "with_lock" => locker.with_lock(&k, async |_| {}).await.unwrap(),
             "with_locks" => locker.with_locks(&[key("/a"), k, key("/z")], async |_| {}).await.unwrap(),
             "semaphore" => locker.with_lock(&k.at_most(NonZeroU8::MIN), async |_| {}).await.unwrap(),
-            "guard" => drop(locker.acquire(&k).await.unwrap()),
+            "guard" => drop(locker.acquire_unsupervised(&k).await.unwrap()),
             "run_once" => assert!(locker.run_once(&k, secs(60), succeed).await.unwrap().unwrap()),
             "fill" => locker.single_flight(&k, async || Ok(None), succeed).await.unwrap().unwrap(),
             _ => unreachable!("{kind}"),
@@ -51,7 +51,7 @@ async fn call_logs_its_key_and_the_holder_after_10_s_and_then_each_minute() {
         for is_holder_local in [false, true] {
             let (store, logged) = (ScriptedStore::with_watch(), Logged::start());
             let holder = instance(&store, "pod-1");
-            let guard = holder.acquire(&key("/k")).await.unwrap();
+            let guard = holder.acquire_unsupervised(&key("/k")).await.unwrap();
             let call = start(kind, &if is_holder_local { holder } else { instance(&store, "pod-2") });
             for (pause, expected) in [(9_900, 0), (1_500, 1), (58_500, 1), (1_500, 2), (60_000, 3)] {
                 sleep(ms(pause)).await;
@@ -72,7 +72,7 @@ async fn call_with_several_busy_keys_logs_once_and_many_calls_are_throttled() {
     let (holder, locker) = (instance(&store, "pod-1"), instance(&store, "pod-2"));
     let mut guards = Vec::new();
     for name in ["/a", "/k", "/z"] {
-        guards.push(holder.acquire(&key(name)).await.unwrap());
+        guards.push(holder.acquire_unsupervised(&key(name)).await.unwrap());
     }
     let call = start("with_locks", &locker);
     for (guard, seconds) in guards.into_iter().zip([6, 6, 20]) {
@@ -84,7 +84,7 @@ async fn call_with_several_busy_keys_logs_once_and_many_calls_are_throttled() {
     assert!(matches!(&lines[..], [line] if line.contains("/k")), "{lines:?}");
 
     sleep(secs(60)).await;
-    let _guard = holder.acquire(&key("/k")).await.unwrap();
+    let _guard = holder.acquire_unsupervised(&key("/k")).await.unwrap();
     let _calls: Vec<_> = (0..50).map(|_| start("with_lock", &locker)).collect();
     sleep(secs(20)).await;
     let lines = logged.lines_with(LINE);
@@ -95,7 +95,7 @@ async fn call_with_several_busy_keys_logs_once_and_many_calls_are_throttled() {
 async fn standby_leader_and_scheduled_job_log_no_long_wait() {
     let (store, logged) = (ScriptedStore::with_watch(), Logged::start());
     let (holder, locker) = (instance(&store, "pod-1"), instance(&store, "pod-2"));
-    let _guard = holder.acquire(&key("/k")).await.unwrap();
+    let _guard = holder.acquire_unsupervised(&key("/k")).await.unwrap();
     let leader = locker.run_as_leader(&key("/k"), |_| pending::<Result<_, Infallible>>());
     let _leader = Running::start(leader);
     let hourly = Schedule::every(secs(3600)).unwrap();

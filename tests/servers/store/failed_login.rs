@@ -13,6 +13,7 @@ use test_support::doubles::key;
 use test_support::doubles::recorded::Recorded;
 use test_support::eventually::{eventually, ms, secs, within};
 use test_support::front::{Verdict, front};
+use test_support::guards::Guards;
 use test_support::lockers::{builder_on, redis_locker, tolerant_locker, ttl_and_wait};
 use test_support::redis_server::RedisServer;
 use test_support::sentinels::Sentinel;

@@ -5,8 +5,8 @@ use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::claim::Claim;
 use crate::lock::engine::LockContext;
-use crate::lock::work::is_of_current_work;
 use crate::lock::table::{IfHeld, KnownHolder, WaitReason};
+use crate::lock::work::is_of_current_work;
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.

@@ -87,13 +87,14 @@ async fn call_skips_the_wait_for_a_removal_that_gets_no_connection_but_is_never_
         let store = ScriptedStore::new();
         // The rival's place expires first, so the store never names the leftover token.
         let rival = locker(store.clone(), LockSettings::builder().ttl(secs(20)));
-        let _place = if key.places().len() > 1 { Some(rival.acquire(&key).await.unwrap()) } else { None };
+        let _place =
+            if key.places().len() > 1 { Some(rival.acquire_unsupervised(&key).await.unwrap()) } else { None };
         let locker = locker(store.clone(), LockSettings::builder()).no_wait();
         store.next(Op::Acquire, [Act::LateReply(ms(10)), Act::Fail(StoreErrorKind::Connect)]);
         for op in [Op::Release, Op::CleanUp] {
             store.always(op, Act::Fail(StoreErrorKind::Connect));
         }
-        timeout(ms(5), locker.acquire(&key)).await.unwrap_err();
+        timeout(ms(5), locker.acquire_unsupervised(&key)).await.unwrap_err();
 
         let started = Instant::now();
         locker.with_lock(&key, async |_| ()).await.unwrap_err();

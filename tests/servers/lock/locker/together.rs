@@ -44,7 +44,7 @@ async fn check_deployment(masters: &mut [RedisServer], store: impl Fn() -> Redis
 }
 
 async fn check_later_key_is_tried_and_released(masters: &[RedisServer], [own, other]: &[Locker; 2]) {
-    let guard = other.acquire(&key("account:0")).await.unwrap();
+    let guard = other.acquire_unsupervised(&key("account:0")).await.unwrap();
     // On a cluster, an attempt that still waits for its connection would be cancelled unsent.
     own.with_locks(&accounts(&[1, 2]), async |_| {}).await.unwrap();
     let monitors = join_all(masters.iter().map(RedisServer::monitor)).await;
@@ -133,7 +133,10 @@ async fn tried_keys_exclude_other_calls_and_are_never_left_on_a_cluster() {
 async fn call_keeps_its_order_of_arrival_for_a_key_that_it_tried() {
     let redis = RedisServer::start().await;
     let holder = patient_locker(&redis.url());
-    let (a, z) = (holder.acquire(&key("a")).await.unwrap(), holder.acquire(&key("z")).await.unwrap());
+    let (a, z) = (
+        holder.acquire_unsupervised(&key("a")).await.unwrap(),
+        holder.acquire_unsupervised(&key("z")).await.unwrap(),
+    );
     let ran = Arc::new(Mutex::new(Vec::new()));
     let is_refused = |locker: &Locker, name| {
         locker.inspect().waiting().iter().any(|seen| seen.key() == key(name) && seen.refusals() > 0)
