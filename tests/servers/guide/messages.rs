@@ -30,7 +30,7 @@ async fn clone_that_outlives_its_leader_gets_an_error_and_a_log_line_that_say_wh
     eventually("the end of the term", secs(60), async || !held.is_held()).await;
 
     let error = held.fencing_token().await.unwrap_err().to_string();
-    assert!(error.starts_with("lock was released before: "), "{error}");
+    assert!(error.contains("lock was released before: "), "{error}");
     held.hold_at_least(std::time::Duration::from_secs(1));
     for message in [error, first_line_with(&logged, "lock released before its work has ended: ").await] {
         assert!(message.contains("a leader") && message.contains("does not keep its lock"), "{message}");

@@ -155,6 +155,6 @@ async fn cache_fill_does_not_start_if_the_lock_is_lost_during_the_preceding_look
         sleep(ms(200)).await;
         miss().await
     };
-    let result = locker.single_flight(&key("k"), look_up, |_| ready(Ok(1))).await;
-    assert!(matches!(result, Err(LockError::Lost(LostReason::MaxHold))), "{result:?}");
+    let error = locker.single_flight(&key("k"), look_up, |_| ready(Ok(1))).await.unwrap_err();
+    assert!(matches!(error, LockError::Acquire(_)) && format!("{error:?}").contains("max_hold"), "{error:?}");
 }

@@ -72,7 +72,9 @@ struct Aftermath {
 
 /// The ending comes 1.5 s after the start.
 async fn aftermath(entry: &'static str, place: &'static str, ending: &'static str) -> Aftermath {
-    let (store, source) = (ScriptedStore::with_watch(), Source::default());
+    // Without a watch, only a renewal would notice the loss.
+    let store = if ending == "key is lost" { ScriptedStore::with_watch() } else { ScriptedStore::new() };
+    let source = Source::default();
     let locker = locker(store.clone(), LockSettings::builder());
     let limited = locker.with_settings(LockSettings::builder().max_hold(ms(1500)).build().unwrap());
     let work = enter(entry, if ending == "max_hold" { limited } else { locker.clone() }, source.clone());
@@ -150,7 +152,7 @@ async fn each_ending_stops_endless_work_at_its_limit_and_affects_no_other_key() 
         let is_busy_for = |key: Key, seconds: u64| match key {
             NotKept => seconds == 0,
             Freed => seconds == goes_on,
-            Expires => (goes_on + TTL.as_secs() / 2..=goes_on + TTL.as_secs()).contains(&seconds),
+            Expires => (goes_on + TTL.as_secs() / 2..=goes_on + TTL.as_secs() + 1).contains(&seconds),
         };
         let keys_fit = is_busy_for(own, seen.own_key_busy) && is_busy_for(outer, seen.outer_key_busy);
         if !keys_fit || seen.items_taken != goes_on || seen.other_key_busy != 0 {

@@ -90,7 +90,8 @@ async fn leader_whose_batch_hangs_steps_down_and_batches_resume_a_ttl_later() {
     service.skip(secs(15)).await;
     sleep(secs(2)).await; // time for a standby to start too early
     assert_eq!((Work::started(), &service.redis.get("shop:outbox").await), (1, &first_term));
-    service.skip(secs(30)).await;
+    // The key expires by Redis's own clock, which the test cannot move.
+    let () = service.redis.command(&["PEXPIRE", "shop:outbox", "1"]).await;
     Work::until_started(2).await;
     assert_ne!(service.redis.get("shop:outbox").await, first_term);
     Work::end(End::Success);
