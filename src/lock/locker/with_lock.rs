@@ -99,9 +99,10 @@ impl Locker {
     /// - If a waiting call is no longer polled, any lock that it acquired is released after 1 s plus at most
     ///   one `command_timeout`. When polling resumes, the call continues at its position among the waiters.
     ///   After the fourth such stall, it fails with a timeout.
-    /// - A `current_thread` runtime runs only inside `block_on`. If the caller has left, and that runtime
-    ///   stands still or another task blocks it, the lock is not renewed. It expires within one TTL, and
-    ///   `work` is cut. This does not apply inside a server's locked handler.
+    /// - A `current_thread` runtime runs only inside `block_on`. If the caller has left, or the work is that
+    ///   of `spawn_with_lock`, the lock is not renewed while that runtime is not polled, or while another task
+    ///   blocks it. The lock then expires within one TTL, and `work` is cut. This does not apply inside a
+    ///   server's locked handler.
     ///
     /// # Errors
     ///

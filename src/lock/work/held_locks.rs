@@ -84,16 +84,7 @@ impl<'a> IntoIterator for &'a HeldLocks {
     }
 }
 
-/// Builds `HeldLocks` for tests that call a handler directly:
-///
-/// ```
-/// # use tower_redis_lock::{HeldLocks, LockGuard};
-/// # async fn transfer(_: HeldLocks) {}
-/// # async fn test(from: LockGuard, to: LockGuard) {
-/// let locks: HeldLocks = [&from, &to].iter().map(|guard| guard.held().clone()).collect();
-/// transfer(locks).await;
-/// # }
-/// ```
+/// Builds `HeldLocks` from the handles of guards, for a test that calls a handler directly.
 impl FromIterator<HeldLock> for HeldLocks {
     fn from_iter<I: IntoIterator<Item = HeldLock>>(locks: I) -> Self {
         let all: Arc<[_]> = locks.into_iter().collect();

@@ -155,9 +155,16 @@ impl Scope {
 
     /// Why the work must not continue: a lock of its chain is lost, or the work around it was cut.
     pub(super) fn stopped_by(&self) -> Option<Cause> {
-        self.chain().find_map(|scope| {
-            scope.own_loss().map(|(_, reason)| Cause::Lost(reason)).or(scope.cut_by.get().copied())
-        })
+        let mut is_detached = false;
+        for scope in self.chain() {
+            // A stream shares its scope with its handler, but work that was left earlier is no part of it.
+            let cut = scope.cut_by.get().filter(|cause| !(is_detached && **cause == Cause::StreamDropped));
+            if let Some(cause) = scope.own_loss().map(|(_, reason)| Cause::Lost(reason)).or(cut.copied()) {
+                return Some(cause);
+            }
+            is_detached |= scope.is_detached();
+        }
+        None
     }
 
     /// Marks every lock that the work runs under, and stops the detached work inside it.

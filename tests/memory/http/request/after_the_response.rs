@@ -127,6 +127,29 @@ async fn streams_that_are_left_together_use_up_no_permits_and_block_no_other_key
 }
 
 #[tokio::test(start_paused = true)]
+async fn cut_of_a_stream_cuts_the_call_that_it_awaits_but_not_one_that_the_handler_has_left() {
+    for is_awaited in [true, false] {
+        let (gate, (_, locker)) = (Gate::new(), setup(LockSettings::builder()));
+        let (own, passed) = (locker.clone(), gate.clone());
+        let handler = async move || {
+            let work = |_| async move { (passed.pass().await, passed.pass().await) };
+            let mut call = Some(async move { own.with_lock(&key("row"), work).await }.boxed());
+            if let Some(call) = call.take_if(|_| !is_awaited) {
+                timeout(secs(1), call).await.unwrap_err();
+            }
+            Body::from_stream(
+                iter(call).then(|call| call.map(|ended| ended.map(|_| ""))).chain(once(pending())),
+            )
+        };
+        drop(call(any(handler).layer(LockLayer::new(locker.clone(), key("k"))), Method::POST).await);
+        sleep(secs(1)).await;
+        gate.open_for(2);
+        assert_eq!(expires(&locker, &key("row")).await, is_awaited);
+        assert_eq!(gate.arrived(), if is_awaited { 1 } else { 2 });
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn body_of_known_length_is_cut_a_ttl_after_its_client_left() {
     let (_, locker) = setup(LockSettings::builder());
     let handler = async || {
