@@ -1,25 +1,25 @@
 //! A response stream whose work writes. The work runs in a task, because the stream ends with its client.
 
-use tokio_stream::wrappers::ReceiverStream;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Response, Status};
 use tower_redis_lock::{HeldLocks, OnDisconnect};
 
 use crate::Bank;
 use crate::accounts::DebitReply;
 
-pub type Replies = ReceiverStream<Result<DebitReply, Status>>;
+pub type Replies = UnboundedReceiverStream<Result<DebitReply, Status>>;
 
 pub fn book_all(bank: Bank, locks: HeldLocks, account: u64, amounts: Vec<i64>) -> Response<Replies> {
-    let (sender, replies) = tokio::sync::mpsc::channel(16);
+    let (sender, replies) = tokio::sync::mpsc::unbounded_channel(); // a slow client must not stall the work
     tokio::spawn(async move {
         let work = async {
             for amount in amounts {
                 let balance = bank.book(account, amount).await;
-                let _ = sender.send(Ok(DebitReply { balance })).await; // continue after a disconnect
+                let _ = sender.send(Ok(DebitReply { balance })); // continue after a disconnect
             }
         };
         if let Err(lost) = locks.run(work).await {
-            let _ = sender.send(Err(lost.into())).await;
+            let _ = sender.send(Err(lost.into()));
         }
     });
     let mut response = Response::new(Replies::new(replies));

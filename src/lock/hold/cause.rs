@@ -35,10 +35,7 @@ const AT_EXIT: &str = "shut down with Locker::serve_until or Locker::drain";
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Lost(LostReason::MaxHold) => f.write_str(
-                "the work exceeded max_hold, whose default is one TTL, and at least 30 s, after an inner call \
-                 was dropped",
-            ),
+            Self::Lost(LostReason::MaxHold) => f.write_str("the work exceeded max_hold"),
             Self::Lost(LostReason::Drained) => f.write_str("the work outlasted the timeout of the drain"),
             Self::Lost(reason) => write!(f, "a lock of the work was lost: {reason}"),
             Self::Dropped => write!(

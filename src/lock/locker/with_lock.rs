@@ -170,8 +170,9 @@ impl Locker {
     /// Otherwise, the rules of `with_lock` apply: a lost lock or `max_hold` stops the work, and a
     /// [drain](Self::drain) waits for it. The task has the caller's span, and ends after the release.
     ///
-    /// Dropping the `JoinHandle` changes nothing. Aborting the task
-    /// [cuts](crate::guide::guarantees#how-work-ends) the work. Nothing limits the number of these tasks.
+    /// Dropping the `JoinHandle` does not affect the work, but discards its output, so log errors inside `work`.
+    /// Aborting the task [cuts](crate::guide::guarantees#how-work-ends) the work. Nothing limits the number of
+    /// these tasks.
     ///
     /// # Errors
     ///

@@ -35,7 +35,8 @@ impl Locker {
     /// # }
     /// ```
     ///
-    /// Duplicate keys are locked once. If `keys` is empty, `work` runs without a lock, and without `max_hold`.
+    /// A duplicate key is locked once, but `work` gets a handle for each entry. If `keys` is empty, `work` runs
+    /// without a lock, and without `max_hold`.
     ///
     /// Do not call this while holding another lock, such as one acquired by a
     /// [`LockLayer`](crate::LockLayer): two requests could deadlock until `max_wait` elapses. Each

@@ -5,8 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::scope::{Scope, WorkKind};
+use crate::error::LostReason;
 use crate::lock::hold::Hold;
 use crate::lock::settings::OnLost;
+use crate::telemetry::Event;
 
 const HOUR: Duration = Duration::from_hours(1);
 /// The highest `max_hold` that a user can set.
@@ -54,7 +56,8 @@ impl Scope {
             WorkKind::Call => self.locks_of_callers().next().is_some(),
             kind => kind == WorkKind::Fill,
         };
-        blocks_others && self.context.settings.on_lost() == OnLost::Abort
+        let settings = &self.context.settings;
+        blocks_others && settings.on_lost() == OnLost::Abort && !settings.is_max_hold_chosen()
     }
 }
 
@@ -73,6 +76,9 @@ impl Grace {
 
 impl Drop for Grace {
     fn drop(&mut self) {
+        if let Some((hold, LostReason::MaxHold)) = self.0.own_loss() {
+            self.0.context.metrics.log().of_key(Event::GraceEnded, hold.key());
+        }
         self.0.holds.iter().for_each(Hold::lift_grace);
     }
 }

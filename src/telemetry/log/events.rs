@@ -70,6 +70,9 @@ events! {
     LeftToExpire: WARN, FiveIn10s,
         "lock left to expire: its work was stopped while it waited, and a write that it sent may still take \
          effect. The key stays busy for up to one TTL";
+    GraceEnded: WARN, FiveIn10s,
+        "work stopped after its call was dropped: a fill, or a call inside other locked work, then gets one TTL, \
+         and at least 30 s. For more time, set max_hold";
     RuntimeIsIdle: WARN, FiveIn10s,
         "lock not renewed: its caller has left, and the current_thread runtime of its work does not run. In a \
          blocking client, limit the work with max_hold instead of a timeout, or use a _scoped call";
@@ -78,7 +81,8 @@ events! {
     // A lock could not be acquired.
     HeldHere: INFO, OneInAMinute,
         "lock not acquired: lock held by this process, for another request or task";
-    HeldElsewhere: INFO, OneInAMinute, "lock not acquired: lock held by another process";
+    HeldElsewhere: INFO, OneInAMinute,
+        "lock not acquired: lock held by another process, or left to expire by work that was cut";
     Kept: INFO, OneInAMinute,
         "lock not acquired: lock kept on purpose after an earlier run finished, so that the same work does \
          not repeat too soon";
@@ -181,8 +185,8 @@ events! {
         "cache value not filled within max_wait: gave up waiting for another caller to compute it";
     FillFailed: WARN, FiveInAMinute, "cache fill failed: the next caller will try to compute the value";
     FillDropped: WARN, FiveInAMinute,
-        "cache fill dropped with its caller: the caller was cancelled before the value was computed. Use \
-         single_flight instead of single_flight_scoped to let the fill finish";
+        "cache fill dropped with its caller: the caller was cancelled before the value was computed. Unless \
+         the process is exiting, use single_flight instead of single_flight_scoped to let the fill finish";
     FillIsSlow: WARN, FiveInAMinute,
         "cache fill runs for longer than max_wait, so callers that wait for the value may time out: raise \
          max_wait, or speed up the fill";
@@ -212,10 +216,7 @@ pub(super) fn cause_of_loss(reason: LostReason) -> &'static str {
         }
         LostReason::TakenOver => "Another holder has the lock now: check for duplicate work",
         LostReason::Unconfirmed => "The store confirmed no renewal in time: check that it is reachable",
-        LostReason::MaxHold => {
-            "The work exceeded its time limit: look for a slow call, or raise max_hold. Its default is one TTL, \
-             and at least 30 s, after a fill or an inner call was dropped"
-        }
+        LostReason::MaxHold => "The work exceeded its time limit: look for a slow call, or raise max_hold",
         LostReason::Drained => "The work outlasted the shutdown timeout: raise that timeout to let it finish",
         LostReason::Released => "The lock was released before its work had ended",
     }

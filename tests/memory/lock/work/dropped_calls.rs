@@ -72,7 +72,10 @@ async fn limit_of_a_dropped_call_is_a_default_that_settings_replace_and_steps_ex
             outer.with_lock(&key("outer"), |_| inner).await.unwrap().unwrap_err();
             dropped.await;
             assert_eq!(began.elapsed().as_secs(), ends_after, "{way}, {name}");
+            sleep(ms(1)).await;
             assert!(log.lines_with("lock lost")[0].contains("raise max_hold"), "{}", log.text());
+            let explained = log.lines_with("after its call was dropped").len();
+            assert_eq!(explained, usize::from(!way.contains("max_hold")), "{way}: {}", log.text());
         }
     }
 }
