@@ -80,10 +80,11 @@ forward_updates!(metrics::HistogramFn => metrics_0_24::Histogram, f64, record);
 
 /// The address of the application's own 0.24 recorder, if it has one.
 fn address_of_0_24() -> Option<usize> {
-    if FORWARDS_0_24.load(Ordering::Relaxed) {
-        return None;
-    }
-    metrics_0_24::with_recorder(|recorder| address_if_installed(recorder))
+    metrics_0_24::with_recorder(|recorder| {
+        // The forwarder has no size, which tells it from a thread's local recorder, as in a test.
+        let is_forwarder = size_of_val(recorder) == 0 && FORWARDS_0_24.load(Ordering::Relaxed);
+        address_if_installed(recorder).filter(|_| !is_forwarder)
+    })
 }
 
 /// Calls `f` with the active recorder and its id. The id is the recorder's address, so it may be

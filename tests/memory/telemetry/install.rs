@@ -66,6 +66,34 @@ async fn custom_prometheus_builder_applies_to_a_locker_created_before_installati
     assert_exported(service, &[r#"tower_lock_held{region="eu",lock="default"} 0"#]).await;
 }
 
+#[test]
+fn local_recorder_of_metrics_0_24_gets_the_lock_metrics_after_install() {
+    use metrics_0_24::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+
+    struct Gauges(std::cell::Cell<u32>);
+    impl Recorder for Gauges {
+        fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+        fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
+            Counter::noop()
+        }
+        fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+            self.0.update(|count| count + 1);
+            Gauge::noop()
+        }
+        fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+            Histogram::noop()
+        }
+    }
+    if !is_alone() {
+        return;
+    }
+    let (_service, gauges) = (install().unwrap(), Gauges(0.into()));
+    metrics_0_24::with_local_recorder(&gauges, || locker().register_metrics());
+    assert!(gauges.0.get() > 0);
+}
+
 fn assert_install_is_refused() {
     let error = install().unwrap_err().to_string();
     assert!(error.contains("installed already") && error.contains("install_with"), "{error}");
