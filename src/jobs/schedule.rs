@@ -45,35 +45,7 @@ type NextAfter = dyn Fn(WallTime) -> Option<WallTime> + Send + Sync;
 /// # Ok::<_, tower_redis_lock::ConfigError>(())
 /// ```
 ///
-/// # Testing a schedule
-///
-/// With a paused tokio clock, a day passes instantly. The locker, the store and the background task all
-/// have to use that clock. [`Clock::tokio_at`](crate::Clock::tokio_at) also sets the date, so the test
-/// does not depend on when it runs. Each locker here represents one instance. In your test, replace
-/// `tokio::main` with `tokio::test`, and enable tokio's feature `test-util`.
-///
-/// ```
-/// use std::time::{Duration, UNIX_EPOCH};
-/// use tower_redis_lock::{Clock, KeeperMode, Locker, MemoryStore, Run, Schedule};
-///
-/// #[tokio::main(flavor = "current_thread", start_paused = true)]
-/// async fn main() -> Result<(), Box<dyn std::error::Error>> {
-///     let day = Duration::from_hours(24);
-///     let midnight = UNIX_EPOCH + 20_000 * day; // 4 October 2024
-///     let clock = Clock::tokio_at(midnight - day / 2);
-///     let store = MemoryStore::with_clock(clock.clone());
-///     let (sender, mut ticks) = tokio::sync::mpsc::unbounded_channel();
-///     for _instance in 0..2 {
-///         let builder = Locker::builder(store.clone(), "test:").clock(clock.clone());
-///         let (locker, sender) = (builder.keeper(KeeperMode::Task).build()?, sender.clone());
-///         let work = move |run: Run| std::future::ready(sender.send(run.due()));
-///         tokio::spawn(locker.run_on_schedule("bills", Schedule::every(day)?, work));
-///     }
-///     assert_eq!(ticks.recv().await, Some(midnight));
-///     assert_eq!(ticks.recv().await, Some(midnight + day)); // no tick has run twice
-///     Ok(())
-/// }
-/// ```
+/// To test a schedule, use [paused time](crate::guide::testing#paused-time).
 #[derive(Clone)]
 #[doc(alias = "cron")]
 pub struct Schedule {
@@ -199,8 +171,10 @@ impl Schedule {
     ///
     /// **With this setting, retries end with the window too,** so it must outlast a run and a restart.
     ///
-    /// A killed run is retried only after its locks have expired, so a window under a minute
-    /// [shortens the default TTL](crate::guide::jobs#scheduled-jobs).
+    /// A killed run is retried only after its locks have expired, which must happen within the window. If the
+    /// window is between 3 s and a minute, the job therefore lowers the default TTL to half of the window, or
+    /// to 3 s if that is more. A stall of Redis for that long can then stop a run. The last try needs no
+    /// retry, so it has the usual TTL. A TTL that you set is never lowered.
     #[must_use]
     pub fn start_within(self, start_within: Duration) -> Self {
         let start_within = start_within.clamp(SHORTEST_START_WITHIN, LONGEST_PERIOD);
@@ -210,7 +184,8 @@ impl Schedule {
     /// The maximum number of tries per tick, across all instances. Default: 10.
     ///
     /// Every try counts, even one that crashes or is stopped by a deployment. Set this to 1 if a
-    /// partial run must not be repeated, such as one that has sent half of its emails. Zero is
+    /// partial run must not be repeated, such as one that has sent half of its emails. Such a run is
+    /// then never completed. Zero is
     /// logged as an error and treated as 1.
     ///
     /// With clock skew, a tick can be tried more often than this, unless the limit is 1. The store
@@ -228,7 +203,7 @@ impl Schedule {
     /// Limits how many jobs with the same [name](crate::Locker::with_name) run concurrently in this
     /// process. Default: no limit.
     ///
-    /// Use this when [many jobs](crate::guide::jobs#a-job-for-each-tenant) are due at the same time
+    /// Use this when [many jobs](crate::Locker::run_on_schedule_for) are due at the same time
     /// and share a resource, such as a connection pool. A waiting job holds no lock and uses none
     /// of its `max_tries`, so another instance can run it.
     ///
@@ -296,7 +271,7 @@ impl Schedule {
     /// tick that is due but has not run yet.
     ///
     /// Calling this method again overwrites the previous value. If you need both a tenant's
-    /// activation time and a cutoff for a [schedule change](crate::guide::jobs#change-a-schedule),
+    /// activation time and a cutoff for a schedule change,
     /// pass whichever is later, as in `activated_at.max(midnight)`.
     ///
     /// During a rolling restart, both the old and the new schedule are active. Without a cutoff, a
@@ -307,6 +282,9 @@ impl Schedule {
     /// | at 03:00, you move the tick from 02:00 to 04:00 | the job runs a second time that day |
     /// | at 03:30, you move the tick from 04:00 to 02:00 | 02:00 is over an hour ago, so the job does not run that day: run it manually |
     /// | at 02:30, you change the name or the key | the new job repeats the 02:00 run, even if the old job is still running |
+    ///
+    /// To get one run each day, deploy after the day's run has succeeded, and pass tomorrow's date as a fixed
+    /// `time`. If you deploy earlier, that day's run is skipped without an alert.
     #[must_use]
     pub fn not_before(self, time: WallTime) -> Self {
         Self { not_before: Some(time), ..self }

@@ -113,7 +113,7 @@ impl LockKey {
     /// bookings while no import is running.
     ///
     /// The import waits for earlier bookings. Later bookings
-    /// [normally](crate::guide::guarantees#order-of-arrival) wait for the import, and get 429 after
+    /// [normally](crate::Locker::with_lock) wait for the import, and get 429 after
     /// their `max_wait`. If a process is killed, its places block imports until they expire. To wait
     /// that long, set `IMPORT_WAIT` above the TTL.
     ///

@@ -1,7 +1,7 @@
 //! The name of every metric, and the bucket edges of the histograms.
 //!
 //! The names are exported as they are: they contain the prefix, the base unit and `_total`. The label `lock` is the
-//! locker's name, `store` the store's. The [guide](crate::guide::metrics) lists the values of the other labels.
+//! locker's name, `store` the store's. The [catalogue](crate::guide::catalogue) lists the values of the other labels.
 
 use super::labels::*;
 use crate::store::{Operation, StoreErrorKind};
@@ -178,7 +178,10 @@ mod tests {
     #[test]
     fn metrics_guide_lists_every_metric_of_the_catalogue() {
         let table: String = CATALOGUE.iter().map(row).collect();
-        let guide = include_str!("../../guide/metrics.md").replace('\r', "");
-        assert!(guide.contains(&format!("--- |\n{table}\n")), "put this into guide/metrics.md:\n{table}");
+        let guide = include_str!("../../reference/catalogue.md").replace('\r', "");
+        assert!(
+            guide.contains(&format!("--- |\n{table}\n")),
+            "put this into reference/catalogue.md:\n{table}"
+        );
     }
 }

@@ -8,13 +8,11 @@ use std::path::Path;
 const COPIES: &[(&str, &str, &str)] = &[
     ("README.md", "async fn main", "examples/basic.rs"),
     ("README.md", "with_lock(", "tests/servers/guide/readme.rs"),
-    ("guide/hyper_and_tonic.md", "fn locked_transfers", "examples/hyper.rs"),
     ("guide/hyper_and_tonic.md", "let uploads", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "fn upload", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "from_boxed", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "fn router", "examples/grpc/tests/guide/key_from_message.rs"),
     ("guide/hyper_and_tonic.md", "fn to_status", "examples/grpc/tests/guide/in_handler.rs"),
-    ("guide/hyper_and_tonic.md", "fn all_amounts", "examples/grpc/src/import.rs"),
     ("guide/hyper_and_tonic.md", "io::Error::other", "tests/servers/guide/recipes/hyper_upload.rs"),
     ("guide/hyper_and_tonic.md", "Server::add_service", "tests/servers/guide/recipes/wrapped_body.rs"),
     ("guide/hyper_and_tonic.md", "fn book_all", "examples/grpc/src/batch.rs"),
@@ -30,8 +28,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/jobs.md", "jiff = ", "Cargo.toml"),
     ("guide/jobs.md", "fn three_in_berlin", "tests/servers/guide/schedule.rs"),
     ("guide/jobs.md", "fn start_relay", "tests/servers/guide/recipes/leader.rs"),
-    ("guide/jobs.md", "held().clone()", "tests/servers/guide/recipes/kept_lock.rs"),
-    ("guide/jobs.md", "fn for_prices", "tests/servers/guide/recipes/cache.rs"),
+    ("guide/jobs.md", "fn prices", "tests/servers/guide/recipes/cache.rs"),
     ("guide/jobs.md", "archive_order(42)", "tests/servers/guide/recipes/archive.rs"),
     ("guide/keys.md", "/orders/{id}/ship", "tests/memory/http/key_fn/guide.rs"),
     ("guide/keys.md", "fn spend", "tests/memory/http/key_fn/guide.rs"),
@@ -42,24 +39,20 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("guide/layers.md", "fn protect", "tests/servers/guide/recipes/stack.rs"),
     ("guide/layers.md", "own_order", "tests/servers/guide/recipes/authorization.rs"),
     ("guide/layers.md", "own_order", "tests/servers/guide/recipes/key_function.rs"),
-    ("guide/layers.md", "max_fails", "tests/servers/guide/health_checks.rs"),
-    ("guide/layers.md", "proxy_next_upstream", "tests/servers/guide/health_checks.rs"),
+    ("reference/deployment.md", "max_fails", "tests/servers/guide/health_checks.rs"),
+    ("reference/deployment.md", "proxy_next_upstream", "tests/servers/guide/health_checks.rs"),
     ("guide/layers.md", "post(deposit)", "tests/recipes/transactions.rs"),
-    ("guide/layers.md", "fn serve", "tests/servers/guide/schedule.rs"),
-    ("guide/layers.md", "fn serve", "tests/servers/lock/locker/shutdown/whole_process.rs"),
     ("guide/metrics.md", "route_service(\"/metrics\", install()", "examples/metrics/src/first_metrics.rs"),
     ("guide/metrics.md", "add_global_label", "examples/metrics/src/own_builder.rs"),
     ("guide/metrics.md", "use axum_prometheus", "examples/metrics/src/beside_axum_prometheus.rs"),
-    ("guide/metrics.md", "metrics_prometheus::", "examples/metrics/src/prometheus_crate.rs"),
-    ("guide/metrics.md", "fn provider", "examples/metrics/src/open_telemetry.rs"),
     ("guide/migrating.md", "post(ship)", "tests/servers/guide/changing_keys.rs"),
     ("guide/recipes.md", "fn payments", "tests/servers/guide/recipes/payment.rs"),
     ("guide/recipes.md", "fn send_code", "tests/servers/guide/recipes/cooldown.rs"),
     ("guide/recipes.md", "fn three_per_tenant", "tests/servers/guide/recipes/semaphore.rs"),
     ("guide/redis.md", "bb8::Pool", "tests/servers/guide/recipes/pool.rs"),
-    ("guide/troubleshooting.md", "InspectService", "tests/servers/guide/recipes/debug_locks.rs"),
-    ("guide/uploads.md", "fn upload", "tests/servers/guide/recipes/partial_upload.rs"),
-    ("guide/uploads.md", "post(upload)", "tests/servers/guide/recipes/stalled_upload.rs"),
+    ("reference/troubleshooting.md", "InspectService", "tests/servers/guide/recipes/debug_locks.rs"),
+    ("guide/layers.md", "fn upload", "tests/servers/guide/recipes/partial_upload.rs"),
+    ("guide/layers.md", "post(upload)", "tests/servers/guide/recipes/stalled_upload.rs"),
     ("src/http/extractor/header.rs", "x-customer", "tests/servers/guide/recipes/extractors.rs"),
     ("src/http/extractor/header.rs", "x-tenant", "tests/servers/guide/recipes/extractors.rs"),
     ("src/http/extractor/mod.rs", "per_page", "tests/servers/guide/recipes/extractors.rs"),
@@ -78,6 +71,7 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/http/options/policy.rs", "fn chat", "tests/servers/guide/recipes/stream.rs"),
     ("src/lock/locker/drain.rs", "fn wait_for_a_scrape", "tests/servers/guide/recipes/last_scrape.rs"),
     ("src/lock/locker/serve.rs", "fn serve", "tests/servers/guide/schedule.rs"),
+    ("src/lock/locker/serve.rs", "fn serve", "tests/servers/lock/locker/shutdown/whole_process.rs"),
 ];
 
 /// Like [`COPIES`], for a test that runs only the marked paragraph of a recipe, around other work.
@@ -172,7 +166,7 @@ fn each_excerpt_of_a_recipe_matches_the_file_that_runs_it() {
 /// GitHub shows the lines that rustdoc hides, and they do not compile.
 #[test]
 fn guide_code_blocks_have_no_hidden_doctest_lines() {
-    for file in fs::read_dir(root().join("guide")).unwrap() {
+    for file in ["guide", "reference"].iter().flat_map(|folder| fs::read_dir(root().join(folder)).unwrap()) {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         let rust = code_of(&text).into_iter().filter(|(language, _)| language.starts_with("rust"));
         let lines = rust.flat_map(|(_, block)| block.lines());

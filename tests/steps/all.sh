@@ -27,7 +27,7 @@ install_programs_for() { # STEP...
         programs+=("${redis[@]}" openssl=openssl prometheus=prometheus python3=python3)
         programs+=(pkg-config=pkg-config /usr/include/openssl/ssl.h=libssl-dev)
         ;;
-      pages) programs+=("${redis[@]}" git=git openssl=openssl proot=proot python3=python3) ;;
+      pages) programs+=(git=git proot=proot) ;;
       links | requirements) programs+=(python3=python3) ;;
       scripts | licences) programs+=(git=git) ;;
     esac

@@ -53,19 +53,6 @@ copy_of_the_hyper_example() {
   python3 tests/steps/transfer_with_hyper.py "$outside/target/debug/hyper_service"
 }
 
-# Follows guide/troubleshooting.md in a project that has two versions of http-body.
-update_alongside_old_reqwest() {
-  local command
-  command=$(grep -o 'cargo update http-body@[0-9.]* tokio' guide/troubleshooting.md)
-  new_application old_reqwest reqwest@0.11 --no-default-features
-  cd "$app" || exit
-  cargo update --quiet http-body@1 --precise 1.0.1
-  if cargo update --quiet http-body tokio 2>log; then return 1; fi
-  grep ambiguous log
-  sh -exc "$command --quiet"
-  if cargo pkgid http-body@1.0.1 2>/dev/null; then return 1; fi
-}
-
 step_applications() {
   build_outside
   echo "building the hyper example"
@@ -75,7 +62,6 @@ step_applications() {
   cargo update --quiet --manifest-path "$app/Cargo.toml" http-body --precise 1.0.1
   add_lock_and_build prometheus
   python3 tests/steps/lock_an_order.py "$outside/target/debug/old_lock_file"
-  (update_alongside_old_reqwest)
 
   build_own_exporter
   build_application own_counters prometheus metrics@0.25 metrics-exporter-prometheus@0.19
@@ -115,7 +101,7 @@ test_recorder_detection() {
 step_requirements() {
   (test_recorder_detection)
   build_outside
-  cp -rp src guide README.md "$outside"
+  cp -rp src guide reference README.md "$outside"
   # The library alone: the dependencies of tests and other packages would raise the lowest versions.
   sed '/^\[workspace\]/,/^$/d; /dev-dependencies\]/,/^$/d; /^\[\[/,/^$/d; /^\[profile.release/,/^$/d' \
     Cargo.toml >"$outside/Cargo.toml"

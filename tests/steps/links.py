@@ -6,6 +6,9 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+# The folders whose pages rustdoc shows too.
+MANUAL = ("guide/", "reference/")
+
 
 def prose(page: str) -> str:
     return re.sub(r"(?ms)^ *```.*?^ *```", "", Path(page).read_text(encoding="utf-8"))
@@ -35,9 +38,9 @@ def mistakes(page: str, published: set[str]) -> Iterator[str]:
             yield f"{link} is not a file of the package"
         elif anchor and anchor not in anchors(target):
             yield f"{link} names no heading"
-        elif path and page.startswith("guide/"):
-            name = link.replace(".md", "")
-            if link in inline or defined.get(name) != link or not target.startswith("guide/"):
+        elif path and page.startswith(MANUAL):
+            name = Path(link).name.replace(".md", "")
+            if link in inline or defined.get(name) != link or not target.startswith(MANUAL):
                 yield f"rustdoc cannot follow {link}: write [text][{name}] and '[{name}]: {link}'"
             elif f'"{name}"' not in Path("src/lib.rs").read_text(encoding="utf-8"):
                 yield f"rustdoc cannot follow {link}: add it to the list in src/lib.rs"

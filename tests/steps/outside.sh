@@ -12,7 +12,7 @@ build_outside() {
 # Continues in a copy of the checkout, whose manifest and lock file a step may change.
 copy_checkout_outside() {
   build_outside
-  tar -c --exclude=node_modules Cargo.* README.md benches examples guide src tests dashboards | tar -x -C "$outside"
+  tar -c --exclude=node_modules Cargo.* README.md benches examples guide reference src tests dashboards | tar -x -C "$outside"
   cd "$outside" || exit
 }
 

@@ -47,19 +47,6 @@ berlin_without_zoneinfo() {
   env -u TZDIR proot "${hidden[@]}" "$program"
 }
 
-cache_with_and_without_tls() {
-  local program=$outside/target/debug/cache feature
-  application_with cache guide/jobs.md 'redis ='
-  build_with_recipe guide/jobs.md 'fn for_prices'
-  python3 tests/steps/run_with_redis.py "$program" redis
-  # The TLS feature that guide/redis.md prefers, and the one that the recipe's page adds.
-  cargo add --quiet --manifest-path "$app/Cargo.toml" --path "$PWD" --features tls-rustls-aws-lc
-  feature=$(grep -oE 'tokio-[a-z-]+-comp' guide/jobs.md || true)
-  cargo add --quiet --manifest-path "$app/Cargo.toml" redis --features "$feature"
-  build_with_recipe guide/jobs.md 'fn for_prices'
-  python3 tests/steps/run_with_redis.py "$program" rediss
-}
-
 key_from_a_uuid() {
   application_with keys guide/keys.md 'uuid ='
   { echo '{'; block_with guide/keys.md 'fn order_of'; echo 'app }'; } >"$app/src/route.rs"
@@ -75,10 +62,7 @@ tests_of_a_user() {
   application_with testing guide/testing.md '[dev-dependencies]'
   # The page's features of tokio must be enough, without those of the quick start.
   sed -i '/^tokio .*"full"/d' "$app/Cargo.toml"
-  # The page sends its reader to the test in the documentation of `Schedule`.
-  { cat guide/testing.md; sed -n '/^\/\/\/ # Testing a schedule/,/^#/s|^/// \{0,1\}||p' src/jobs/schedule.rs; } >"$app/page.md"
-  grep -q start_paused "$app/page.md"
-  test_page "$app/page.md"
+  test_page guide/testing.md
 }
 
 uploads_in_hyper() {
@@ -99,7 +83,7 @@ install_in_a_workspace() { # MEMBERS FOLDER_OF_THE_MEMBER CURE
   echo 'pub use tower_redis_lock::Locker;' >"$root/$2/src/lib.rs"
   printf '[workspace]\nresolver = "3"\nmembers = ["%s"]\n' "$1" >"$root/Cargo.toml"
   cp Cargo.lock "$root"
-  words=$(grep -o 'multiple workspace roots [a-z ]*' guide/troubleshooting.md)
+  words=$(grep -o 'multiple workspace roots [a-z ]*' reference/troubleshooting.md)
   if readme_block sh | (cd "$root/$2" && sh -e && cargo tree) >"$root/log" 2>&1; then return 1; fi
   grep "^error: ${words:?}" "$root/log"
   echo "${3:?}" >>"$root/Cargo.toml"
@@ -110,9 +94,8 @@ install_in_a_workspace() { # MEMBERS FOLDER_OF_THE_MEMBER CURE
 step_pages() {
   build_outside
   install_in_a_workspace shop shop "$(grep -o 'exclude = [^`]*' README.md)"
-  install_in_a_workspace 'crates/*' crates/shop "$(grep -o 'exclude = ."crates/[^`]*' guide/troubleshooting.md)"
+  install_in_a_workspace 'crates/*' crates/shop "$(grep -o 'exclude = ."crates/[^`]*' reference/troubleshooting.md)"
   berlin_without_zoneinfo
-  cache_with_and_without_tls
   key_from_a_uuid
   stack_of_layers
   tests_of_a_user

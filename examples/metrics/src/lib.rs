@@ -1,4 +1,4 @@
-//! The recipes of `guide/metrics.md`, one in each module.
+//! The recipes of `guide/metrics.md` and of this folder's README, one in each module.
 
 pub mod beside_axum_prometheus;
 pub mod first_metrics;

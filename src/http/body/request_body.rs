@@ -31,7 +31,7 @@ use crate::http::BoxBody;
 /// depth of the cause depends on the other layers. Test the error *before* converting it:
 /// `anyhow::Error::from_boxed` and `io::Error::other` hide the outermost error from that search.
 ///
-/// The sections below add to the [guide](crate::guide::uploads), and apply to axum's body too.
+/// The sections below add to the [guide](crate::guide::layers#uploads), and apply to axum's body too.
 ///
 /// # Cut-off uploads
 ///
@@ -40,7 +40,7 @@ use crate::http::BoxBody;
 /// has timed the request out, because the client may have ended it in reaction to the timeout.
 ///
 /// The layer cannot notice a cut-off upload in the following cases, so the handler must
-/// [check the length](crate::guide::uploads#partial-uploads):
+/// [check the length](crate::guide::layers#uploads):
 ///
 /// - A client reaches its own deadline before the server's timeout, and ends its body normally.
 /// - Over HTTP/1, a client ends a chunked upload early after it has received a 504.

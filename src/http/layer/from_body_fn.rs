@@ -121,7 +121,7 @@ impl LockLayer<FromFn<RequestBody>> {
     ///   folder while one of its files is being written. If that matters, lock the user or the share
     ///   instead of the path.
     /// - Reads are not locked, and an upload can break off, so write to a temporary file,
-    ///   [check its length](crate::guide::uploads#partial-uploads), and rename it.
+    ///   [check its length](crate::guide::layers#uploads), and rename it.
     /// - `COPY` locks its source too, so that it cannot copy half of a `PATCH`. A second copy of
     ///   one file therefore waits for the first, and gets 409 after `max_wait`.
     pub fn from_body_fn<F, Fut>(locker: Locker, keys: F) -> Self

@@ -93,7 +93,7 @@ use crate::lock::Locker;
 ///
 /// # Request bodies
 ///
-/// If a handler saves an upload, read the [guide to uploads](crate::guide::uploads). Outside axum, read
+/// If a handler saves an upload, read the [guide to uploads](crate::guide::layers#uploads). Outside axum, read
 /// [hyper and tonic](crate::guide::hyper_and_tonic).
 ///
 /// # Resource limits
@@ -107,7 +107,7 @@ use crate::lock::Locker;
 /// | send bodies while waiting, or after a refusal | the [body limits](crate::RequestBody#unread-bodies) |
 /// | create lock keys in Redis | one per running request, or up to `max_keys` (100) with a key function |
 /// | make keys long | 321 bytes plus the prefix, or 4,096 with `LockKey::exact`. Semaphore and queue keys repeat the prefix and add a few bytes |
-/// | create queues and fencing counters in Redis | one of each per key; they [expire](crate::guide::redis#what-is-stored) seconds after their last use |
+/// | create queues and fencing counters in Redis | one of each per key; they [expire](crate::guide::operations#what-is-stored) seconds after their last use |
 /// | disconnect, so that locks are released in the background | 100,000 queued releases; additional locks expire after their TTL |
 /// | leave handlers running after a disconnect | 1,000 per layer, plus requests that were already running or waiting; new requests get 503 |
 /// | fill the log | 5 lines in 10 s for each kind of warning and lock name |

@@ -340,7 +340,7 @@ impl Rejection {
     ///
     /// The work runs even if its client left while waiting for the lock. actix's own shutdown drops such
     /// work, so drain the locker first. With actix-web 4.11 or newer, add this to your `HttpServer`.
-    /// `shutdown` is the guide's [signal future](crate::guide::layers#graceful-shutdown), with `async move`:
+    /// `shutdown` is the signal future of [`serve_until`](crate::Locker::serve_until), with `async move`:
     ///
     /// ```rs
     /// let server = server.shutdown_signal(async move {

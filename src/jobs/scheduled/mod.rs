@@ -142,7 +142,7 @@ impl Locker {
     /// | the schedule has no more ticks | the future ends |
     ///
     /// A killed run can be retried only after its locks expire, so a short window
-    /// [shortens the default TTL](crate::guide::jobs#scheduled-jobs). The job never shortens it below
+    /// [shortens the default TTL](Schedule::start_within). The job never shortens it below
     /// three times `command_timeout`.
     ///
     /// Between ticks, a wrong password or a dead Redis raises no alert, and is not logged. Call

@@ -4,7 +4,7 @@
 //! detached work may never be polled again, while the background thread would renew its locks until
 //! `max_hold`. Each such renewal therefore waits for a sign that the runtime still runs.
 //!
-//! Another task that blocks the thread looks the same. A server's runtime does not stand still, so its
+//! Another task that blocks the thread looks the same. A server's runtime is always polled, so its
 //! requests are exempt, and keep their locks while the thread is blocked.
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub(crate) struct OneThread {
 }
 
 impl OneThread {
-    /// Registers the work with its locks. Returns `None` for a runtime that never stands still.
+    /// Registers the work with its locks. Returns `None` for a runtime that has its own threads.
     pub(crate) fn of<'a>(runtime: &Handle, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Option<Arc<Self>> {
         if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
             return None;

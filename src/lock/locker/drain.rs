@@ -213,7 +213,7 @@ impl ShutdownReport {
     /// ```
     ///
     /// This final scrape lets the `TowerLockHeldLeak` alert report handlers that the shutdown
-    /// cancelled. Extend the platform's [grace period](crate::guide::layers#graceful-shutdown) to cover
+    /// cancelled. Extend the platform's [grace period](crate::guide::deployment#shutdown) to cover
     /// the sleep. In Kubernetes, use a `PodMonitor`, because a `ServiceMonitor` can miss a terminating
     /// pod.
     pub fn stopped(&self) -> usize {

@@ -15,8 +15,7 @@ use crate::telemetry::{Details, Event};
 
 impl Locker {
     /// Runs a server or a [worker](crate::guide::jobs#a-queue-worker) until `signal` resolves, then shuts it down and
-    /// [drains](Self::drain) this locker. The [guide](crate::guide::layers#graceful-shutdown) has the settings for Docker and
-    /// Kubernetes.
+    /// [drains](Self::drain) this locker. Docker and Kubernetes [need settings](crate::guide::deployment#shutdown) for that.
     ///
     /// The `server` closure receives a future that resolves when the server must stop accepting
     /// connections. The closure returns the server's future, which should complete once the last

@@ -58,7 +58,7 @@ impl Locker {
     /// # Waiting
     ///
     /// The call waits for up to `max_wait`. After a Redis
-    /// [restart or failover](crate::guide::guarantees#restarts-and-failovers), new work is held back for 0.5 s.
+    /// [restart or failover](crate::guide::operations#restarts-and-failovers), new work is held back for 0.5 s.
     ///
     /// While the store is known to be down, a new call fails immediately, so back off before retrying. An
     /// outage is normally known after a second of failures, or after a few seconds if all calls wait
@@ -77,9 +77,9 @@ impl Locker {
     /// - Handlers take less than 10 ms, or several semaphore permits become free together.
     /// - The earlier request's process is overloaded, or has not polled that request for over a second.
     /// - The requests are waiting for a cache fill.
-    /// - Redis loses or refuses the [queue](crate::guide::redis#what-is-stored), or more than 64
+    /// - Redis loses or refuses the [queue](crate::guide::operations#what-is-stored), or more than 64
     ///   processes wait.
-    /// - Redis is [overloaded](crate::guide::redis#load-and-overload), or was in the last 2 s. If many
+    /// - Redis is [overloaded](crate::guide::operations#load-and-overload), or was in the last 2 s. If many
     ///   keys have waiters, a network that suddenly becomes slower counts as an overload for up to 8 s.
     ///   Tens of milliseconds of jitter can count as an overload at any time, even at a few hundred
     ///   requests a second.

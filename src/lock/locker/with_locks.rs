@@ -49,8 +49,13 @@ impl Locker {
     /// lock cannot be acquired, the others are released. Free keys are acquired even if `max_wait` is zero.
     /// `max_hold` starts when the call has all its locks.
     ///
-    /// [Semaphore keys](LockKey::at_most) are acquired last, and the call waits first for the one that [sorts
-    /// first](crate::guide::recipes#semaphores).
+    /// Free keys take one round trip for each 128, if the call can still wait for 100 ms and has no semaphore
+    /// key. For that, the call tries its keys together, and releases those after the first busy one. A call or
+    /// route that does not wait can therefore find such a key busy for a few round trips, or for one
+    /// `command_timeout` if a master stops answering. For 5 s after a store error, keys are acquired one by one.
+    ///
+    /// [Semaphore keys](LockKey::at_most) are acquired last, in alphabetical order. For a limit per tenant and a
+    /// common limit, [nest two locks](crate::guide::recipes#semaphores) instead.
     ///
     /// The keys may include several [places](LockKey::places) (permits) of one semaphore. The call
     /// then waits for those places concurrently. Only one multi-place call per semaphore waits at

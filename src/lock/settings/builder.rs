@@ -63,7 +63,7 @@ impl LockSettingsBuilder {
     /// How long a lock may be held: 10 ms to 7 days, or `None` for no limit. The time starts when
     /// the acquiring call returns. Once it has elapsed, renewal stops and the lock is reported as
     /// lost with [`LostReason::MaxHold`](crate::LostReason::MaxHold). The default
-    /// [depends on the work](crate::guide::jobs#work-that-hangs): 5 minutes for a request, and at least
+    /// [depends on the work](crate::guide::guarantees#how-work-ends): 5 minutes for a request, and at least
     /// 1 hour for a job. A guard has none. A value that you choose for an inner call extends the defaults
     /// around that call. A [leader](crate::Locker::run_as_leader) ignores this setting.
     pub fn max_hold(mut self, hold: impl Into<Option<Duration>>) -> Self {

@@ -127,7 +127,7 @@ async fn diagnosis_of_a_refused_write_gives_advice_specific_to_the_redis_error()
         ("-MISCONF Redis is configured to save RDB snapshots", "cannot write to its disk"),
         ("-NOREPLICAS Not enough good replicas to write.", "min-replicas-to-write"),
         ("-READONLY You can't write against a read only replica.", "Use the address of the master"),
-        ("-NOPERM No permissions to access a key", "permissions that guide/redis.md lists"),
+        ("-NOPERM No permissions to access a key", "permissions that reference/operations.md lists"),
     ] {
         let replies = [("SET", reply), ("EVAL", reply), ("EVALSHA", reply)];
         assert_diagnosis("redis://HOST", &replies, advice).await;

@@ -84,10 +84,10 @@ pub(super) fn advice(error: &StoreError) -> &'static str {
         }
         Auth => "Check the user and the password; special characters must be percent-encoded.",
         Tls => "Check the certificates: guide/redis.md lists the settings for TLS.",
-        NoPermission => "Give the user the permissions that guide/redis.md lists.",
+        NoPermission => "Give the user the permissions that reference/operations.md lists.",
         ReadOnly => "Use the address of the master instead of a replica.",
         OutOfMemory => "Redis is out of memory: raise maxmemory, or give the server more memory.",
-        _ => "Look up the kind of error in guide/troubleshooting.md.",
+        _ => "Look up the kind of error in reference/troubleshooting.md.",
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn troubleshooting_guide_lists_each_kind_of_store_error() {
-        let rows = include_str!("../../../guide/troubleshooting.md").lines();
+        let rows = include_str!("../../../reference/troubleshooting.md").lines();
         let kinds: String = rows.filter_map(|row| row.strip_prefix('|')?.split('|').next()).collect();
         for kind in StoreErrorKind::ALL {
             assert!(kinds.contains(&format!("`{}`", kind.as_str())), "{kind:?}");

@@ -1,4 +1,4 @@
-//! Every command of `dashboards/RUNBOOK.md` works, with the permissions that `guide/redis.md` recommends.
+//! Every command of `dashboards/RUNBOOK.md` works, with the permissions that `reference/operations.md` recommends.
 
 use std::process::Command;
 use std::time::Instant;
@@ -30,7 +30,7 @@ pub(super) fn shell_with_locks(script: &str) -> Command {
 #[tokio::test]
 async fn runbook_commands_succeed_and_identify_the_lock_holder() {
     let redis = RedisServer::start().await;
-    let guide = include_str!("../../../guide/redis.md");
+    let guide = include_str!("../../../reference/operations.md");
     let user = blocks(guide, "text").into_iter().find(|block| block.starts_with("ACL SETUSER")).unwrap();
     let user = user.replace("PASSWORD", "secret").replace("shop:prod:", "orders:");
     let () = redis.command(&user.split_whitespace().collect::<Vec<_>>()).await;

@@ -1,4 +1,4 @@
-//! Follows short pieces of advice in `guide/troubleshooting.md`, `testing.md` and `redis.md`.
+//! Follows short pieces of advice in `reference/troubleshooting.md`, `guide/testing.md` and `guide/redis.md`.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicUsize, Ordering};

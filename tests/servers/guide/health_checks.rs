@@ -1,4 +1,4 @@
-//! "Health checks" in `guide/layers.md`: nginx takes a 503 of the lock for a failed instance.
+//! "Proxies" in `reference/deployment.md`: nginx takes a 503 of the lock for a failed instance.
 
 use axum::Router;
 use axum::routing::{get, put};

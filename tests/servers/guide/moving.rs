@@ -1,4 +1,4 @@
-//! "Moving to another Redis" in `guide/redis.md`. Each locker is an instance.
+//! "Moving to another Redis" in `reference/operations.md`. Each locker is an instance.
 
 use std::future::{pending, ready};
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -99,7 +99,7 @@ async fn users_line_in_the_configuration_survives_a_restart_and_leaves_requirepa
     assert!(accepts(&redis, "default", "new").await && !accepts(&redis, "default", "other").await);
 }
 
-const GUIDE: &str = include_str!("../../../guide/redis.md");
+const GUIDE: &str = include_str!("../../../reference/operations.md");
 
 async fn check_permissions(nodes: &[RedisServer], scheme: &str, more: &str) {
     let rules = GUIDE.lines().find(|line| line.starts_with("ACL SETUSER")).unwrap();

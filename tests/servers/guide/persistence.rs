@@ -1,4 +1,4 @@
-//! "Persistence" in `guide/redis.md`. Carts are other data.
+//! "Persistence" in `reference/operations.md`. Carts are other data.
 
 use std::convert::Infallible;
 use std::fs;
@@ -154,7 +154,7 @@ async fn restart_with_aof_and(default_user: &str) -> Replayed {
 
 #[tokio::test]
 async fn documented_default_user_refuses_anonymous_clients_and_keeps_the_writes_that_aof_otherwise_loses() {
-    let guide = include_str!("../../../guide/redis.md");
+    let guide = include_str!("../../../reference/operations.md");
     let line =
         guide.split('`').rfind(|code| code.starts_with("user default")).expect("the guide has the line");
     let documented = restart_with_aof_and(line).await;

@@ -1,4 +1,4 @@
-//! What the settings and commands in `guide/redis.md` and `providers.md` do to a server's other clients.
+//! What the settings and commands in `guide/redis.md` and in `reference` do to a server's other clients.
 
 use redis::{
     AsyncCommands, AsyncConnectionConfig, Client, IntoConnectionInfo, RedisConnectionInfo, RedisResult,
@@ -71,7 +71,7 @@ async fn min_replicas_to_write_refuses_the_writes_of_other_clients_without_a_rep
 
 #[tokio::test]
 async fn documented_acl_takes_a_shared_users_other_permissions_unless_only_keys_and_commands_are_added() {
-    let guide = include_str!("../../../guide/redis.md");
+    let guide = include_str!("../../../reference/operations.md");
     let command = guide.lines().find_map(|line| line.strip_prefix("ACL SETUSER locks ")).unwrap();
     let additions = command.split(' ').filter(|rule| rule.starts_with(['~', '+']));
     for (rules, keeps_access) in

@@ -109,7 +109,7 @@ pub(crate) fn judge(
     let refusal = |cause: &str, remedy: &str, method: &str| {
         Err(StoreError::two_holders(format!(
             "the server {cause}, so {TWO_HOLDERS}: {remedy}. To accept the risk, call \
-             RedisStore::{method}. For a managed service, see guide/providers.md in the crate, or \
+             RedisStore::{method}. For a managed service, see reference/providers.md in the crate, or \
              {PROVIDERS}"
         )))
     };

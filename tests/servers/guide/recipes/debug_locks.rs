@@ -1,4 +1,4 @@
-//! "List held locks" in `guide/troubleshooting.md`.
+//! "List held locks" in `reference/troubleshooting.md`.
 
 use axum::Router;
 use tower_redis_lock::inspect::InspectService;

@@ -1,4 +1,4 @@
-//! "Scheduled jobs" and "Change a schedule" in `guide/jobs.md`.
+//! "Scheduled jobs" in `guide/jobs.md`, and `Schedule::not_before`.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! "Partial uploads" in `guide/uploads.md`.
+//! "Uploads" in `guide/layers.md`: a body that ends early.
 
 use std::cell::RefCell;
 

@@ -221,7 +221,6 @@ async fn redis_restart_stops_a_payment_inside_a_semaphore_unless_that_layer_has_
     }
 }
 
-/// "Handlers that write" in `guide/layers.md` links to this recipe.
 #[tokio::test]
 async fn redis_restart_stops_a_run_to_end_handler_with_500_unless_it_has_notify() {
     for (on_lost, status) in [(OnLost::Abort, 500), (OnLost::Notify, 200)] {

@@ -1,4 +1,4 @@
-//! "Stalled uploads" in `guide/uploads.md`: a client loses its network in the middle of a POST.
+//! "Uploads" in `guide/layers.md`: a client loses its network in the middle of a POST.
 
 use std::time::Duration;
 

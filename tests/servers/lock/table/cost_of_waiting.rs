@@ -75,7 +75,7 @@ async fn acquisition_with_32_waiting_instances_costs_at_most_35_scripts_with_pol
     check_scripts_for_a_turn(&redis, &redis.url_without_tracking().await, 35).await;
 }
 
-/// "Load and overload" in `guide/redis.md` states this. Keys with one hash tag share their mark.
+/// "Load and overload" in `reference/operations.md` states this. Keys with one hash tag share their mark.
 #[tokio::test]
 async fn free_key_costs_one_script_and_two_after_a_key_with_the_same_mark_had_a_waiter() {
     let redis = RedisServer::start().await;
