@@ -64,7 +64,7 @@ impl Locker {
     /// async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
     /// ```
     ///
-    /// Once it has begun, `fill` runs to its end even if its caller leaves, so it must own its data. Call
+    /// Once it has begun, `fill` continues even if its caller leaves, so it must own its data. Call
     /// [`single_flight_scoped`](Self::single_flight_scoped) for a fill that borrows, is not `Send`, or must
     /// end with its caller.
     ///

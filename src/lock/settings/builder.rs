@@ -47,8 +47,8 @@ impl LockSettingsBuilder {
     }
 
     /// How long to wait for a held lock: up to 7 days. Zero means a single attempt. Default 1 s.
-    /// The wait and the handler together should stay below the client's timeout. Unless you set this,
-    /// [`single_flight`](crate::Locker::single_flight) waits for as long as a fill runs.
+    /// The wait and the handler together should stay below the client's timeout. Unless you set this or
+    /// `max_hold`, [`single_flight`](crate::Locker::single_flight) waits for two TTLs, and at least a minute.
     ///
     /// When this time is over and no holder is known, the caller sends one last attempt. That
     /// attempt takes up to one `command_timeout`, and may overtake earlier waiters. Three more
