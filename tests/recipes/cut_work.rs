@@ -175,7 +175,7 @@ async fn first(locker: Locker, account: Account) {
         "in work that times it out" => drop(locker.with_lock(&around, |_| timeout(MAX_HOLD, work)).await),
         _ => {
             let guard = locker.acquire_unsupervised(&around).await.unwrap();
-            drop(guard.held().run(work).await)
+            let _lost = guard.held().run(work).await;
         }
     }
 }

@@ -1,6 +1,5 @@
 //! "A queue worker" in `guide/jobs.md`. The queue is a list in a second Redis.
 
-use axum::http::Version;
 use futures_util::stream::unfold;
 use futures_util::{Stream, StreamExt};
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::http::HttpClient;
+use test_support::http::{HttpClient, Version};
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use tokio::net::TcpListener;
@@ -84,7 +83,7 @@ async fn worker_pauses_in_an_outage_serves_metrics_and_acknowledges_each_finishe
     });
     let (locker, listener) =
         (tolerant_locker(&redis.url(), "shop:"), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let client = HttpClient::new(listener.local_addr().unwrap(), Version::HTTP_11);
+    let client = HttpClient::new(listener.local_addr().unwrap(), Version::H1);
     redis.kill();
     let until_signal = async {
         let began = std::time::Instant::now();

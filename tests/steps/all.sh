@@ -103,7 +103,7 @@ step_model() {
 # The only step that compiles each feature alone.
 step_features() {
   local feature
-  for feature in "" $(sed -n '/^\[features\]/,/^$/s/^\([a-z0-9-]*\) = .*/\1/p' Cargo.toml | grep -vx default); do
+  for feature in "" $(sed -n '/^\[features\]/,/^$/s/^\([a-z0-9_-]*\) = .*/\1/p' Cargo.toml | grep -vx default); do
     echo "with ${feature:-no} feature"
     cargo clippy --quiet --locked --lib --no-default-features --features "$feature" -- -D warnings
   done

@@ -1,5 +1,7 @@
 //! A response stream whose work writes. The work runs in a task, because the stream ends with its client.
 
+#![allow(clippy::disallowed_methods, reason = "a program has tasks of its own")]
+
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Response, Status};
 use tower_redis_lock::{HeldLocks, OnDisconnect};

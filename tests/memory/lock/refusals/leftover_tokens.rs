@@ -65,7 +65,7 @@ async fn call_gets_a_store_error_while_the_removal_of_an_own_token_is_slow() {
         .await;
         after_each_cause(&key, async |locker, cause| {
             let error = locker.run_once(&key, secs(60), work).await.err();
-            check_is_store_error_but_no_outage(error.map(Into::into), cause);
+            check_is_store_error_but_no_outage(error, cause);
         })
         .await;
     }
