@@ -46,6 +46,10 @@ const MAX_PENDING: usize = 1 << 18;
 /// then yields once before it writes, so that it can send several commands in one system call.
 const BUSY: usize = 4;
 
+/// Queued commands of this many bytes are written without waiting for more. Redis then executes the start
+/// of a large batch while its rest is encoded, which makes a call with 100 keys about a tenth faster.
+const FULL: usize = 4 * 1024;
+
 /// The duration of the dummy timer that `keep_ticking` uses to save system calls in tokio. The
 /// optimisation works only if this timer expires before any command timer. Those run for at least
 /// half the command timeout, or 250 ms by default.
@@ -154,11 +158,11 @@ impl Pipe {
     /// commands. Replies to `ASKING` are left out.
     pub(crate) fn send(&self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize) -> Replies {
         let (answer, answered) = oneshot::channel();
-        // Only the request that finds the queue empty has to start a write, either itself or by
-        // waking the driver. That write also sends the requests that are queued in the meantime.
-        let is_first = self.shared.queue.lock().push(is_asking, write, answer);
-        let is_written = || self.writer.upgrade()?.try_lock()?.write_if_idle();
-        if is_first
+        // Only the request that finds the queue empty, or fills it, has to start a write, either itself or
+        // by waking the driver. That write also sends the requests that are queued in the meantime.
+        let starts_write = self.shared.queue.lock().push(is_asking, write, answer);
+        let is_written = || self.writer.upgrade()?.try_lock()?.write_if_due();
+        if starts_write
             && is_written().is_none()
             && let Some(driver) = self.shared.driver.get()
         {
@@ -181,8 +185,8 @@ impl Future for Replies {
 
 impl SendQueue {
     /// Queues a request, or fails it immediately if the connection is closed or overloaded. Returns
-    /// `true` if the queue was empty before, in which case the caller must write to the socket or
-    /// wake the driver.
+    /// `true` if the queue was empty before, or has just become full. The caller must then write to the
+    /// socket or wake the driver.
     fn push(&mut self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize, answer: Answer) -> bool {
         if let Some(reason) = &self.closed {
             let _ = answer.send(Err(reason.clone()));
@@ -196,11 +200,15 @@ impl SendQueue {
             let _ = answer.send(Err(error.into()));
             return false;
         }
-        let wakes = self.commands.is_empty();
+        let (was_empty, was_full) = (self.commands.is_empty(), self.is_full());
         self.sent += 1;
         let missing = write(&mut self.commands);
         self.waiting.push_back(PendingReply { missing, is_asking, first: None, answer });
-        wakes
+        was_empty || (self.is_full() && !was_full)
+    }
+
+    fn is_full(&self) -> bool {
+        self.commands.len() >= FULL
     }
 }
 
@@ -257,18 +265,18 @@ impl<S> Drop for Driver<S> {
 
 /// Hides the stream type of a `Driver`, so that `Pipe` can write through it without being generic.
 trait Writer: Send {
-    /// If no reply is pending, writes the queued commands directly from the caller's task, which
-    /// avoids waking the driver. Returns `None` if the connection is busy or the write failed. The
-    /// caller must then wake the driver to send the commands or report the error.
+    /// If no reply is pending, or the queue is full, writes the queued commands directly from the caller's
+    /// task. Returns `None` if the connection is busy or the write failed. The caller must then wake the
+    /// driver to send the commands or report the error.
     ///
-    /// This gains no throughput. But tokio runs a woken driver on the caller's thread, after the
-    /// caller yields. A caller that blocked first would stall all commands, as if Redis had failed.
-    fn write_if_idle(&mut self) -> Option<()>;
+    /// On an idle connection, this gains no throughput. But tokio runs a woken driver on the caller's thread,
+    /// after the caller yields. A caller that blocked first would stall all commands, as if Redis had failed.
+    fn write_if_due(&mut self) -> Option<()>;
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Writer for Driver<S> {
-    fn write_if_idle(&mut self) -> Option<()> {
-        let waker = self.waker.take_if(|_| self.waiting.is_empty())?;
+    fn write_if_due(&mut self) -> Option<()> {
+        let waker = self.waker.take_if(|_| self.waiting.is_empty() || self.shared.queue.lock().is_full())?;
         // Poll with the driver's waker, so that after a partial write the driver is woken to send
         // the remaining bytes.
         if let Poll::Ready(error) = self.poll_write(&mut Context::from_waker(&waker)) {
@@ -355,7 +363,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
                     self.has_yielded = false;
                     return Poll::Pending;
                 }
-                if self.waiting.len() >= BUSY && !self.has_yielded {
+                if self.waiting.len() >= BUSY && !self.has_yielded && !queue.is_full() {
                     self.has_yielded = true;
                     drop(queue);
                     cx.waker().wake_by_ref();

@@ -177,3 +177,17 @@ async fn command_on_an_idle_connection_is_written_before_its_caller_yields() {
     server.read_exact(&mut read).now_or_never().expect("no wait for the driver").expect("a command");
     assert_eq!(&read, b"*1\r\n$4\r\nPING\r\n");
 }
+
+#[tokio::test]
+async fn large_batch_is_written_in_order_and_mostly_before_its_caller_yields() {
+    let (pipe, mut server) = pipe();
+    tokio::task::yield_now().await;
+    let commands: Vec<_> = (0..1000).map(|number| redis::cmd("ECHO").arg(number).clone()).collect();
+    let _replies: Vec<_> = commands.iter().map(|command| send(&pipe, command)).collect();
+    let expected: Vec<_> = commands.iter().flat_map(redis::Cmd::get_packed_command).collect();
+    let mut read = vec![0; expected.len()];
+    let (early, rest) = read.split_at_mut(expected.len() - FULL);
+    server.read_exact(early).now_or_never().expect("no wait for the driver").expect("the commands");
+    server.read_exact(rest).await.expect("the last commands");
+    assert_eq!(read, expected);
+}
