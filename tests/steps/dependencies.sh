@@ -67,7 +67,7 @@ step_applications() {
   build_application own_counters prometheus metrics@0.25 metrics-exporter-prometheus@0.19
   build_application own_aws_lc tls-rustls-aws-lc rustls@0.23
   build_application own_ring tls-rustls-ring rustls@0.23 --no-default-features --features ring,std
-  build_application both_providers tls-rustls-ring rustls@0.23 redis@1 --features redis/tokio-rustls-comp
+  build_application both_providers tls-rustls-ring rustls@0.23 redis@1 --features redis@1/tokio-rustls-comp
   build_application own_native_tls tls-rustls-ring redis@1 --features tokio-native-tls-comp
   python3 tests/steps/applications.py "$outside/target/debug"
 }
