@@ -7,7 +7,7 @@ use test_support::running::Running;
 use tower::BoxError;
 use tower_redis_lock::{LockError, Locker, lock_key};
 
-use super::single_flight::with_default_wait;
+use super::single_flight::{check_waiters_survive_a_late_crash, with_default_wait};
 use super::{End, Work};
 
 async fn prices(locker: &Locker, cache: &Cache) -> Result<String, BoxError> {
@@ -50,7 +50,11 @@ async fn compute_prices() -> Result<String, BoxError> {
 }
 
 fn instance(redis: &RedisServer) -> (Locker, Cache) {
-    (with_default_wait(&redis.url()), Cache(Client::open(redis.url()).unwrap()))
+    instance_at(&redis.url())
+}
+
+fn instance_at(url: &str) -> (Locker, Cache) {
+    (with_default_wait(url), Cache(Client::open(url).unwrap()))
 }
 
 fn request(instance: &(Locker, Cache)) -> Running<Result<String, BoxError>> {
@@ -106,4 +110,13 @@ async fn waiting_request_fills_the_cache_after_a_panic() {
     Work::end(End::Success);
     assert!(first.await.unwrap_err().is_panic());
     assert_eq!(second.end().await.unwrap(), "9.99");
+}
+
+#[tokio::test]
+async fn waiting_requests_survive_a_crash_late_in_the_fill() {
+    check_waiters_survive_a_late_crash(async |url| {
+        let (locker, cache) = instance_at(url);
+        async move || prices(&locker, &cache).await
+    })
+    .await;
 }

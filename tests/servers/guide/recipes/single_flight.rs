@@ -45,7 +45,7 @@ async fn compute_prices() -> std::io::Result<String> {
 
 /// Kills the process that fills the cache after 6 s, while 20 callers wait. The next fill takes 6 s
 /// too. `instance` gets the URL of Redis, and returns a function that reads the prices.
-async fn check_waiters_survive_a_late_crash<F>(instance: impl AsyncFnOnce(&str) -> F)
+pub(super) async fn check_waiters_survive_a_late_crash<F>(instance: impl AsyncFnOnce(&str) -> F)
 where
     F: AsyncFn() -> Result<String, BoxError>,
 {
