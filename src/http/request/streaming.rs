@@ -30,6 +30,8 @@ pub(super) const TIME_TO_END: Duration = Duration::from_millis(100);
 pub(super) struct Streaming<B> {
     pub(super) body: B,
     pub(super) effect: Effect,
+    /// Whether a timeout in the trailers leaves the locks to expire.
+    pub(super) heeds_timeout: bool,
 }
 
 /// A body, and how far it has been read.
@@ -41,7 +43,7 @@ pub(super) struct Source<B> {
     /// Whether the server stops polling a body of known length after its last byte. HTTP/1 servers
     /// do, whereas HTTP/2 servers poll until the stream ends.
     ends_with_last_byte: bool,
-    effect: Effect,
+    heeds_timeout: bool,
 }
 
 impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
@@ -51,8 +53,9 @@ impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
         length: Option<u64>,
         version: Version,
     ) -> Work<Source<B>> {
-        let (body, effect) = (Box::pin(self.body), self.effect);
-        let source = Source { body, unread: length, ends_with_last_byte: version < Version::HTTP_2, effect };
+        let Self { body, effect, heeds_timeout } = self;
+        let ends_with_last_byte = version < Version::HTTP_2;
+        let source = Source { body: Box::pin(body), unread: length, ends_with_last_byte, heeds_timeout };
         let work = Work::new(Arc::clone(&locks.scope), effect, source);
         if work.may_write() && length.is_some() {
             work.or_finish(finish)
@@ -70,7 +73,7 @@ impl<B: Body<Data = Bytes>> Source<B> {
         let frame = ready!(self.body.as_mut().poll_frame(cx));
         if let Some(Ok(frame)) = &frame {
             self.unread = self.unread.map(|unread| unread.saturating_sub(data_length(frame)));
-            if self.effect == Effect::MayWrite && frame.trailers_ref().is_some_and(is_grpc_timeout) {
+            if self.heeds_timeout && frame.trailers_ref().is_some_and(is_grpc_timeout) {
                 current_work_timed_out();
             }
         }

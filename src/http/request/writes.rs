@@ -1,18 +1,14 @@
 //! Decides whether a request may write, and whether its result says that a write may be in flight.
 
 use std::any::Any;
+use std::error::Error;
 
 use http::{HeaderMap, Method, Response};
-use percent_encoding::percent_decode;
 use tower::BoxError;
-use tower::timeout::error::Elapsed;
 
 use crate::http::options::policy::OnDisconnect;
 use crate::http::rejection::Rejection;
 use crate::lock::Effect;
-
-/// The message of the `CANCELLED` that tonic gives for its own timeouts.
-const TONIC_TIMEOUT: &[u8] = b"Timeout expired";
 
 /// What a request's method and its layer say about its writes.
 #[derive(Clone, Copy)]
@@ -37,6 +33,12 @@ impl Writes {
             .declared()
     }
 
+    /// Whether a timeout in the trailers of a body with this effect may have dropped a write. The body's
+    /// own `Stop` does not rule that out, because a task that writes may feed it.
+    pub(super) fn heed_trailers(self, of_body: Effect) -> bool {
+        of_body == Effect::MayWrite || self.declared() == Effect::MayWrite
+    }
+
     fn declared(self) -> Effect {
         if self.is_safe { Effect::Harmless } else { self.in_handler() }
     }
@@ -49,20 +51,22 @@ impl Writes {
                 (matches!(response.status().as_u16(), 408 | 504) || is_grpc_timeout(response.headers()))
                     && response.extensions().get::<Rejection>().is_none()
             }
-            Err(error) => {
-                (error as &dyn Any).downcast_ref::<BoxError>().is_some_and(|error| error.is::<Elapsed>())
-            }
+            Err(error) => is_elapsed(error),
         };
         self.declared() == Effect::MayWrite && is_timeout()
     }
 }
 
-/// Whether a response's head or trailers have `DEADLINE_EXCEEDED`, or the status of a timeout of tonic.
-pub(super) fn is_grpc_timeout(headers: &HeaderMap) -> bool {
-    let message = || headers.get("grpc-message").map(|message| percent_decode(message.as_bytes()));
-    match headers.get("grpc-status").map(|status| status.as_bytes()) {
-        Some(b"4") => true,
-        Some(b"1") => message().is_some_and(|message| message.eq(TONIC_TIMEOUT.iter().copied())),
-        _ => false,
+/// Whether a service's error is the timeout of tower or tokio, boxed or not.
+fn is_elapsed(error: &dyn Any) -> bool {
+    fn is<T: Error + 'static>(error: &dyn Any) -> bool {
+        error.is::<T>() || error.downcast_ref::<BoxError>().is_some_and(|boxed| boxed.is::<T>())
     }
+    is::<tower::timeout::error::Elapsed>(error) || is::<tokio::time::error::Elapsed>(error)
+}
+
+/// Whether a response's head or trailers have `DEADLINE_EXCEEDED` or `CANCELLED`. tonic reports the
+/// latter for its own timeouts, and if another server resets a call at its deadline.
+pub(super) fn is_grpc_timeout(headers: &HeaderMap) -> bool {
+    headers.get("grpc-status").is_some_and(|status| status == "4" || status == "1")
 }

@@ -77,15 +77,17 @@ async fn timeout_layer_inside_the_lock_is_a_cut_but_a_rejection_of_the_crate_is_
 }
 
 #[tokio::test(start_paused = true)]
-async fn timeout_of_tower_or_tonic_is_a_cut_but_another_error_or_status_is_not() {
+async fn timeout_of_tower_tokio_or_grpc_is_a_cut_but_another_error_or_status_is_not() {
     let ways = [
         ("Elapsed", "", "", true),
+        ("tokio's Elapsed", "", "", true),
         ("another error", "", "", false),
         ("head", "1", "Timeout%20expired", true),
-        ("head", "1", "client%20gave%20up", false),
+        ("head", "1", "h2%20protocol%20error", true),
+        ("head", "10", "", false),
         ("trailers", "4", "", true),
         ("trailers", "1", "Timeout%20expired", true),
-        ("trailers", "1", "", false),
+        ("trailers", "1", "", true),
         ("trailers", "14", "Timeout%20expired", false),
     ];
     for (way, code, message, is_timeout) in ways {
@@ -96,6 +98,7 @@ async fn timeout_of_tower_or_tonic_is_a_cut_but_another_error_or_status_is_not()
                 let trailers = status.headers().clone();
                 match way {
                     "Elapsed" => pending().await,
+                    "tokio's Elapsed" => timeout(ms(1), pending()).await?,
                     "head" => Ok(status),
                     "trailers" => {
                         let end = sleep(secs(2)).map(|()| Some(Ok(trailers)));
@@ -116,6 +119,28 @@ async fn timeout_of_tower_or_tonic_is_a_cut_but_another_error_or_status_is_not()
             let is_cut = is_timeout && method == Method::POST;
             assert_eq!(expires(&locker, &key("k")).await, is_cut, "{way} {code} {message} {method}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn timeout_in_the_trailers_is_a_cut_if_the_handler_or_its_stream_may_write() {
+    use OnDisconnect::{RunToEnd, Stop};
+    for (method, of_layer, of_response, is_cut) in [
+        (Method::POST, RunToEnd, Stop, true),
+        (Method::POST, Stop, RunToEnd, true),
+        (Method::POST, Stop, Stop, false),
+        (Method::GET, RunToEnd, Stop, false),
+    ] {
+        let (_, locker) = setup(LockSettings::builder());
+        let handler = async move || {
+            let trailers = [("grpc-status", "4")].into_response().headers().clone();
+            let end = sleep(secs(2)).map(|()| Some(Ok(trailers)));
+            let body = Body::from_stream(stream::empty::<Result<String, Infallible>>()).with_trailers(end);
+            (Extension(of_response), Body::new(body))
+        };
+        let locks = LockLayer::new(locker.clone(), key("k")).on_disconnect(of_layer);
+        call(any(handler).layer(locks), method.clone()).await.collect().await.unwrap();
+        assert_eq!(expires(&locker, &key("k")).await, is_cut, "{method} {of_layer:?} {of_response:?}");
     }
 }
 
