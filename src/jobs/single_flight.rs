@@ -25,7 +25,7 @@ use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 /// still cheap, because only one caller per process polls each key.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 /// The least time that callers wait by default. A TTL can be far shorter than a healthy fill.
-const SHORTEST_WAIT: Duration = Duration::from_mins(1);
+const SHORTEST_WAIT: Duration = Duration::from_secs(90);
 
 impl Locker {
     /// Reads a value from your cache, with protection against cache stampedes. On a miss, only one
@@ -79,7 +79,7 @@ impl Locker {
     ///
     /// The other callers wait while a fill runs. If `fill` fails, panics or is stopped, a warning is
     /// logged, and one of them takes over immediately. If the process running `fill` is killed, the
-    /// takeover happens when the lock expires. The wait ends after two TTLs, and at least a minute, or
+    /// takeover happens when the lock expires. The wait ends after three TTLs, and at least 90 s, or
     /// after a chosen [`max_wait`](crate::LockSettingsBuilder::max_wait). With only a chosen `max_hold`, it ends
     /// after twice that limit plus the TTL, which outlasts one crash.
     ///
@@ -326,7 +326,8 @@ impl Locker {
         Ok(result)
     }
 
-    /// The chosen `max_wait`, or else the time for a fill that hangs or crashes, and for another fill.
+    /// The chosen `max_wait`, or else the time for a fill that hangs or crashes, and for another fill. By
+    /// default, the first of these gets one TTL after its caller has left, and the second may take two.
     fn longest_wait_for_fill(&self, key: &LockKey) -> Duration {
         let settings = self.settings();
         if runs_under(|hold| hold.key().whole() == key && !hold.is_released()) {
@@ -336,7 +337,7 @@ impl Locker {
         } else if settings.is_max_hold_chosen() {
             settings.max_hold().map_or(Duration::MAX, |limit| limit * 2 + settings.ttl())
         } else {
-            (settings.ttl() * 2).max(SHORTEST_WAIT)
+            (settings.ttl() * 3).max(SHORTEST_WAIT)
         }
     }
 

@@ -48,7 +48,7 @@ impl LockSettingsBuilder {
 
     /// How long to wait for a held lock: up to 7 days. Zero means a single attempt. Default 1 s.
     /// The wait and the handler together should stay below the client's timeout. Unless you set this or
-    /// `max_hold`, [`single_flight`](crate::Locker::single_flight) waits for two TTLs, and at least a minute.
+    /// `max_hold`, [`single_flight`](crate::Locker::single_flight) waits for three TTLs, and at least 90 s.
     ///
     /// When this time is over and no holder is known, the caller sends one last attempt. That
     /// attempt takes up to one `command_timeout`, and may overtake earlier waiters. Three more

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::future::pending;
 use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -221,6 +222,26 @@ async fn callers_wait_by_default_through_a_slow_fill_that_fails_and_the_next_one
 }
 
 #[tokio::test(start_paused = true)]
+async fn callers_get_the_value_of_a_second_long_fill_after_the_first_caller_has_left() {
+    for (ttl, fill_time) in [(secs(2), secs(40)), (secs(30), secs(40)), (secs(60), secs(80))] {
+        let (store, k, value) = (ScriptedStore::new(), key("k"), Arc::new(OnceLock::new()));
+        let lockers = [(); 2].map(|()| locker(store.clone(), LockSettings::builder().ttl(ttl)));
+        let get = async |number: usize| {
+            let stored = Arc::clone(&value);
+            let fill = async move |_| {
+                sleep(fill_time).await;
+                Ok::<_, ()>(*stored.get_or_init(|| 7))
+            };
+            lockers[number % 2].single_flight(&k, || async { Ok(value.get().copied()) }, fill).await
+        };
+        let others = sleep(ms(1)).then(|()| join_all((0..20).map(get)));
+        let (first, others) = join!(timeout(secs(1), get(0)), others);
+        assert!(first.is_err());
+        assert_eq!(others.iter().filter(|got| matches!(got, Ok(Ok(7)))).count(), 20, "{ttl:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn default_wait_ends_after_two_limits_and_a_ttl_or_immediately_for_the_holder() {
     let (store, k) = (ScriptedStore::new(), key("k"));
     let [a, b] = [(); 2].map(|()| locker(store.clone(), LockSettings::builder()));
@@ -233,6 +254,6 @@ async fn default_wait_ends_after_two_limits_and_a_ttl_or_immediately_for_the_hol
     };
     let waits = a.with_lock_scoped(&k, async |_| [wait(&a).await, wait(&b).await]).await;
     assert_eq!(waits.unwrap(), [0, 0]);
-    store.rival_takes(&k);
-    assert_eq!(wait(&b).await, 50);
+    let _other = locker(store, LockSettings::builder()).acquire_unsupervised(&k).await.unwrap();
+    assert_eq!([wait(&b).await, wait(&a).await], [50, 90]);
 }
