@@ -6,13 +6,17 @@
 //! acquisition takes over the claim and the reply. If an earlier key has to wait instead, the claim
 //! is dropped, and its cleanup removes the token. **A call therefore never keeps a key while it
 //! waits for an earlier one,** which could deadlock.
+//!
+//! A key that is ahead of its turn joins no queue, and its claim waits for the reply. A busy key then
+//! needs no cleanup. The cleanup of an unanswered attempt would send a script's whole source, 6 kB.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::try_join;
+use futures_util::future::join;
+use parking_lot::Mutex;
 use tokio::sync::oneshot::{Receiver, Sender};
 
 use super::Acquisition;
@@ -35,6 +39,8 @@ pub(in crate::lock::locker) struct Tried<'a> {
     locker: &'a Locker,
     claim: Claim,
     options: AcquireOptions,
+    /// Whether the call has all earlier keys already.
+    is_first: bool,
 }
 
 /// A tried key whose first attempt has ended.
@@ -74,7 +80,7 @@ impl<'a> Tried<'a> {
             }
             claim.context = Arc::clone(&of_tried);
             claim.token_state.set_tried(Some(counted));
-            batch.push(Self { locker, claim, options });
+            batch.push(Self { locker, claim, options, is_first: batch.is_empty() });
         }
         batch
     }
@@ -83,39 +89,40 @@ impl<'a> Tried<'a> {
     /// a message to `next_turn` if the key was acquired without waiting, and drops that sender as
     /// soon as the key has to wait.
     ///
-    /// Returns `None` if the sender of `turn` was dropped. The keys of a batch are thus dropped one
-    /// after the other, from the first that has to wait.
+    /// Returns `None` if the sender of `turn` was dropped. That drops `next_turn` immediately, so a late
+    /// reply for this key does not delay the release of the later ones.
     pub(in crate::lock::locker) async fn acquire(
         self,
         turn: Receiver<()>,
         next_turn: Sender<()>,
         wait: &LongWait,
     ) -> Option<Result<Reference, AcquireError>> {
-        let Self { locker, claim, options } = self;
-        let (key, mut next_turn) = (claim.key().clone(), Some(next_turn));
-        let in_turn = async { turn.await.map(|()| Acquisition::among_several(locker, &key, options, wait)) };
+        let Self { locker, claim, options, is_first } = self;
+        let (key, next_turn) = (claim.key().clone(), Mutex::new(Some(next_turn)));
+        let end_batch = || drop(next_turn.lock().take());
+        let in_turn = async {
+            turn.await.inspect_err(|_| end_batch()).ok()?;
+            Some(Acquisition::among_several(locker, &key, options, wait))
+        };
         let answered = async {
             // The background task has revoked the token if this thread stalled since `batch`.
-            if claim.token_state.begin_attempt().is_none() {
-                return Ok(None);
-            }
-            let (result, at) = send_attempt(&claim, &options, None, 1, options.since).await;
-            if result.is_err() {
-                next_turn = None;
-            }
-            Ok(Some(Box::new(Answered { claim, refusal: result.err(), at })))
+            claim.token_state.begin_attempt()?;
+            let of_attempt = if is_first { options } else { options.without_time() };
+            let (result, at) = send_attempt(&claim, &of_attempt, None, 1, options.since).await;
+            let refusal = result.inspect_err(|_| end_batch()).err();
+            Some(Box::new(Answered { claim, refusal, at }))
         };
-        let (acquisition, answered) = try_join(in_turn, answered).await.ok()?;
-        let mut finishing = pin!(acquisition.finish(key, answered));
+        let (acquisition, answered) = join(in_turn, answered).await;
+        let mut finishing = pin!(acquisition?.finish(key, answered));
         let result = poll_fn(|cx| {
             let polled = finishing.as_mut().poll(cx);
             if polled.is_pending() {
-                next_turn = None;
+                end_batch();
             }
             polled
         })
         .await;
-        if let (Ok(_), Some(next_turn)) = (&result, next_turn) {
+        if let (Ok(_), Some(next_turn)) = (&result, next_turn.lock().take()) {
             let _has_receiver = next_turn.send(());
         }
         Some(result)

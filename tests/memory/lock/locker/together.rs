@@ -93,7 +93,7 @@ async fn keys_after_a_busy_one_are_released_and_count_nowhere() {
         let call = start(&locker, keys("e d c b a"));
         sleep(ms(3)).await;
         store.delete(&key("c"));
-        sleep(ms(10)).await;
+        sleep(ms(10).max(reply_for_d)).await;
         assert_eq!(store.held_keys(), keys("a"), "{reply_for_d:?}");
         let counts = [HELD, WAITING, CONTENTION, CLEANUPS, LOST].map(|name| recorded.sum(name, &[]));
         assert_eq!(counts, [1.0, 1.0, 1.0, 0.0, 0.0]);
@@ -106,6 +106,18 @@ async fn keys_after_a_busy_one_are_released_and_count_nowhere() {
         assert_eq!([recorded.acquisitions("acquired"), recorded.sum(CALLS, &[])], [4.0, 1.0]);
         recorded.check_settled(5).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_reply_for_a_key_after_the_busy_one_does_not_delay_the_release_of_later_keys() {
+    let store = ScriptedStore::new();
+    store.rival_takes(&key("a"));
+    store.next(Op::Acquire, [ms(1), ms(400), ms(1)].map(Act::LateReply));
+    let _call = start(&waiting(&store, secs(1)), keys("a m z"));
+    sleep(ms(10)).await;
+    assert!(store.is_free(&key("z")));
+    sleep(ms(400)).await;
+    assert_eq!((store.held_keys(), store.count(Op::CleanUp)), (vec![], 0), "`m` gets an ordinary release");
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use test_support::cluster::Cluster;
 use test_support::doubles::cancellation::drop_after;
 use test_support::doubles::key;
 use test_support::eventually::{eventually, ms, secs};
-use test_support::lockers::{builder_on, patient_locker, ttl_and_wait};
+use test_support::lockers::{builder_on, patient_locker, ttl_and_wait, waiting_locker};
 use test_support::redis_server::RedisServer;
 use test_support::running::{Running, ends};
 use test_support::sentinels::Sentinels;
@@ -128,7 +128,28 @@ async fn tried_keys_exclude_other_calls_and_are_never_left_on_a_cluster() {
     check_deployment(&mut cluster.nodes, || RedisStore::new(&url).unwrap()).await;
 }
 
-/// Each caller is an instance of its own. The call tries `z` too, finds it busy, and leaves its queue.
+#[tokio::test]
+async fn refused_call_sends_under_1_kb_for_each_of_its_busy_keys() {
+    let redis = RedisServer::start_aged().await;
+    let keys = accounts(&Vec::from_iter(0..100));
+    join_all((0..100).map(async |number| redis.rival_takes(&format!("p:account:{number}")).await)).await;
+    let received = async || {
+        let info: redis::InfoDict = redis.command(&["INFO", "stats"]).await;
+        info.get::<u64>("total_net_input_bytes").unwrap()
+    };
+    let locker = waiting_locker(&redis.url(), ms(200));
+    let refused_call = async || {
+        assert!(locker.with_locks(&keys, async |_| {}).await.unwrap_err().is_busy());
+    };
+    refused_call().await; // loads the scripts
+    let before = received().await;
+    refused_call().await;
+    locker.drain(secs(60)).await;
+    let sent = received().await - before;
+    assert!(sent < 100_000, "{sent} bytes");
+}
+
+/// Each caller is an instance of its own. The call tries `z` too, and finds it busy.
 #[tokio::test]
 async fn call_keeps_its_order_of_arrival_for_a_key_that_it_tried() {
     let redis = RedisServer::start().await;
