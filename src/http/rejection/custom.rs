@@ -71,11 +71,9 @@ impl<T: Into<Refusal> + 'static> IntoErrorResponse for T {
 #[diagnostic::do_not_recommend]
 impl<T: ::axum::response::IntoResponse + 'static> IntoErrorResponse for T {
     fn into_refusal(self) -> Refusal {
-        let any: &dyn std::any::Any = &self;
-        match (any.downcast_ref::<Rejection>(), any.downcast_ref::<KeyError>()) {
-            (Some(rejection), _) => rejection.clone().into(),
-            (_, Some(error)) => error.clone().into(),
-            _ => self.into_response().into(),
+        match crate::http::axum::as_rejection(&self) {
+            Some(rejection) => rejection.into(),
+            None => self.into_response().into(),
         }
     }
 }

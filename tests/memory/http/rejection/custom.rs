@@ -1,14 +1,18 @@
 //! Rejections in the format of the application, and how clients learn whether the handler ran.
 
+use std::future::ready;
+
 use axum::middleware::map_response;
-use axum::response::AppendHeaders;
+use axum::response::{AppendHeaders, IntoResponse};
 use axum::{Json, Router, routing};
 use http::StatusCode;
 use test_support::doubles::logged::Logged;
 use test_support::doubles::scripted_store::{Act, Op, ScriptedStore};
 use test_support::doubles::{key, locker, quick};
 use test_support::service::{post, send};
-use tower_redis_lock::{HeldLock, LockLayer, Rejection, StoreErrorKind};
+use tower_redis_lock::{
+    AcquireError, HeldLock, LockError, LockKey, LockLayer, LostReason, Rejection, StoreError, StoreErrorKind,
+};
 
 fn failing_at(op: Op) -> LockLayer {
     let store = ScriptedStore::new();
@@ -93,4 +97,24 @@ async fn custom_rejection_with_status_200_warns_once_unless_the_request_is_grpc(
         assert_eq!(send(&app, request).await.text, "busy");
         assert_eq!(logged.lines_with("refused request answered with 200").len(), warnings);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_lock_error_responds_as_its_rejection_from_a_handler_and_from_a_key_function() {
+    async fn check<E: IntoResponse + Into<Rejection> + Clone + Send + Sync + 'static>(error: E, status: u16) {
+        let of_handler = error.clone().into_response();
+        assert_eq!(of_handler.status(), status);
+        assert_eq!(of_handler.headers(), error.clone().into().into_response().headers());
+
+        let failing = move || ready(Err::<LockKey, _>(error.clone()));
+        let locks = LockLayer::from_fn(locker(ScriptedStore::new(), quick()), failing)
+            .reject_with(|rejection, _| (rejection.status(), "custom"));
+        let answer = send(&Router::new().route("/", routing::post(()).route_layer(locks)), post("/")).await;
+        assert_eq!((answer.status.as_u16(), answer.text.as_str()), (status, "custom"));
+    }
+    let store = StoreError::new(StoreErrorKind::Timeout, "no answer");
+    check(AcquireError::QueueFull, 409).await;
+    check(LockError::from(AcquireError::Store(store.clone())), 503).await;
+    check(LostReason::Deleted, 500).await;
+    check(store, 503).await;
 }
