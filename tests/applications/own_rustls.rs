@@ -27,7 +27,7 @@ pub(crate) async fn run(mut provider: CryptoProvider, port: u16, authority: Stri
     }
 
     let has_post_quantum = provider.kx_groups[0].name() == X25519MLKEM768;
-    let expected = &[X25519MLKEM768, X25519, secp384r1, secp256r1][usize::from(!has_post_quantum)..];
+    let expected = &[X25519MLKEM768, X25519, secp256r1, secp384r1][usize::from(!has_post_quantum)..];
     let Groups { offered, chosen } = groups_of_a_handshake(port).await;
     assert_eq!(offered, expected);
     // OpenSSL has the post-quantum group since 3.5.

@@ -61,7 +61,7 @@ pub(crate) async fn connect(
         None => config.with_no_client_auth(),
     };
     match TlsConnector::from(Arc::new(config)).connect(name, stream).await {
-        Err(error) if has_no_roots && error.to_string().contains("UnknownIssuer") => {
+        Err(error) if has_no_roots && is_unknown_issuer(&error) => {
             Err(io::Error::new(error.kind(), format!("{error}, and the system has no root certificates"))
                 .into())
         }
@@ -78,19 +78,25 @@ fn provider() -> CryptoProvider {
     #[cfg(not(feature = "tls-rustls-aws-lc"))]
     #[allow(deprecated, reason = "the application has chosen the feature `tls-rustls-ring`")]
     let of_feature = crypto::ring::default_provider;
-    let mut provider =
-        CryptoProvider::get_default().map_or_else(of_feature, |installed| (**installed).clone());
+    with_p384_last(CryptoProvider::get_default().map_or_else(of_feature, |installed| (**installed).clone()))
+}
 
-    // rustls prefers P-384, whose key exchange costs OpenSSL 3.0 about 28 times as much as X25519.
-    // Redis runs handshakes on its only thread, so a fleet that reconnects would overload it.
-    let groups = &mut provider.kx_groups;
-    let position = |name| groups.iter().position(|group| group.name() == name);
-    if let (Some(slow), Some(fast)) = (position(NamedGroup::secp384r1), position(NamedGroup::X25519))
-        && slow < fast
-    {
-        groups[slow..=fast].rotate_right(1);
-    }
+/// rustls prefers P-384, whose key exchange costs OpenSSL 3.0 about 28 times as much as X25519, and 15
+/// times as much as P-256. Redis runs handshakes on its only thread, so a fleet that reconnects would
+/// overload it.
+fn with_p384_last(mut provider: CryptoProvider) -> CryptoProvider {
+    provider.kx_groups.sort_by_key(|group| group.name() == NamedGroup::secp384r1);
     provider
+}
+
+fn is_unknown_issuer(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(Error::InvalidCertificate(CertificateError::UnknownIssuer)))
+}
+
+/// rustls passes this error of webpki on without a type of its own, so only the text identifies it.
+fn is_ca_used_as_end_entity(error: &Error) -> bool {
+    format!("{error:?}").contains("CaUsedAsEndEntity")
 }
 
 pub(crate) struct Parsed {
@@ -198,7 +204,7 @@ impl ServerCertVerifier for Verifier {
             // certificate used as a server certificate. Ignore that error if the application
             // explicitly trusts this certificate. Expired certificates still fail, because rustls
             // checks the validity period first.
-            Err(error) if is_given && format!("{error:?}").contains("CaUsedAsEndEntity") => {}
+            Err(error) if is_given && is_ca_used_as_end_entity(&error) => {}
             result => result?,
         }
         match verify_server_name(&parsed, name) {
@@ -239,5 +245,44 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use NamedGroup::{X25519, secp256r1, secp384r1};
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn p384_is_offered_last_and_the_other_groups_keep_their_order() {
+        let all = provider().kx_groups;
+        let group = |name| *all.iter().find(|group| group.name() == name).unwrap();
+        for (given, offered) in [
+            (vec![secp384r1, secp256r1], vec![secp256r1, secp384r1]), // a FIPS build
+            (vec![secp384r1, secp256r1, X25519], vec![secp256r1, X25519, secp384r1]),
+            (vec![X25519, secp384r1, secp256r1], vec![X25519, secp256r1, secp384r1]),
+            (vec![secp384r1], vec![secp384r1]),
+        ] {
+            let kx_groups = given.into_iter().map(group).collect();
+            let sorted = with_p384_last(CryptoProvider { kx_groups, ..provider() });
+            assert_eq!(Vec::from_iter(sorted.kx_groups.iter().map(|group| group.name())), offered);
+        }
+    }
+
+    #[test]
+    fn text_of_rustls_still_identifies_a_ca_certificate_that_a_server_presents() {
+        let mut params = CertificateParams::new(["localhost".to_owned()]).unwrap();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
+        let mut roots = RootCertStore::empty();
+        roots.add(certificate.clone()).unwrap();
+        let parsed = ParsedCertificate::try_from(&certificate).unwrap();
+        let algorithms = provider().signature_verification_algorithms.all;
+        let error =
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &[], UnixTime::now(), algorithms)
+                .unwrap_err();
+        assert!(is_ca_used_as_end_entity(&error), "{error:?}");
     }
 }
