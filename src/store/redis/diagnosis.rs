@@ -10,11 +10,9 @@ use super::connection::open::connector::{Connector, ON_REPLICA};
 use super::protocol::classify::out_of_files;
 use super::routing::router::Router;
 use crate::log;
-use crate::store::{StoreError, prefix_problem};
+use crate::store::{ErrorReply, Step, StoreError, prefix_problem};
 
 pub(super) const WATCH: &str = "watch";
-pub(super) const TWO_HOLDERS: &str = "a lock can have two holders";
-pub(super) const SEVERAL_SERVERS: &str = "the address leads to several servers";
 
 /// The result of [`RedisStore::diagnose`](crate::RedisStore::diagnose). `Display` prints a report.
 #[derive(Clone, Debug)]
@@ -57,36 +55,41 @@ impl fmt::Display for Diagnosis {
 /// The general advice for an error, where no test has a more specific explanation.
 pub(super) fn advice(error: &StoreError) -> &'static str {
     use crate::store::StoreErrorKind::*;
-    let says = |words| error.to_string().contains(words);
-    match error.kind() {
-        _ if says("max number of clients") => "Increase maxclients, or close other connections.",
-        _ if says(SEVERAL_SERVERS) => {
+    match (error.kind(), error.reply(), error.step()) {
+        (_, Some(ErrorReply::ConnectionLimit), _) => "Increase maxclients, or close other connections.",
+        (_, _, Some(Step::TestingExclusion)) => {
             "Check the load balancer or proxy: it must send a key to the same master on every connection."
         }
-        _ if says(TWO_HOLDERS) => "Change the server's setting: guide/redis.md lists what locks need.",
-        _ if says("is migrating") => "Repeat the check when the slot migration has finished.",
+        _ if error.allows_two_holders() => {
+            "Change the server's setting: guide/redis.md lists what locks need."
+        }
+        (_, Some(ErrorReply::SplitKeys), _) => "Repeat the check when the slot migration has finished.",
         _ if out_of_files(error).is_some() => "Raise this process's limit of open files.",
-        _ if says("unknown command") && !says("selecting the database") => {
+        (_, Some(ErrorReply::UnknownCommand), None | Some(Step::FindingMaster)) => {
             "Check the scheme: redis+sentinel:// is required for sentinels, and does not work for other \
              servers."
         }
-        NoReplicas if says("MISCONF") => "Redis cannot write to its disk: its log says why.",
-        NoReplicas => {
+        (NoReplicas, Some(ErrorReply::CannotPersist), _) => {
+            "Redis cannot write to its disk: its log says why."
+        }
+        (NoReplicas, ..) => {
             "The master has too few replicas to accept writes, which can happen after a failover. Start \
              the replicas, or lower min-replicas-to-write."
         }
-        ReadOnly if says("sentinels") => "Wait for the failover, or start one with SENTINEL FAILOVER.",
-        Server if says("selecting the database") || says("sentinel") => {
+        (ReadOnly, _, Some(Step::FindingMaster)) => {
+            "Wait for the failover, or start one with SENTINEL FAILOVER."
+        }
+        (Server, _, Some(Step::SelectingDatabase | Step::FindingMaster)) => {
             "Check the scheme, the database and the master name of the URL."
         }
-        Connect | Timeout | Protocol => {
+        (Connect | Timeout | Protocol, ..) => {
             "Check the scheme, host and port of the URL, the network, and the servers behind a proxy."
         }
-        Auth => "Check the user and the password; special characters must be percent-encoded.",
-        Tls => "Check the certificates: guide/redis.md lists the settings for TLS.",
-        NoPermission => "Give the user the permissions that reference/operations.md lists.",
-        ReadOnly => "Use the address of the master instead of a replica.",
-        OutOfMemory => "Redis is out of memory: raise maxmemory, or give the server more memory.",
+        (Auth, ..) => "Check the user and the password; special characters must be percent-encoded.",
+        (Tls, ..) => "Check the certificates: guide/redis.md lists the settings for TLS.",
+        (NoPermission, ..) => "Give the user the permissions that reference/operations.md lists.",
+        (ReadOnly, ..) => "Use the address of the master instead of a replica.",
+        (OutOfMemory, ..) => "Redis is out of memory: raise maxmemory, or give the server more memory.",
         _ => "Look up the kind of error in reference/troubleshooting.md.",
     }
 }

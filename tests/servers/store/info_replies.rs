@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use futures_util::future::join_all;
 use test_support::doubles::key;
 use test_support::doubles::logged::Logged;
 use test_support::eventually::{eventually, secs};
@@ -113,47 +114,85 @@ async fn at_maxclients_check_fails_and_locks_are_granted_until_the_store_gets_it
     until_refused(&locker).await;
 }
 
-#[tokio::test]
-async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_store_gets_its_answer() {
-    let check = async |failure: Verdict| {
-        let (redis, works) = (RedisServer::start_with(EVICTING).await, Arc::new(AtomicBool::new(false)));
-        let (answers, questions) = (Arc::clone(&works), Arc::new(AtomicU64::new(0)));
-        let counted = Arc::clone(&questions);
-        let reply = move || {
+/// An evicting server behind a proxy that answers `INFO` with `failure` until it `works`.
+struct FailingInfo {
+    _redis: RedisServer,
+    url: String,
+    works: Arc<AtomicBool>,
+    questions: Arc<AtomicU64>,
+}
+
+impl FailingInfo {
+    async fn start(failure: Verdict) -> Self {
+        let redis = RedisServer::start_with(EVICTING).await;
+        let (works, questions) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (answers, counted) = (Arc::clone(&works), Arc::clone(&questions));
+        let url = answering_info(&redis, move || {
             counted.fetch_add(1, Ordering::Relaxed);
             if answers.load(Ordering::Relaxed) { Verdict::Pass } else { failure.clone() }
-        };
-        let url = answering_info(&redis, reply);
-        let (checked, locker) = (default_locker(&url, "p:"), default_locker(&url, "p:"));
-        let error = checked.check().await.unwrap_err();
-        assert!(!error.allows_two_holders() && error.to_string().contains("INFO"), "{error}");
-        // With both risks accepted, the answer could change nothing.
-        RedisStore::new(&url)
-            .unwrap()
-            .allow_eviction()
-            .allow_writable_replica()
-            .check(Check::new(b"p:"))
-            .await
-            .unwrap();
-        let (before, began) = (questions.load(Ordering::Relaxed), Instant::now());
+        });
+        Self { _redis: redis, url, works, questions }
+    }
+
+    async fn check_locks_work_until_info_does(&self, locker: &Locker) {
+        let (before, began) = (self.questions.load(Ordering::Relaxed), Instant::now());
         for _ in 0..10 {
             eventually("a lock", secs(30), async || locker.with_lock(&key("k"), async |_| ()).await.is_ok())
                 .await;
         }
-        assert!(questions.load(Ordering::Relaxed) - before <= began.elapsed().as_secs() + 1);
+        assert!(self.questions.load(Ordering::Relaxed) - before <= began.elapsed().as_secs() + 1);
 
-        works.store(true, Ordering::Relaxed);
-        until_refused(&locker).await;
-    };
-    let refuse = |error: &str| check(Verdict::Refuse(error.to_owned()));
-    tokio::join!(
-        check(Verdict::Hang),
-        refuse("BUSY Redis is busy running a script"),
-        refuse("no upstream host"),
-        refuse("upstream failure"),
-        refuse("ERR Connection timed out"),
-        refuse("ERR service is not available")
-    );
+        self.works.store(true, Ordering::Relaxed);
+        until_refused(locker).await;
+    }
+}
+
+#[tokio::test]
+async fn info_without_an_answer_fails_check_and_a_lock_is_granted_until_the_store_gets_its_answer() {
+    let proxy = FailingInfo::start(Verdict::Hang).await;
+    let error = default_locker(&proxy.url, "p:").check().await.unwrap_err();
+    assert!(!error.allows_two_holders() && error.to_string().contains("INFO"), "{error}");
+    // With both risks accepted, the answer could change nothing.
+    let accepting = RedisStore::new(&proxy.url).unwrap().allow_eviction().allow_writable_replica();
+    accepting.check(Check::new(b"p:")).await.unwrap();
+    proxy.check_locks_work_until_info_does(&default_locker(&proxy.url, "p:")).await;
+}
+
+#[tokio::test]
+async fn error_reply_to_info_passes_check_with_one_warning_and_neither_accepts_nor_clears_eviction() {
+    let replies = [
+        "no upstream host",                // Envoy without a catch-all route
+        "NOAUTH Authentication required.", // Garnet before 2.1.2
+        "BUSY Redis is busy running a script",
+        "upstream failure",
+        "ERR Connection timed out",
+        "ERR service is not available",
+    ];
+    let logged = Logged::start();
+    join_all(replies.map(async |reply| {
+        let proxy = FailingInfo::start(Verdict::Refuse(reply.to_owned())).await;
+        let locker = tolerant_locker(&proxy.url, "p:");
+        locker.check().await.unwrap();
+        locker.check().await.unwrap();
+        proxy.check_locks_work_until_info_does(&locker).await;
+
+        proxy.works.store(false, Ordering::Relaxed);
+        assert!(locker.check().await.unwrap_err().allows_two_holders(), "{reply}");
+        assert!(refusal_of(&locker, &key("k")).await.is_some(), "{reply}");
+    }))
+    .await;
+    let warnings = logged.lines_with("INFO failed");
+    assert!(warnings.iter().all(|line| line.contains("WARN") && line.contains("maxmemory-policy")));
+    assert_eq!(warnings.len(), replies.len(), "{}", logged.text());
+}
+
+#[tokio::test]
+async fn first_lock_after_a_check_whose_info_failed_waits_for_the_verdict() {
+    let proxy = FailingInfo::start(Verdict::Refuse("upstream failure".to_owned())).await;
+    let locker = tolerant_locker(&proxy.url, "p:");
+    locker.check().await.unwrap();
+    proxy.works.store(true, Ordering::Relaxed);
+    assert!(refusal_of(&locker, &key("k")).await.is_some());
 }
 
 #[tokio::test]

@@ -11,9 +11,8 @@ use futures_util::future::join_all;
 use crate::key::LockKey;
 use crate::store::redis::commands;
 use crate::store::redis::connection::open::connector::Connector;
-use crate::store::redis::diagnosis::SEVERAL_SERVERS;
 use crate::store::redis::routing::router::Router;
-use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, Unanswered};
+use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, Step, StoreError, Unanswered};
 
 /// How many times new connections compete for the test lock. If a load balancer chooses between two
 /// servers at random, the chance of missing the second server is 1 in 256.
@@ -44,9 +43,13 @@ pub(super) async fn check(router: &Router, key: &LockKey, limit: Duration) -> Re
         let releases = attempts.iter().flatten().flatten().map(|holder| holder.release(key, limit));
         let holders = join_all(releases).await.into_iter().filter(|&was_held| was_held).count();
         if holders > 1 {
-            let message = format!("{holders} connections held the same lock at once: {SEVERAL_SERVERS}");
+            let message = format!(
+                "{holders} connections held the same lock at once: the address leads to several servers"
+            );
             let advice = "use an address that leads to one master only";
-            return Err(StoreError::two_holders(message).with_advice(Some(advice)));
+            return Err(StoreError::two_holders(message)
+                .at(Step::TestingExclusion)
+                .with_advice(Some(advice)));
         }
         // Stop if an attempt failed. Another round would only time out again, or open more
         // connections to a server that is at its connection limit.

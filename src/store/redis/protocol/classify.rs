@@ -7,7 +7,7 @@ use std::sync::Arc;
 use redis::{ErrorKind, RedisError, ServerErrorKind, Value};
 
 use super::topology::{self, Address};
-use crate::store::{StoreError, StoreErrorKind};
+use crate::store::{ErrorReply, StoreError, StoreErrorKind};
 
 /// Converts an error of the `redis` crate. An "unknown command" error echoes the command's
 /// arguments. The arguments are stripped here, because they can contain keys, tokens or a password.
@@ -17,6 +17,7 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
         Some((text, _arguments)) => StoreError::new(kind(error), text),
         None => StoreError::new(kind(error), text).with_source(error.clone()),
     };
+    let result = result.with_reply(reply_in(error));
     // With these messages, a proxy says that it has no connection to Redis. The proxy did not
     // forward the command, so the command had no effect.
     if result.kind() == StoreErrorKind::Server && mentions(error, &["connection refused", "no upstream host"])
@@ -30,6 +31,23 @@ pub(crate) fn store_error(error: &RedisError) -> StoreError {
     let is_forbidden_key =
         result.kind() == StoreErrorKind::NoPermission && !mentions(error, FORBIDDEN_COMMAND);
     if is_out_of_files || is_forbidden_key { result.key_only() } else { result }
+}
+
+fn reply_in(error: &RedisError) -> Option<ErrorReply> {
+    // A server at its limit closes the connection after its reply, so the words can also come inside
+    // an I/O error.
+    const WORDS: &[(&str, ErrorReply)] = &[
+        ("max number of clients", ErrorReply::ConnectionLimit),
+        ("unknown command", ErrorReply::UnknownCommand),
+        ("no permission", ErrorReply::NoPermission),
+        ("misconf", ErrorReply::CannotPersist),
+    ];
+    let text = text_of(error);
+    match (WORDS.iter().find(|(words, _)| text.contains(words)), error.code()) {
+        (Some((_, reply)), _) => Some(*reply),
+        (None, Some("TRYAGAIN")) => Some(ErrorReply::SplitKeys),
+        (None, code) => code.map(|_| ErrorReply::Other),
+    }
 }
 
 /// The codes for a lack of file descriptors: `WSAEMFILE` on Windows, and `ENFILE` and `EMFILE`, which
@@ -68,8 +86,12 @@ pub(crate) fn redirect(error: &StoreError) -> Option<(Address, bool)> {
 /// Whether the error is `TRYAGAIN`, which means that a slot migration has temporarily split the
 /// command's keys across two nodes.
 pub(crate) fn is_split(error: &StoreError) -> bool {
-    let error = error.origin().and_then(|source| source.downcast_ref::<RedisError>());
-    error.is_some_and(|error| error.code() == Some("TRYAGAIN"))
+    error.reply() == Some(ErrorReply::SplitKeys)
+}
+
+/// Whether the server has refused the connection, because it is at `maxclients`.
+pub(crate) fn is_full(error: &StoreError) -> bool {
+    error.reply() == Some(ErrorReply::ConnectionLimit)
 }
 
 /// Error message fragments that mean a command is rejected for all keys: either the user may not

@@ -30,7 +30,7 @@ use crate::store::redis::connection::transport::task::{spawn, spawn_to_end};
 use crate::store::redis::node::{Node, Reconnects};
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::protocol::topology::{self, Address};
-use crate::store::{Owned, OwnerToken, StoreError, StoreErrorKind};
+use crate::store::{Owned, OwnerToken, Step, StoreError, StoreErrorKind};
 
 /// How often the background task polls the sentinels for the master's address. After a failover,
 /// work under newly acquired locks is delayed by two such intervals (`START_DELAY`). This gives
@@ -326,7 +326,7 @@ impl Sentinels {
         let advice = "sentinels have their own password: append ?sentinel_password=… to the URL, and \
             encode + as %2B and & as %26";
         let advice = (error.kind() == StoreErrorKind::Auth).then_some(advice);
-        Err(error.in_step("asking the sentinels").with_advice(advice))
+        Err(error.in_step("asking the sentinels").at(Step::FindingMaster).with_advice(advice))
     }
 
     /// Chooses the master from the sentinels' replies.

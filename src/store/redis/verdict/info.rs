@@ -14,12 +14,11 @@ use tokio::time::timeout;
 use crate::key::LockKey;
 use crate::store::redis::commands;
 use crate::store::redis::connection::open::connector::Connector;
-use crate::store::redis::connection::open::is_full;
 use crate::store::redis::connection::open::stage::Progress;
 use crate::store::redis::protocol::classify::is_declined;
 use crate::store::redis::protocol::request::{Command, Request};
 use crate::store::redis::routing::router::Router;
-use crate::store::{OwnerToken, StoreError, StoreErrorKind};
+use crate::store::{ErrorReply, OwnerToken, StoreError, StoreErrorKind};
 
 /// The number of random keys used to detect whether keys are sharded across several servers. With
 /// two equal shards, the chance that none of the keys lands on the second is 1 in 16 million.
@@ -45,18 +44,32 @@ impl Info {
     }
 }
 
-/// One server's answer. An error means that the server has neither answered nor refused to answer.
-pub(crate) type Answer = Result<Info, StoreError>;
+/// One server's answer. A server that forbids or lacks `INFO` gives an empty one.
+pub(crate) type Answer = Result<Info, NoAnswer>;
+
+/// Why a server has neither revealed its settings nor refused to.
+pub(crate) enum NoAnswer {
+    /// `INFO` got an error reply. That can pass, but some proxies give it forever.
+    ErrorReply(StoreError),
+    /// `INFO` got no connection or no reply.
+    Unreachable(StoreError),
+}
+
+impl From<StoreError> for NoAnswer {
+    fn from(error: StoreError) -> Self {
+        Self::Unreachable(error)
+    }
+}
 
 /// Asks the servers of `keys`.
 pub(crate) async fn read(router: &Router, keys: &[LockKey], limit: Duration) -> Vec<Answer> {
     let ask = |server: Connector| async move {
         let timed_out = || StoreError::new(StoreErrorKind::Timeout, format!("no answer within {limit:?}"));
-        timeout(limit, ask(&server, limit)).await.unwrap_or_else(|_| Err(timed_out()))
+        timeout(limit, ask(&server, limit)).await.unwrap_or_else(|_| Err(timed_out().into()))
     };
     let servers = router.servers_of(keys);
     if servers.is_empty() {
-        return vec![Err(StoreError::new(StoreErrorKind::Connect, "the store knows no master"))];
+        return vec![Err(StoreError::new(StoreErrorKind::Connect, "the store knows no master").into())];
     }
     join_all(servers.into_iter().map(ask)).await
 }
@@ -80,7 +93,7 @@ pub(super) async fn read_all(router: &Router, granted: &LockKey, limit: Duration
         match cluster.learn(limit).await {
             Ok(()) => keys.extend(cluster.key_of_each_master(sample)),
             Err(error) if is_declined(&error, "cluster") => {}
-            Err(error) => failure = Some(error),
+            Err(error) => failure = Some(error.into()),
         }
     }
     // Without the other masters, the store cannot pass, but the one that it knows can still be refused.
@@ -114,8 +127,12 @@ async fn ask(server: &Connector, limit: Duration) -> Answer {
                 return Ok(info);
             }
             Err(error) if is_declined(&error, "info") => break,
-            Err(error) if error.kind() == StoreErrorKind::Connect && !is_full(&error) => {}
-            Err(error) => return Err(error),
+            Err(error) => match (error.kind(), error.reply()) {
+                (_, Some(ErrorReply::ConnectionLimit)) => return Err(NoAnswer::Unreachable(error)),
+                (StoreErrorKind::Connect, _) => {}
+                (_, Some(_)) => return Err(NoAnswer::ErrorReply(error)),
+                (_, None) => return Err(NoAnswer::Unreachable(error)),
+            },
         }
     }
     Ok(Info::default())

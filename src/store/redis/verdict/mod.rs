@@ -11,7 +11,7 @@
 //! | passed | is not affected |
 //! | not asked yet | waits for the question after its grant |
 //! | refused | fails without a command. Once a second, an attempt is sent and waits for a new question |
-//! | no answer | keeps its grant, and repeats the question in the background if that is due |
+//! | no answer, or an error reply | keeps its grant, and repeats the question in the background if that is due |
 
 pub(super) mod info;
 pub(super) mod risks;
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use self::risks::Accepted;
+use self::risks::{Accepted, Judged};
 use super::connection::transport::task::spawn_to_end;
 use super::diagnosis::Warned;
 use super::routing::router::Router;
@@ -89,11 +89,11 @@ impl Verdict {
     }
 
     /// Records a result of [`risks::judge`].
-    pub(super) fn record(&self, judged: &Result<(), StoreError>) {
+    pub(super) fn record(&self, judged: &Result<Judged, StoreError>) {
         self.state.send_modify(|state| {
             let mut pause = PAUSE;
             match judged {
-                Ok(()) => {
+                Ok(Judged::Passed) => {
                     state.refusal = None;
                     self.has_passed.store(true, Ordering::Release);
                 }
@@ -101,8 +101,8 @@ impl Verdict {
                     state.refusal = Some(error.clone());
                     self.has_passed.store(false, Ordering::Release);
                 }
-                Err(_) if state.refusal.is_some() => {}
-                Err(_) => {
+                Ok(Judged::Undecided) | Err(_) if state.refusal.is_some() => {}
+                Ok(Judged::Undecided) | Err(_) => {
                     state.backoff = (state.backoff * 2).clamp(PAUSE, LONGEST_PAUSE);
                     pause = state.backoff;
                 }
@@ -145,6 +145,11 @@ impl Verdict {
         if let Some(until) = wait_until.map(|until| until.min(give_up)).filter(|until| now < *until) {
             drop(timeout(until.since(now), state.wait_for(|state| state.wait_until.is_none())).await);
         }
+        self.unless_refused()
+    }
+
+    /// Fails if the last answer has refused the server.
+    pub(super) fn unless_refused(&self) -> Result<(), StoreError> {
         self.state.borrow().refusal.clone().map_or(Ok(()), Err)
     }
 

@@ -1,14 +1,15 @@
 //! Finds server settings under which a lock can have two holders: eviction, and a replica that accepts
 //! writes. Every command succeeds on such a server.
 
-use super::info::{Answer, Info};
+use super::info::{Answer, Info, NoAnswer};
 use crate::store::StoreError;
 use crate::store::redis::connection::open::connector::ON_REPLICA;
-use crate::store::redis::diagnosis::{Finding, TWO_HOLDERS};
+use crate::store::redis::diagnosis::Finding;
 use crate::store::redis::routing::router::Router;
 
 const ROLE: &str = "role";
 const EVICTION: &str = "eviction";
+const SETTINGS: &str = "settings";
 const NO_EVICTION: &str = "locks need noeviction, on a server of their own if other data needs eviction";
 const ON_EVICTION: &str = "When Redis runs out of memory, it can evict held locks. If other data on this \
     server needs eviction, as a cache does, give the locks a server of their own. Otherwise set \
@@ -16,6 +17,10 @@ const ON_EVICTION: &str = "When Redis runs out of memory, it can evict held lock
 const ON_HIDDEN_POLICY: &str = "Verify that maxmemory-policy is noeviction, or a full server can evict held \
     locks. If other data needs eviction, give the locks a server of their own. To remove this warning, \
     add +info to the Redis user's ACL, or call RedisStore::allow_eviction if the server hides its policy.";
+const ON_FAILED_INFO: &str = "Verify that maxmemory-policy is noeviction, or a full server can evict held \
+    locks. The store asks again, and refuses a server that evicts. To remove this warning, let the proxy \
+    forward INFO to the locks' server, or call RedisStore::allow_eviction.";
+const READING_INFO: &str = "reading the server's settings with INFO";
 const ON_ACTIVE_REPLICA: &str = "Each active replica grants a lock without asking the others: use a server \
     without active replication.";
 const PROVIDERS: &str = "https://docs.rs/tower-redis-lock/latest/tower_redis_lock/guide/providers/index.html";
@@ -25,6 +30,14 @@ const PROVIDERS: &str = "https://docs.rs/tower-redis-lock/latest/tower_redis_loc
 pub(crate) struct Accepted {
     pub(crate) eviction: bool,
     pub(crate) writable_replica: bool,
+}
+
+/// What is known about servers on which locks work, and which were not refused.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Judged {
+    Passed,
+    /// A server has answered `INFO` with an error, so there is no verdict.
+    Undecided,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -88,7 +101,7 @@ pub(crate) fn judge(
     answers: &[Answer],
     accepted: Accepted,
     findings: &mut Vec<Finding>,
-) -> Result<(), StoreError> {
+) -> Result<Judged, StoreError> {
     let servers = || answers.iter().flatten();
     let role = match servers().find_map(Role::of) {
         // A replica in a cluster redirects all writes.
@@ -108,7 +121,7 @@ pub(crate) fn judge(
 
     let refusal = |cause: &str, remedy: &str, method: &str| {
         Err(StoreError::two_holders(format!(
-            "the server {cause}, so {TWO_HOLDERS}: {remedy}. To accept the risk, call \
+            "the server {cause}, so a lock can have two holders: {remedy}. To accept the risk, call \
              RedisStore::{method}. For a managed service, see reference/providers.md in the crate, or \
              {PROVIDERS}"
         )))
@@ -131,10 +144,29 @@ pub(crate) fn judge(
             "allow_eviction",
         ),
         // No answer could refuse this server.
-        _ if accepted.eviction && accepted.writable_replica => Ok(()),
-        _ => match answers.iter().find_map(|answer| answer.as_ref().err()) {
-            Some(error) => Err(error.clone().in_step("reading the server's settings with INFO")),
-            None => Ok(()),
-        },
+        _ if accepted.eviction && accepted.writable_replica => Ok(Judged::Passed),
+        _ => judge_missing_answers(answers, accepted, findings),
     }
+}
+
+fn judge_missing_answers(
+    answers: &[Answer],
+    accepted: Accepted,
+    findings: &mut Vec<Finding>,
+) -> Result<Judged, StoreError> {
+    let mut error_reply = None;
+    for answer in answers {
+        match answer {
+            Ok(_) => {}
+            Err(NoAnswer::ErrorReply(error)) => error_reply = Some(error),
+            Err(NoAnswer::Unreachable(error)) => return Err(error.clone().in_step(READING_INFO)),
+        }
+    }
+    let Some(error) = error_reply else { return Ok(Judged::Passed) };
+    let state = error.clone().in_step(READING_INFO).to_string();
+    findings.push(match accepted.eviction {
+        true => Finding::good(SETTINGS, state),
+        false => Finding::weak(SETTINGS, state, ON_FAILED_INFO),
+    });
+    Ok(Judged::Undecided)
 }

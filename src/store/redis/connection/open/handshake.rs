@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::connector::{Connector, ON_REPLICA, Source};
 use super::hello::{Greeting, greet, log_in};
 use super::pace::Conditions;
-use super::race::{is_full, race};
+use super::race::race;
 use super::stage::{Progress, Stage};
 use super::tcp;
 use crate::clock::Clock;
@@ -23,8 +23,8 @@ use crate::store::redis::connection::transport::pipe::Pipe;
 use crate::store::redis::connection::transport::redis_rs::Multiplexed;
 use crate::store::redis::connection::transport::task::HomeRuntime;
 use crate::store::redis::connection::transport::tracking::Tracking;
-use crate::store::redis::protocol::classify::store_error;
-use crate::store::{Evidence, StoreError, StoreErrorKind};
+use crate::store::redis::protocol::classify::{is_full, store_error};
+use crate::store::{Evidence, Step, StoreError, StoreErrorKind};
 
 /// Why a handshake failed.
 pub(super) struct Failure {
@@ -54,7 +54,7 @@ impl Connector {
         if self.announced.is_some() && is_replica {
             let message = "the server is a replica, although the sentinels name it as the master: a failover \
                  may be in progress";
-            return Err(StoreError::new(StoreErrorKind::ReadOnly, message));
+            return Err(StoreError::new(StoreErrorKind::ReadOnly, message).at(Step::FindingMaster));
         }
         let was_replica = self.shared.is_replica.swap(is_replica, Ordering::Relaxed);
         if is_replica && !was_replica {

@@ -11,7 +11,7 @@ use crate::clock::Clock;
 use crate::store::redis::connection::link::Transport;
 use crate::store::redis::protocol::classify::refusal;
 use crate::store::redis::protocol::request::{Call, Command, Request};
-use crate::store::{StoreError, StoreErrorKind};
+use crate::store::{Step, StoreError, StoreErrorKind};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Greeting {
@@ -68,7 +68,9 @@ pub(crate) async fn log_in(transport: &Transport, login: &RedisConnectionInfo) -
     }
     if login.db() != 0 {
         let reply = send(transport, &["SELECT", &login.db().to_string()]).await;
-        reply.and_then(accepted).map_err(|error| error.in_step("selecting the database"))?;
+        reply
+            .and_then(accepted)
+            .map_err(|error| error.in_step("selecting the database").at(Step::SelectingDatabase))?;
     }
     Ok(())
 }

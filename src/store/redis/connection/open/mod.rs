@@ -21,5 +21,3 @@ pub(crate) mod hello;
 mod auth_reply;
 pub(crate) mod tcp;
 pub(crate) mod stage;
-
-pub(crate) use self::race::is_full;

@@ -14,6 +14,7 @@ use futures_util::{FutureExt, StreamExt};
 
 use super::pace::{Conditions, Pace, Start};
 use crate::clock::Moment;
+use crate::store::redis::protocol::classify::is_full;
 use crate::store::{StoreError, StoreErrorKind};
 
 /// Starts handshakes until one of them succeeds or fails, and then cancels the others. The first
@@ -72,10 +73,6 @@ async fn until_cancelled<F: Future>(handshake: F, start: Start) -> Option<(Momen
         result = handshake => Some((start.began, result)),
         _ = start.cancelled => None,
     }
-}
-
-pub(crate) fn is_full(error: &StoreError) -> bool {
-    error.to_string().contains("max number of clients")
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use crate::clock::{Clock, Moment};
-use crate::store::redis::protocol::classify::out_of_files;
-use crate::store::{StoreError, StoreErrorKind};
+use crate::store::redis::protocol::classify::{is_full, out_of_files};
+use crate::store::{Step, StoreError, StoreErrorKind};
 
 /// A step in opening a connection. If a command times out while it still waits for its connection,
 /// the step is attached to the error as its source.
@@ -39,7 +39,7 @@ impl Stage {
     pub(crate) fn advice(self, error: &StoreError, is_announced: bool) -> Option<&'static str> {
         use StoreErrorKind::{Connect, NoPermission, Protocol, Server, Timeout, Tls};
         let says = |words| error.to_string().contains(words);
-        let is_select = says("selecting the database");
+        let is_select = error.step() == Some(Step::SelectingDatabase);
         Some(match (self, error.kind()) {
             (_, Tls) if says("no root certificates") => {
                 "install the package `ca-certificates`; for a private CA, set `ca_certificates` instead"
@@ -72,11 +72,7 @@ impl Stage {
                 "the server may have only database 0: remove the database number from the URL"
             }
             // These errors name their cause, which is neither the address nor the scheme.
-            (_, Connect)
-                if says("max number of clients")
-                    || says("after the reply")
-                    || out_of_files(error).is_some() =>
-            {
+            (_, Connect) if is_full(error) || says("after the reply") || out_of_files(error).is_some() => {
                 return None;
             }
             // twemproxy closes the connection after `SELECT`, as a port with TLS does.
