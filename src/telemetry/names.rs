@@ -70,7 +70,7 @@ catalogue! {
     KEYS_WITHOUT_EXPIRY = "tower_lock_keys_without_expiry_total", Counter(lock),
         "Attempts to acquire a lock that failed because another program set its key without a TTL.";
     ACQUIRE_TIMEOUT = "tower_lock_acquire_timeout_seconds", Gauge(lock),
-        "The configured max_wait: how long a request may wait for its lock.";
+        "How long a request may wait for its lock: the max_wait of one layer or locker with this name, usually the first that was used.";
     HELD = "tower_lock_held", Gauge(lock),
         "Locks that this process holds.";
     OLDEST_HOLD = "tower_lock_oldest_hold_seconds", Gauge(lock),
