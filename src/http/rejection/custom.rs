@@ -71,9 +71,15 @@ impl<T: Into<Refusal> + 'static> IntoErrorResponse for T {
 #[diagnostic::do_not_recommend]
 impl<T: ::axum::response::IntoResponse + 'static> IntoErrorResponse for T {
     fn into_refusal(self) -> Refusal {
-        match crate::http::axum::as_rejection(&self) {
-            Some(rejection) => rejection.into(),
-            None => self.into_response().into(),
+        macro_rules! return_if {
+            ($error:ty) => {
+                if let Some(error) = (&self as &dyn std::any::Any).downcast_ref::<$error>() {
+                    return Refusal::Layer(error.clone().into());
+                }
+            };
         }
+        return_if!(Rejection);
+        super::errors::for_each_error!(return_if);
+        self.into_response().into()
     }
 }

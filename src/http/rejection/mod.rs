@@ -4,6 +4,7 @@
 //! retry such a request safely.
 
 pub(super) mod custom;
+pub(super) mod errors;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "tonic-0_14")]
@@ -16,10 +17,10 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 
-use crate::error::{AcquireError, LockError, LostReason};
+use crate::error::{AcquireError, LostReason};
 use crate::key::KeyError;
 use crate::lock::LockSettings;
-use crate::store::{Holder, StoreError, StoreErrorKind};
+use crate::store::{Holder, StoreErrorKind};
 use crate::telemetry::RejectionStatus;
 
 /// Why a request did not run, or did not finish, because of its lock.
@@ -401,42 +402,6 @@ impl fmt::Display for Rejection {
 }
 
 impl std::error::Error for Rejection {}
-
-impl From<KeyError> for Rejection {
-    fn from(error: KeyError) -> Self {
-        Self::NoKey(error)
-    }
-}
-
-impl From<AcquireError> for Rejection {
-    fn from(error: AcquireError) -> Self {
-        Self::from_acquire(&error, &LockSettings::default(), None)
-    }
-}
-
-impl From<LostReason> for Rejection {
-    fn from(reason: LostReason) -> Self {
-        Self::LockLost(reason)
-    }
-}
-
-/// Converts to [`Rejection::Interrupted`], because the handler may have done a part of its work
-/// before the store call failed.
-impl From<StoreError> for Rejection {
-    fn from(error: StoreError) -> Self {
-        Self::Interrupted { kind: error.kind() }
-    }
-}
-
-impl From<LockError> for Rejection {
-    fn from(error: LockError) -> Self {
-        match error {
-            LockError::Acquire(error) => error.into(),
-            LockError::Lost(reason) => reason.into(),
-            LockError::Store(error) => error.into(),
-        }
-    }
-}
 
 /// Returns `span` in seconds, rounded up and at least 1.
 fn whole_seconds(span: Duration) -> u64 {

@@ -3,9 +3,7 @@
 use tonic::{Code, Status};
 
 use super::Rejection;
-use crate::error::{AcquireError, LockError, LostReason};
-use crate::key::KeyError;
-use crate::store::StoreError;
+use super::errors::for_each_error;
 
 /// The status that a [`LockLayer`](crate::LockLayer) sends for this rejection.
 impl From<Rejection> for Status {
@@ -15,14 +13,14 @@ impl From<Rejection> for Status {
 }
 
 macro_rules! through_rejection {
-    ($($error:ty),*) => {$(
+    ($error:ty) => {
         /// The status of the error's [`Rejection`].
         impl From<$error> for Status {
             fn from(error: $error) -> Self {
                 Rejection::from(error).into()
             }
         }
-    )*};
+    };
 }
 
-through_rejection!(AcquireError, KeyError, LockError, LostReason, StoreError);
+for_each_error!(through_rejection);

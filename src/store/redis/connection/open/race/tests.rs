@@ -9,10 +9,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 use crate::clock::Clock;
+use crate::store::redis::protocol::classify::refusal;
 
 mod shared;
 
-const FULL: &str = "ERR max number of clients reached";
+fn full() -> StoreError {
+    refusal(&redis::parse_redis_value(b"-ERR max number of clients reached\r\n").unwrap()).unwrap()
+}
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -118,7 +121,7 @@ async fn full_new_master_is_asked_every_2_s_until_it_has_room() {
     let asked = Cell::new(0);
     let server = async |since| {
         asked.set(asked.get() + 1);
-        if since < ms(5000) { Err(refused(FULL)) } else { Ok(()) }
+        if since < ms(5000) { Err(full()) } else { Ok(()) }
     };
     let (result, after) = after_silence(ms(3000), server).await;
     result.unwrap();
@@ -131,7 +134,7 @@ async fn handshake_that_has_the_last_free_connection_is_not_cancelled() {
         let connections = Rc::new(());
         let server = async |_| {
             if Rc::strong_count(&connections) > 1 {
-                return Err(refused(FULL));
+                return Err(full());
             }
             let _connection = Rc::clone(&connections);
             sleep(ms(1900)).map(Ok).await
