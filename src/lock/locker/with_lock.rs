@@ -75,7 +75,11 @@ impl Locker {
     /// A later request can also run first in these cases:
     ///
     /// - Handlers take less than 10 ms, or several semaphore permits become free together.
-    /// - The earlier request's process is overloaded, or has not polled that request for over a second.
+    /// - The earlier request's process is *slow*, and that request has waited for under 250 ms. A process is
+    ///   slow for 2 s after the second of two delays within 2 s. A delay is a reply of Redis that took 15 ms
+    ///   more than 1.5 times the network's latency, or that the process read as late.
+    /// - The earlier request's process takes over 50 ms to accept its turn, or has not polled that request for
+    ///   over a second.
     /// - The requests are waiting for a cache fill.
     /// - Redis loses or refuses the [queue](crate::guide::operations#what-is-stored), or more than 64
     ///   processes wait.

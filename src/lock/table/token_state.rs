@@ -109,6 +109,11 @@ impl Traces {
         self.is_in_flight || self.may_arrive || self.is_stored()
     }
 
+    /// Whether a command before the attempt in flight may have stored or queued the token.
+    pub(crate) fn of_earlier_commands(&self) -> bool {
+        self.may_arrive || self.is_stored() || self.is_queued
+    }
+
     fn exist(&self) -> bool {
         self.may_hold_lock() || self.is_queued
     }

@@ -21,7 +21,7 @@
 //! A refused attempt leaves an entry in the queue in Redis. Whenever the key is free, Redis may
 //! *offer* it to any queued request, which reserves it for one tick. Allowing any request covers
 //! every queue order, and also a lost queue. The request accepts the offer with its next attempt,
-//! which can be late.
+//! which can be late. A poll of a slow process is an attempt whose entry gets no offer.
 //!
 //! Work that is *cut* sends no release. What it has sent may take effect until its deadline, so it
 //! counts as a holder until then. Work whose caller has left is not modelled: it holds as usual.

@@ -30,6 +30,7 @@ pub(super) async fn send_attempt(
         left: options.give_up.since(sent),
         interval,
         is_queued: retry.is_some_and(|retry| retry.position() > 0),
+        is_unknown_to_store: number == 1 || !claim.token_state.traces().of_earlier_commands(),
     });
     let mut attempt = Attempt::new(
         claim.key(),

@@ -10,9 +10,11 @@
 //! **Mutual exclusion never depends on the queue.** Even with an offer, a waiter starts work only
 //! after its own acquire attempt succeeds. If Redis or a proxy rejects a queue script, the store
 //! falls back to the *plain* script, which performs the same operation without the queue. The
-//! store does the same during an [`overload`] or a stall.
+//! store does the same during an [`overload`] or a stall. The waiters of a [slow](slowness) process poll
+//! before they join the queue.
 
 mod overload;
+mod slowness;
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,6 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use self::overload::{Overload, Timing};
+use self::slowness::Slowness;
 use super::commands::{self, number, span, token};
 use super::connection::capability::Capability;
 use super::connection::link::Reply;
@@ -54,6 +57,7 @@ pub(super) struct Queue {
     /// are not avoided.
     avoided_until: AtomicU64,
     overload: Overload,
+    slowness: Slowness,
     doubt: Mutex<Option<UnexplainedFailure>>,
     has_plain_won: AtomicBool,
     has_logged: AtomicBool,
@@ -89,6 +93,7 @@ impl Default for Queue {
             scripts: Capability::default(),
             avoided_until: 0.into(),
             overload: Overload::default(),
+            slowness: Slowness::default(),
             doubt: Mutex::default(),
             has_plain_won: false.into(),
             has_logged: false.into(),
@@ -130,6 +135,11 @@ impl Queue {
         }
     }
 
+    /// Whether the attempt is only a poll, because this process is slow.
+    pub(super) fn polls(&self, attempt: &Attempt<'_>, now: Moment) -> bool {
+        attempt.waiter.is_some_and(|waiter| self.slowness.polls(waiter, now))
+    }
+
     pub(super) fn suspension(&self) -> Option<Suspension> {
         let is_confirmed = || self.overload.is_confirmed(Clock::system().now());
         self.is_suspended().then(|| if is_confirmed() { Suspension::Overload } else { Suspension::Stall })
@@ -160,9 +170,10 @@ impl Queue {
     pub(super) fn note_reply(&self, reply: &Reply, sent: Moment) -> Duration {
         let (latency, now) = (&reply.link.server.latency, Clock::system().now());
         latency.note(sent, now);
-        let took = now.since(sent);
-        self.overload.note_reply(Timing { took, network: latency.fastest() });
-        took
+        let timing = Timing { took: now.since(sent), network: latency.fastest() };
+        self.overload.note_reply(timing);
+        self.slowness.note_reply(timing, now);
+        timing.took
     }
 
     /// Records a timeout as a sign of a stall or an overload. A cluster node that hangs while the

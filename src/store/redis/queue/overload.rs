@@ -97,8 +97,12 @@ pub(super) struct Timing {
 }
 
 impl Timing {
+    pub(super) fn exceeds_network_by(self, margin: Duration) -> bool {
+        self.took > self.network * 3 / 2 + margin
+    }
+
     fn is_slow(self) -> bool {
-        self.took > self.network * 3 / 2 + SLOW_MARGIN
+        self.exceeds_network_by(SLOW_MARGIN)
     }
 }
 

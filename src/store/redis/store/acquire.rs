@@ -8,6 +8,7 @@ use super::RedisStore;
 use crate::clock::Clock;
 use crate::key::LockKey;
 use crate::log;
+use crate::store::queue::Suspension;
 use crate::store::redis::cleanup::note_if_unanswered;
 use crate::store::redis::commands::{self, Set};
 use crate::store::redis::connection::link::Reply;
@@ -19,18 +20,20 @@ use crate::store::{Acquire, AcquirePlace, Attempt, Holder, LockStore, StoreError
 impl RedisStore {
     pub(super) async fn acquire_key(&self, attempt: Attempt<'_>) -> Result<Acquire, StoreError> {
         let budget = Budget::start(attempt.timeout);
-        if attempt.number > 1 || !self.get.is_on() {
+        // Only `SET` and `GET` are cheap enough for frequent polls, so a semaphore never polls either.
+        let is_poll = self.queue.polls(&attempt, budget.started);
+        if (attempt.number > 1 && !is_poll) || !self.get.is_on() {
             return Box::pin(self.acquire_by_script(attempt, budget)).await;
         }
         let mut limit = attempt.timeout;
-        if attempt.waiter.is_some() && self.queue.is_contended(attempt.key, budget.started) {
+        if attempt.waiter.is_some() && !is_poll && self.queue.is_contended(attempt.key, budget.started) {
             let places = slice::from_ref(attempt.key);
             if let Some(reply) = Box::pin(self.attempt_in_order(&attempt, places, limit)).await {
                 return reply.and_then(|reply| self.acquired(&attempt, &reply));
             }
             limit = budget.for_command();
         }
-        let reply = self.router.run(attempt.key, limit, &commands::set(&attempt)).await;
+        let reply = self.router.run(attempt.key, limit, &commands::set(&attempt, is_poll)).await;
         let reply = reply.inspect_err(|error| {
             self.queue.note_error(&attempt, error);
             if error.kind() == StoreErrorKind::Connect && error.is_unresolved() && !self.get.has_worked() {
@@ -40,8 +43,13 @@ impl RedisStore {
             }
         })?;
         self.get.worked();
-        self.queue.note_reply(&reply, budget.started);
+        let took = self.queue.note_reply(&reply, budget.started);
         match note_if_unanswered(&attempt, &reply, reply.set(attempt.token))? {
+            Set::Decided(Acquire::Held(mut holder)) if is_poll => {
+                self.queue.note_held(attempt.key, &reply, took);
+                holder.suspension = Some(Suspension::SlowProcess);
+                Ok(Acquire::Held(holder))
+            }
             Set::Decided(acquire) => Ok(acquire),
             // `SET` and `GET` did not confirm the lock, so fall back to the acquire script. Box
             // this uncommon path to keep the `acquire` future small.

@@ -96,8 +96,8 @@ struct PendingReply {
     /// Each command of the request is preceded by `ASKING`, so every other reply belongs to
     /// `ASKING` and is discarded.
     is_asking: bool,
-    /// For a request of two commands: the first reply, kept until the second one has arrived.
-    first: Option<Value>,
+    /// For a request of several commands: the replies that precede the last one.
+    earlier: Vec<Value>,
     answer: Answer,
 }
 
@@ -154,7 +154,7 @@ impl Pipe {
     }
 
     /// Sends the commands of one request together. `write` appends them to the buffer, and returns
-    /// how many there are. The future returns the reply, or an array of both replies for two
+    /// how many there are. The future returns the reply, or an array of the replies of several
     /// commands. Replies to `ASKING` are left out.
     pub(crate) fn send(&self, is_asking: bool, write: impl FnOnce(&mut Vec<u8>) -> usize) -> Replies {
         let (answer, answered) = oneshot::channel();
@@ -203,7 +203,7 @@ impl SendQueue {
         let (was_empty, was_full) = (self.commands.is_empty(), self.is_full());
         self.sent += 1;
         let missing = write(&mut self.commands);
-        self.waiting.push_back(PendingReply { missing, is_asking, first: None, answer });
+        self.waiting.push_back(PendingReply { missing, is_asking, earlier: Vec::new(), answer });
         was_empty || (self.is_full() && !was_full)
     }
 
@@ -430,15 +430,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Driver<S> {
             waiting.missing -= 1;
             if waiting.missing > 0 {
                 if !waiting.is_asking || waiting.missing % 2 == 0 {
-                    waiting.first = Some(reply);
+                    waiting.earlier.push(reply);
                 }
                 continue;
             }
-            if let Some(PendingReply { first, answer, .. }) = self.waiting.pop_front() {
+            if let Some(PendingReply { mut earlier, answer, .. }) = self.waiting.pop_front() {
                 self.shared.answered.add_one();
-                let delivered = answer.send(Ok(match first {
-                    Some(first) => Value::Array(vec![first, reply]),
-                    None => reply,
+                let delivered = answer.send(Ok(if earlier.is_empty() {
+                    reply
+                } else {
+                    earlier.push(reply);
+                    Value::Array(earlier)
                 }));
                 if delivered.is_err() {
                     *self.shared.late_reply_at.lock() = Some(Clock::system().now());

@@ -72,7 +72,7 @@ impl Multiplexed {
         self.send(command, false).now_or_never().is_some_and(|reply| reply.is_err())
     }
 
-    /// Sends the commands. Returns the reply, or an array of both replies for two commands. Replies
+    /// Sends the commands. Returns the reply, or an array of the replies of several commands. Replies
     /// to `ASKING` are left out.
     pub(crate) async fn send(&self, commands: Pipeline, is_asking: bool) -> Result<Value, StoreError> {
         let mut connection = self.0.clone();

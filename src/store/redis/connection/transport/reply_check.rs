@@ -18,7 +18,7 @@ pub(crate) fn is_refused(reply: &Value) -> bool {
 pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Result<Value, StoreError> {
     match &mut reply {
         Value::ServerError(error) => return Err(classify::store_error(&error.clone().into())),
-        Value::Array(replies) if request.is_pair() && !request.is_script(call) => {
+        Value::Array(replies) if request.is_pipeline() && !request.is_script(call) => {
             match replies.first().and_then(refusal) {
                 // A server that is out of memory rejects `SET NX` even if the key exists. If the
                 // `GET` sent with it found the key, report "lock is held" instead of the error. Nil
@@ -40,10 +40,10 @@ pub(crate) fn read(request: &Request<'_>, call: Call, mut reply: Value) -> Resul
         Value::Int(answer) if *answer == i64::from(call.number) => *answer = 1,
         _ => return Err(unexpected("a reply")),
     }
-    // An array that starts with an integer looks like a script's reply. If this request sent two
+    // An array that starts with an integer looks like a script's reply. If this request sent
     // plain commands, such a reply may belong to another request. Reject it, because callers would
     // trust it as the result of their own script.
-    if request.is_pair()
+    if request.is_pipeline()
         && !request.is_script(call)
         && matches!(reply.as_sequence(), Some([Value::Int(_), ..]))
     {

@@ -64,6 +64,8 @@ async fn check_order(url: &str, keys: &[LockKey]) {
             );
             sleep(ms(20)).await;
         }
+        // A slow process polls for 250 ms before it queues.
+        sleep(ms(300)).await;
         guard.release().await.unwrap();
         ends(waiters).await;
         let order = order.lock();
@@ -133,7 +135,9 @@ async fn cancelled_waiter_leaves_the_queue() {
         patient_locker(&redis.url()).acquire_unsupervised(&key("k")).await.unwrap(),
         patient_locker(&redis.url()),
     );
-    drop(start_waiter(&waiting, &[key("k")], async {}).await);
+    let waiter = start_waiter(&waiting, &[key("k")], async {}).await;
+    redis.until_key(QUEUE).await;
+    drop(waiter);
     assert_eq!(waiting.drain(secs(10)).await.unfinished(), 0);
     guard.release().await.unwrap();
     assert_eq!(redis.keys("*").await, []);
@@ -295,6 +299,7 @@ async fn release_with_a_queued_waiter_succeeds_during_a_cluster_slot_migration()
     let cluster = Cluster::without_replicas().await;
     let guard = patient_locker(&cluster.url()).acquire_unsupervised(&key("{b}")).await.unwrap();
     let waiter = start_waiter(&patient_locker(&cluster.url()), &[key("{b}")], async {}).await;
+    sleep(ms(300)).await; // a slow process polls first
     cluster.start_moving_keys().await;
     guard.release().await.unwrap();
     waiter.end().await;

@@ -4,6 +4,7 @@ mod across_processes;
 mod fairness;
 mod overload;
 mod pause_for_rivals;
+mod slow_process;
 mod stall;
 mod time_of_arrival;
 mod under_faults;
