@@ -19,7 +19,7 @@ mod workers;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use self::contention::{crowd, hot_key, instances, several_keys, single_flight};
+use self::contention::{busy, crowd, hot_key, instances, several_keys, single_flight};
 use self::cost::{curve, instructions, jobs, many, service};
 use self::faults::{failover, races, recovery};
 use self::harness::plan::Plan;
@@ -55,6 +55,9 @@ async fn measure(plan: Plan) {
     }
     if plan.includes("crowd") {
         crowd::measure(&plan, &mut report).await;
+    }
+    if plan.includes("busy") {
+        busy::measure(&plan, &mut report).await;
     }
     if plan.includes("failover") {
         failover::measure(&plan, &mut report).await;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::contention::crowd;
+use crate::contention::{busy, crowd};
 use crate::cost::{jobs, many, service};
 use crate::faults::standby::{self, Work};
 use crate::faults::{recovery, witness};
@@ -29,6 +29,8 @@ pub(crate) async fn run(arguments: &[String]) -> bool {
             wait_for_start().await;
             print_all(load.run(url, span));
         }
+        "random keys" => busy::send(url, span, more).await,
+        "spin" => busy::spin().await,
         "many" => many::hold(url, count()).await,
         "caller" => crowd::call(url, span, Duration::from_millis(count() as u64)).await,
         "busy" | "quiet" => witness::run(url, more, span, kind == "busy").await,

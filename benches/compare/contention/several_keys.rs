@@ -7,10 +7,11 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
 use redis::Script;
 use tokio::time::sleep;
-use tower_redis_lock::{LockKey, Locker, RedisStore};
+use tower_redis_lock::{HeldLocks, LockKey, Locker, RedisStore};
 use uuid::Uuid;
 
 use crate::contenders::peers::{Handwritten, TTL_MS, poll_pause};
@@ -174,4 +175,31 @@ pub(crate) async fn measure(server: &Server, plan: &Plan, report: &mut Report) {
         "script, refused",
     ];
     report.table("several_keys", head.map(str::to_owned).into(), rows);
+    refused(server, &ours, &scripts[0], report).await;
+}
+
+/// What a call sends until it is refused, if another instance holds all of its 100 keys.
+async fn refused(
+    server: &Server,
+    [ours, other, ..]: &[Locker; INSTANCES],
+    script: &Handwritten,
+    report: &mut Report,
+) {
+    let load = Load { keys: 100, among: Some(100) };
+    let kilobytes = async |call: BoxFuture<'_, bool>| {
+        let before = server.received().await;
+        assert!(!call.await, "the call is refused");
+        sleep(Duration::from_millis(200)).await; // for the cleanups
+        (server.received().await - before) / 1e3
+    };
+    let names = load.next_keys();
+    let keys: Vec<_> = names.iter().map(|name| LockKey::without_escaping(name).expect("valid")).collect();
+    // The holder would add its watches and renewals to the count, so it leaves its keys to a cooldown.
+    let cooldown = async |held: HeldLocks| held.iter().for_each(|lock| lock.hold_at_least(MAX_WAIT * 5));
+    other.with_locks(&keys, cooldown).await.expect("free keys");
+    assert!(script.invoke(ACQUIRE_ALL.key(&names).arg("other").arg(5000)).await);
+    let sent = [kilobytes(ours.call(load).boxed()).await, kilobytes(script.call(load).boxed()).await];
+    let row = vec!["100 held".to_owned(), short(sent[0]), short(sent[1]), short(sent[0] / sent[1])];
+    let head = ["keys", "ours, kB for a refused call", "script, kB for a refused call", "ratio"];
+    report.table("several_keys refused", head.map(str::to_owned).into(), vec![row]);
 }

@@ -1,8 +1,10 @@
 //! Several processes: this program again, with other arguments.
 
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{ChildStdin, ChildStdout, Command};
 
@@ -10,6 +12,15 @@ use crate::servers::server::CERTIFICATE;
 
 /// The first argument of a worker process.
 pub(crate) const WORKER: &str = "worker";
+
+pub(crate) fn this_program() -> PathBuf {
+    std::env::current_exe().expect("this program's path")
+}
+
+pub(crate) fn signal(process: u32, signal: Signal) {
+    let pid = Pid::from_raw(process.cast_signed()).expect("the id of a child");
+    kill_process(pid, signal).expect("a signal is sent");
+}
 
 pub(crate) fn print_all<const N: usize>(numbers: [f64; N]) {
     println!("{}", numbers.map(|number| number.to_string()).join(" "));
@@ -55,9 +66,14 @@ impl Child {
 
     /// As an argument of another command.
     pub(crate) async fn start_under(command: &[&str], arguments: &[&str]) -> Self {
+        Self::start_program(command, &this_program(), arguments).await
+    }
+
+    /// As a worker of `program`, which can be another build of this one.
+    pub(crate) async fn start_program(command: &[&str], program: &Path, arguments: &[&str]) -> Self {
         let mut process = Command::new(command[0])
             .args(&command[1..])
-            .arg(std::env::current_exe().expect("this program's path"))
+            .arg(program)
             .env_remove("SSL_CERT_DIR")
             .env("SSL_CERT_FILE", CERTIFICATE)
             .arg(WORKER)
@@ -72,6 +88,10 @@ impl Child {
         let mut child = Self { process, stdin, stdout };
         assert_eq!(child.line().await, "ready");
         child
+    }
+
+    pub(crate) fn signal(&self, which: Signal) {
+        signal(self.process.id().expect("a running worker"), which);
     }
 
     pub(crate) async fn end(mut self) {

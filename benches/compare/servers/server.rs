@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::{FromRedisValue, RedisResult};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use test_support::eventually::{eventually, secs};
 use test_support::redis_server::{RedisServer, free_port};
+
+use crate::harness::processes::signal;
 
 /// The certificate of all servers, which worker processes trust.
 pub(crate) const CERTIFICATE: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/compare.pem");
@@ -120,16 +122,17 @@ impl Server {
 
     /// Pauses it.
     pub(crate) fn pause(&self) {
-        self.signal(Signal::STOP);
+        signal(self.redis.pid(), Signal::STOP);
     }
 
     pub(crate) fn resume(&self) {
-        self.signal(Signal::CONT);
+        signal(self.redis.pid(), Signal::CONT);
     }
 
-    fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(self.redis.pid().cast_signed()).expect("the id of a child");
-        kill_process(pid, signal).expect("a signal is sent");
+    /// How many bytes it has received so far.
+    pub(crate) async fn received(&self) -> f64 {
+        let info: redis::InfoDict = self.run(&["INFO", "stats"]).await;
+        info.get("total_net_input_bytes").expect("a number")
     }
 
     /// CPU time that it has used so far.
