@@ -1,11 +1,5 @@
 //! The changelog's upgrade steps keep the keys of the last release.
 
-macro_rules! step {
-    ($before:expr, $after:expr $(,)?) => {
-        $after
-    };
-}
-
 mod steps;
 
 #[tokio::test]

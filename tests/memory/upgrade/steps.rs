@@ -1,5 +1,5 @@
-//! Each `step!` has the code before and after an upgrade step. Both must lock the same key, and
-//! must start the handler before its upload has arrived.
+//! The extractors that the changelog's upgrade steps lead to. Each must keep its key, and must start the
+//! handler before its upload has arrived.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -75,8 +75,8 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Result<&'a [u8], KeyError> 
 pub(crate) async fn check_keys() -> Result<(), BoxError> {
     let locker = || Locker::new(MemoryStore::new(), "shop:");
     macro_rules! check {
-        ($before:expr, $after:expr, $key:expr) => {
-            let (extractor, step) = (step!($before, $after), stringify!($after));
+        ($extractor:expr, $key:expr) => {
+            let (extractor, step) = ($extractor, stringify!($extractor));
             assert_eq!(key_in_axum!(LockLayer::new(locker()?, extractor.clone())).await?, $key, "{step}");
             assert_eq!(key_in_hyper(LockLayer::new(locker()?, extractor)).await?, $key, "hyper: {step}");
         };
@@ -85,19 +85,15 @@ pub(crate) async fn check_keys() -> Result<(), BoxError> {
     let long = |start: &str, digest| format!("shop:{start}{}#{digest}", "x".repeat(256 - start.len()));
 
     // A `HeaderKey` alone gets the bare template.
-    check!(HeaderKey::new("x-id")?.typed::<u64>(), HeaderKey::new("x-id", "{id}")?.typed::<u64>(), "shop:42");
+    check!(HeaderKey::new("x-id", "{id}")?.typed::<u64>(), "shop:42");
     for (name, key) in [
         ("x-name", r"shop:a%3A50%25%7Bm\xfc%7D".to_owned()),
         ("x-long", long("", "5c0e0ea421571c300b5df6aec0a118b5c3dc02e0683a546341d5efc689df2f58")),
         ("authorization", format!("shop:{DIGEST}")),
     ] {
-        check!(HeaderKey::new(name)?.typed::<String>(), HeaderKey::new(name, "{id}")?.typed::<String>(), key);
+        check!(HeaderKey::new(name, "{id}")?.typed::<String>(), key);
     }
-    check!(
-        HeaderKey::new("x-token")?.hashed(),
-        HeaderKey::new("x-token", "{token}")?.hashed(),
-        format!("shop:{DIGEST}")
-    );
+    check!(HeaderKey::new("x-token", "{token}")?.hashed(), format!("shop:{DIGEST}"));
 
     // The constant parts of a `JoinedKey` move into the template.
     for (name, key) in [
@@ -105,27 +101,13 @@ pub(crate) async fn check_keys() -> Result<(), BoxError> {
         ("x-long", long("100%25:team:", "9d4a7a1480a0e1610ddf6b325b0e47dbb0e1b6ea8be13e5a5685fae0fbf40b2f")),
         ("authorization", format!("shop:100%25:team:{DIGEST}")),
     ] {
-        check!(
-            JoinedKey::new(lock_key!("100%", "team")?).and(HeaderKey::new(name)?.typed::<String>()),
-            HeaderKey::new(name, "100%:team:{name}")?.typed::<String>(),
-            key
-        );
+        check!(HeaderKey::new(name, "100%:team:{name}")?.typed::<String>(), key);
     }
-    check!(
-        JoinedKey::new(HeaderKey::new("x-token")?.hashed()).and(LockKey::new("session")?),
-        HeaderKey::new("x-token", "{token}:session")?.hashed(),
-        format!("shop:{DIGEST}:session")
-    );
-    check!(
-        JoinedKey::new(lock_key!("eu")?)
-            .and(PathKey::new("/orders/{id}", "order:{id}")?.typed::<String>("id")?),
-        PathKey::new("/orders/{id}", "eu:order:{id}")?.typed::<String>("id")?,
-        "shop:eu:order:A%3A50%25"
-    );
+    check!(HeaderKey::new("x-token", "{token}:session")?.hashed(), format!("shop:{DIGEST}:session"));
+    check!(PathKey::new("/orders/{id}", "eu:order:{id}")?.typed::<String>("id")?, "shop:eu:order:A%3A50%25");
 
     // A constant from `LockKey::new` was one part, and no template gives its escaped colon.
     check!(
-        JoinedKey::new(LockKey::new("billing:customer")?).and(HeaderKey::new("x-id")?.typed::<u64>()),
         |head: &Parts| {
             let id = head.headers.get("x-id").and_then(|id| id.to_str().ok()?.trim().parse::<u64>().ok());
             let constant = "billing:customer";
@@ -136,7 +118,6 @@ pub(crate) async fn check_keys() -> Result<(), BoxError> {
 
     // Several values need a closure, or a key function for the parameters of an axum route.
     check!(
-        JoinedKey::new(HeaderKey::new("x-name")?.typed::<String>()).and(HeaderKey::new("x-token")?.hashed()),
         |head: &Parts| {
             let token = LockKey::hashed(header(&head.headers, "x-token")?)?;
             LockKey::from_parts([header(&head.headers, "x-name")?, token.as_bytes()])
@@ -148,8 +129,6 @@ pub(crate) async fn check_keys() -> Result<(), BoxError> {
         ("x-long", long("", "32faf9678baffbd1d523071e7c9bc9497c3174dd94640914d64efa82d87c9d01")),
     ] {
         check!(
-            JoinedKey::new(HeaderKey::new(name)?.typed::<String>())
-                .and(PathKey::new("/orders/{id}", "order:{id}")?.typed::<String>("id")?),
             move |head: &Parts| {
                 let id = head.uri.path().strip_prefix("/orders/").ok_or(KeyError::NoRoute)?;
                 let id: Vec<u8> = percent_decode_str(id).collect();
@@ -157,17 +136,10 @@ pub(crate) async fn check_keys() -> Result<(), BoxError> {
             },
             key
         );
-        let locks = step!(
-            LockLayer::new(
-                locker()?,
-                JoinedKey::new(HeaderKey::new(name)?.typed::<String>())
-                    .and(RouteKey::new("order:{id}")?.typed::<String>("id")?)
-            ),
-            LockLayer::from_fn(locker()?, async move |headers: HeaderMap, Path(id): Path<String>| {
-                LockKey::from_parts([header(&headers, name)?, b"order", id.as_bytes()])
-            })
-            .read_body_if(|_| false)
-        );
+        let locks = LockLayer::from_fn(locker()?, async move |headers: HeaderMap, Path(id): Path<String>| {
+            LockKey::from_parts([header(&headers, name)?, b"order", id.as_bytes()])
+        })
+        .read_body_if(|_| false);
         assert_eq!(key_in_axum!(locks).await?, key, "key function with {name}");
     }
     Ok(())
