@@ -22,7 +22,7 @@ jobs:
   # A change gets the two commands of .ci/run. The weekly run adds the steps for a release.
   check:
     name: ./tests/run.sh ${{ matrix.arguments }}
-    runs-on: ubuntu-24.04
+    runs-on: ubuntu-26.04
     timeout-minutes: 120
     strategy:
       fail-fast: false

@@ -21,7 +21,7 @@ x-orders: &orders
 
 services:
   redis:
-    image: redis:8.10-alpine
+    image: redis:8.12-alpine
     command: [redis-server, --save, "", --appendonly, "no", --maxmemory-policy, noeviction]
     healthcheck:
       test: [CMD, redis-cli, ping]
@@ -40,7 +40,7 @@ services:
     ports: ["127.0.0.1:3002:8080"]
 
   load:
-    image: alpine:3.23
+    image: alpine:3.25
     command: [sh, /load.sh, orders-1:8080, orders-2:8080]
     volumes: ["./load.sh:/load.sh:ro"]
     depends_on: [orders-1, orders-2]
@@ -60,7 +60,7 @@ services:
       - prometheus-data:/prometheus
 
   grafana:
-    image: grafana/grafana:13.2.3
+    image: grafana/grafana:13.4.0
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
