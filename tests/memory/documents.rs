@@ -68,7 +68,8 @@ const COPIES: &[(&str, &str, &str)] = &[
     ("src/jobs/single_flight.rs", "const FILL_LIMIT", "tests/servers/guide/recipes/single_flight.rs"),
     ("src/key/job.rs", "fn bill_by_hand", "tests/servers/guide/recipes/manual_runs.rs"),
     ("src/key/places.rs", "fn import_as_job", "tests/servers/guide/recipes/import.rs"),
-    ("src/http/options/policy.rs", "fn chat", "tests/servers/guide/recipes/stream.rs"),
+    ("guide/layers.md", "fn chat", "tests/servers/guide/recipes/stream.rs"),
+    ("src/lock/locker/with_lock.rs", "fn import(", "tests/servers/guide/recipes/stream.rs"),
     ("src/lock/locker/drain.rs", "fn wait_for_a_scrape", "tests/servers/guide/recipes/last_scrape.rs"),
     ("src/lock/locker/serve.rs", "fn serve", "tests/servers/guide/schedule.rs"),
     ("src/lock/locker/serve.rs", "fn serve", "tests/servers/lock/locker/shutdown/whole_process.rs"),
@@ -116,9 +117,9 @@ fn code_of(page: &str) -> Vec<(&str, &str)> {
 }
 
 /// Returns a part of the code that `source` lacks. Whitespace does not count, and neither do the
-/// lines that rustdoc hides, or the stubs after `// Your code:`.
+/// lines that rustdoc hides, or the stubs after `// Your code`.
 fn missing_part(language: &str, code: &str, source: &str) -> Option<String> {
-    let recipe = code.split("// Your code:").next().unwrap();
+    let recipe = code.split("// Your code").next().unwrap();
     let shown = recipe.lines().filter(|line| !line.starts_with("# "));
     let (imports, body): (Vec<_>, Vec<_>) = shown.partition(|line| line.starts_with("use "));
     let body = body.join("\n");

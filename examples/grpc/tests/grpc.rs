@@ -109,6 +109,15 @@ async fn batch_whose_client_leaves_finishes_under_its_lock_and_then_frees_the_ac
 }
 
 #[tokio::test]
+async fn batch_whose_second_amount_overflows_ends_with_out_of_range() {
+    let service = Service::start();
+    let call = for_account("7", BatchRequest { amounts: vec![i64::MAX, 1] });
+    let mut replies = service.client().await.batch(call).await.unwrap().into_inner();
+    assert_eq!(replies.message().await.unwrap().unwrap().balance, i64::MAX);
+    assert_eq!(replies.message().await.unwrap_err().code(), Code::OutOfRange);
+}
+
+#[tokio::test]
 async fn call_waits_no_longer_than_its_deadline() {
     let service = Service::start();
     let mut client = service.client().await;

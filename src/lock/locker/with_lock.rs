@@ -150,7 +150,7 @@ impl Locker {
     }
 
     /// Waits for the lock as [`with_lock`](Self::with_lock) does, starts `work` in a task, and returns
-    /// without waiting for it. A handler can thus answer 409 or 202, or return a stream that `work` feeds:
+    /// without waiting for it. A handler can thus answer 409 or 202:
     ///
     /// ```
     /// use axum::extract::{Path, State};
@@ -164,6 +164,33 @@ impl Locker {
     ///
     /// // Your code:
     /// async fn rebuild_index(_id: u64) {}
+    /// ```
+    ///
+    /// A handler can also return a stream that `work` feeds. **End that stream with the task's result.** The
+    /// channel closes after a cut or a panic too, so the response would otherwise look complete. The guide has
+    /// [the same form for tonic](crate::guide::hyper_and_tonic#response-streams).
+    ///
+    /// ```
+    /// use axum::body::Body;
+    /// use axum::extract::{Path, State};
+    /// use futures_util::{StreamExt, stream};
+    /// use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+    /// use tower::BoxError;
+    /// use tower_redis_lock::{Locker, Rejection, lock_key};
+    ///
+    /// async fn import(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<Body, Rejection> {
+    ///     let (sender, mut rows) = unbounded_channel(); // a slow client must not stall the work
+    ///     let task = locker.spawn_with_lock(&lock_key!("account", id)?, |_held| import_rows(id, sender)).await?;
+    ///     let rows = stream::poll_fn(move |cx| rows.poll_recv(cx)).map(Ok);
+    ///     let end = stream::once(async {
+    ///         task.await???; // a panic, a cut, or the work's error
+    ///         Ok::<_, BoxError>("done\n".to_owned())
+    ///     });
+    ///     Ok(Body::from_stream(rows.chain(end)))
+    /// }
+    ///
+    /// // Your code, which ignores the errors of `send`:
+    /// async fn import_rows(_id: u64, _rows: UnboundedSender<String>) -> std::io::Result<()> { Ok(()) }
     /// ```
     ///
     /// The work is independent of the locks around the caller: it neither keeps them, nor is cut with them.

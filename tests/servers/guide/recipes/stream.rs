@@ -1,89 +1,135 @@
-//! The stream in the documentation of `OnDisconnect::Stop`.
-
-use std::cell::Cell;
-use std::convert::Infallible;
+//! The streams that a task feeds in axum: the chat in `guide/layers.md`, and the import in the documentation
+//! of `spawn_with_lock`.
 
 use axum::body::Body;
-use axum::response::{IntoResponse, Response, Sse, sse::Event};
-use axum::{Extension, Router, extract::Request, routing::post};
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse, Sse, sse::Event};
+use axum::{Extension, Router, http::Method, routing::post};
+use futures_util::{StreamExt, stream};
 use test_support::eventually::{eventually, secs};
-use test_support::lockers::patient_locker;
+use test_support::http::{HttpClient, Version};
+use test_support::lockers::{patient_locker, redis_locker, ttl_and_wait};
+use test_support::raw_http::RawRequest;
 use test_support::redis_server::RedisServer;
-use tower::ServiceExt;
-use tower_redis_lock::{HeldLock, LockLayer, Locker, OnDisconnect, RouteKey};
+use test_support::running::Running;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tower::BoxError;
+use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, Locker, OnDisconnect, Rejection, lock_key};
 
-use super::{End, Work};
+use super::{End, Server, Work};
 
-async fn chat(lock: HeldLock) -> impl IntoResponse {
-    let (sender, mut events) = tokio::sync::mpsc::unbounded_channel::<Result<_, Infallible>>();
-    tokio::spawn(async move {
-        while let Some(event) = next_event().await {
-            let _ = sender.send(Ok(event)); // continue after a disconnect
-        }
-        record_usage().await;
-        drop(lock); // holds the lock until here
+async fn chat(locks: HeldLocks, question: String) -> impl IntoResponse {
+    let (sender, mut events) = unbounded_channel();
+    let task = tokio::spawn(async move { locks.run(answer_and_save(question, sender)).await });
+    let events = stream::poll_fn(move |cx| events.poll_recv(cx)).map(Ok);
+    let end = stream::once(async {
+        task.await???; // a panic, a cut, or the work's error
+        Ok::<_, BoxError>(Event::default().data("[DONE]"))
     });
-    let events = futures_util::stream::poll_fn(move |cx| events.poll_recv(cx));
-    (Extension(OnDisconnect::Stop), Sse::new(events))
+    (Extension(OnDisconnect::Stop), Sse::new(events.chain(end)))
 }
 
-/// `End::Success` produces an event, and `End::Error` ends the stream.
-async fn next_event() -> Option<Event> {
-    Work::run().await.ok().map(|()| Event::default().data("hello"))
+async fn import(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<Body, Rejection> {
+    let (sender, mut rows) = unbounded_channel(); // a slow client must not stall the work
+    let task = locker.spawn_with_lock(&lock_key!("account", id)?, |_held| import_rows(id, sender)).await?;
+    let rows = stream::poll_fn(move |cx| rows.poll_recv(cx)).map(Ok);
+    let end = stream::once(async {
+        task.await???; // a panic, a cut, or the work's error
+        Ok::<_, BoxError>("done\n".to_owned())
+    });
+    Ok(Body::from_stream(rows.chain(end)))
 }
 
-thread_local!(static IS_RECORDED: Cell<bool> = const { Cell::new(false) });
-
-async fn record_usage() {
-    Work::run().await.unwrap();
-    IS_RECORDED.set(true);
+async fn answer_and_save(_question: String, events: UnboundedSender<Event>) -> std::io::Result<()> {
+    let _ = events.send(Event::default().data("hello"));
+    Work::run().await
 }
 
-/// Returns when the handler has returned, and its task waits for the first event.
-async fn start_chat(locker: Locker) -> Response {
-    let locks = LockLayer::new(locker, RouteKey::new("order:{id}").unwrap().typed::<String>("id").unwrap());
-    let app = Router::new().route("/{id}", post(chat).route_layer(locks));
-    let response = app.oneshot(Request::post("/42").body(Body::empty()).unwrap()).await.unwrap();
-    Work::until_started(1).await;
-    response
+async fn import_rows(_id: u64, rows: UnboundedSender<String>) -> std::io::Result<()> {
+    let _ = rows.send("hello\n".to_owned());
+    Work::run().await
+}
+
+async fn work_without_run(lock: HeldLock) {
+    tokio::spawn(async move { (Work::run().await, lock) });
+}
+
+const KEY: &str = "p:account:7";
+
+async fn serve(locker: &Locker) -> Server {
+    let locks = LockLayer::new(locker.clone(), lock_key!("account", 7).unwrap());
+    let locked = Router::new().route("/chat", post(chat)).route("/task", post(work_without_run));
+    Server::start(locked.route_layer(locks).route("/{id}", post(import)).with_state(locker.clone())).await
 }
 
 #[tokio::test]
-async fn connected_client_receives_all_stream_events_and_its_usage_is_recorded() {
-    let redis = RedisServer::start().await;
-    let response = start_chat(patient_locker(&redis.url())).await;
-    for end in [End::Success, End::Success, End::Error, End::Success] {
-        Work::end(end);
+async fn response_is_complete_only_if_the_task_that_feeds_it_succeeds() {
+    let mut redis = RedisServer::start().await;
+    // The limit takes long, so each cut alternates between the protocols.
+    let cuts = ["restart of Redis", "max_hold", "drain", "panic", "error", "none"];
+    let routes = [("/chat", "data: hello\n\ndata: [DONE]\n\n"), ("/7", "hello\ndone\n")];
+    for (index, cut) in cuts.into_iter().enumerate() {
+        for (route, (path, whole)) in routes.into_iter().enumerate() {
+            let max_hold = secs(if cut == "max_hold" { 3 } else { 600 });
+            let locker =
+                redis_locker(&redis.url(), "p:", ttl_and_wait(secs(600), secs(30)).max_hold(max_hold));
+            let (server, before) = (serve(&locker).await, Work::started());
+            let http = HttpClient::new(server.address, [Version::H1, Version::H2][(index + route) % 2]);
+            let request = Running::start(async move { http.send(Method::POST, path).await });
+            Work::until_started(before + 1).await;
+            match cut {
+                "restart of Redis" => redis.restart().await,
+                "drain" => assert_eq!(locker.drain(secs(0)).await.stopped(), 1),
+                "panic" => Work::end(End::Panic),
+                "error" => Work::end(End::Error),
+                "none" => Work::end(End::Success),
+                _ => {}
+            }
+            let text = request.end().await.ok().map(|answer| answer.text().to_owned());
+            assert_eq!(text.as_deref(), (cut == "none").then_some(whole), "{path}, {cut}");
+            let () = redis.command(&["DEL", KEY]).await; // instead of its expiry
+        }
     }
-    let events = axum::body::to_bytes(response.into_body(), 100).await.unwrap();
-    assert_eq!(events, "data: hello\n\n".repeat(2));
-    assert!(IS_RECORDED.get());
-    redis.until_no_key("p:order:42", secs(60)).await;
 }
 
 #[tokio::test]
-async fn usage_is_recorded_under_the_lock_after_a_disconnect() {
+async fn chat_serves_eight_messages_whose_client_closes_at_done() {
     let redis = RedisServer::start().await;
-    let locker = patient_locker(&redis.url());
-    drop(start_chat(locker.clone()).await); // as a server does after a disconnect
-    Work::end(End::Success);
-    Work::end(End::Error);
-    Work::until_started(3).await;
-    assert!(redis.get("p:order:42").await.is_some());
-    assert_eq!(locker.inspect().held().len(), 1);
-    Work::end(End::Success);
-    redis.until_no_key("p:order:42", secs(60)).await;
-    assert!(IS_RECORDED.get());
+    let server = serve(&patient_locker(&redis.url())).await;
+    for _ in 0..8 {
+        Work::end(End::Success);
+        let mut request = RawRequest::send(server.address, "POST", "/chat").await;
+        request.read_until("[DONE]").await;
+        request.hang_up();
+    }
 }
 
 #[tokio::test]
-async fn stream_usage_is_still_recorded_after_the_lock_is_lost() {
+async fn work_ends_under_its_lock_after_a_reset_connection_and_then_frees_it() {
     let redis = RedisServer::start().await;
-    let locker = patient_locker(&redis.url());
-    let _response = start_chat(locker.clone()).await;
-    let () = redis.command(&["DEL", "p:order:42"]).await;
-    eventually("the loss", secs(60), async || locker.inspect().held().is_empty()).await;
-    Work::end(End::Error);
-    Work::end(End::Success);
-    eventually("the record", secs(60), async || IS_RECORDED.get()).await;
+    let server = serve(&patient_locker(&redis.url())).await;
+    for path in ["/chat", "/7"] {
+        let mut request = RawRequest::send(server.address, "POST", path).await;
+        request.read_until("hello").await;
+        request.reset();
+        assert_eq!(server.http.get("/").await.status, 404); // gives the server time to notice the reset
+        assert_eq!((redis.get(KEY).await.is_some(), Work::unfinished()), (true, 1));
+        Work::end(End::Success);
+        redis.until_no_key(KEY, secs(60)).await;
+    }
+}
+
+#[tokio::test]
+async fn task_without_run_continues_after_its_lock_is_lost_or_reaches_max_hold() {
+    let redis = RedisServer::start().await;
+    for (tasks, max_hold) in [(1, secs(600)), (2, secs(3))] {
+        let locker = redis_locker(&redis.url(), "p:", ttl_and_wait(secs(600), secs(30)).max_hold(max_hold));
+        assert_eq!(serve(&locker).await.http.post("/task").await.status, 200);
+        Work::until_started(tasks).await;
+        if tasks == 1 {
+            let () = redis.command(&["DEL", KEY]).await;
+        }
+        eventually("the loss", secs(60), async || locker.inspect().held().is_empty()).await;
+        assert_eq!(Work::unfinished(), tasks);
+    }
 }

@@ -1,0 +1,181 @@
+//! The recipe for response streams, with a tonic client and a real Redis.
+
+#![allow(clippy::disallowed_methods, reason = "the rules of the crate's own code")]
+
+#[path = "../src/accounts.rs"]
+mod accounts;
+#[path = "../src/batch.rs"]
+mod batch;
+
+use accounts::accounts_client::AccountsClient;
+use accounts::accounts_server::{Accounts, AccountsServer};
+use accounts::{BatchRequest, DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
+use test_support::doubles::gate::Gate;
+use test_support::eventually::{secs, within};
+use test_support::lockers::{redis_locker, ttl_and_wait};
+use test_support::redis_server::RedisServer;
+use tokio::sync::mpsc::unbounded_channel;
+use tonic::service::LayerExt;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Code, Request, Response, Status, Streaming};
+use tower_redis_lock::{LockLayer, LockSettingsBuilder, Locker, lock_key};
+
+const KEY: &str = "bank:account";
+
+// The amounts that `Bank::book` does not simply book.
+const WAITS: i64 = -1;
+const PANICS: i64 = -2;
+const TIMES_OUT: i64 = -3;
+const IS_REFUSED: i64 = -4;
+
+#[derive(Clone)]
+struct Bank {
+    locker: Locker,
+    gate: Gate,
+}
+
+impl Bank {
+    async fn book(&self, _account: u64, amount: i64) -> Result<i64, Status> {
+        if amount < 0 {
+            self.gate.pass().await;
+        }
+        match amount {
+            PANICS => std::panic::resume_unwind(Box::new("a row is broken")),
+            TIMES_OUT => Err(Status::deadline_exceeded("the ledger did not answer")),
+            IS_REFUSED => Err(Status::failed_precondition("the account is closed")),
+            _ => Ok(amount),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Accounts for Bank {
+    type BatchStream = batch::Replies;
+
+    async fn batch(&self, call: Request<BatchRequest>) -> Result<Response<batch::Replies>, Status> {
+        let (bank, locks) = (self.clone(), call.extensions().get().cloned());
+        let amounts = call.into_inner().amounts;
+        if let Some(locks) = locks {
+            return Ok(batch::book_all(bank, locks, 7, amounts));
+        }
+        let (locker, key, (sender, replies)) = (&self.locker, lock_key!("account")?, unbounded_channel());
+        let work = async move {
+            for amount in amounts {
+                let _ = sender.send(DebitReply { balance: bank.book(7, amount).await? });
+            }
+            Ok(())
+        };
+        Ok(batch::respond(replies, locker.spawn_with_lock(&key, |_held| work).await?))
+    }
+
+    async fn debit(&self, _: Request<DebitRequest>) -> Result<Response<DebitReply>, Status> {
+        Err(Status::unimplemented("debit"))
+    }
+
+    async fn transfer(&self, _: Request<TransferRequest>) -> Result<Response<DebitReply>, Status> {
+        Err(Status::unimplemented("transfer"))
+    }
+
+    async fn import(&self, _: Request<Streaming<ImportRow>>) -> Result<Response<DebitReply>, Status> {
+        Err(Status::unimplemented("import"))
+    }
+
+    type ExportStream = tokio_stream::Empty<Result<Entry, Status>>;
+
+    async fn export(&self, _: Request<ExportRequest>) -> Result<Response<Self::ExportStream>, Status> {
+        Err(Status::unimplemented("export"))
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Lock {
+    Layer,
+    InHandler,
+}
+
+/// A batch of three rows, whose second row waits at the gate.
+struct Batch {
+    redis: RedisServer,
+    bank: Bank,
+    replies: Streaming<DebitReply>,
+}
+
+/// A lock that was left to expire outlasts the test.
+fn settings() -> LockSettingsBuilder {
+    ttl_and_wait(secs(600), secs(30))
+}
+
+impl Batch {
+    async fn start(lock: Lock, settings: LockSettingsBuilder, second_row: i64) -> Self {
+        let redis = RedisServer::start().await;
+        let bank = Bank { locker: redis_locker(&redis.url(), "bank:", settings), gate: Gate::new() };
+        let locks = LockLayer::from_body_fn(bank.locker.clone(), async |_, _| lock_key!("account"));
+        let (mut server, accounts) = (Server::builder(), AccountsServer::new(bank.clone()));
+        let router = match lock {
+            Lock::Layer => server.add_service(locks.named_layer(accounts)),
+            Lock::InHandler => server.add_service(accounts),
+        };
+        let listener = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(router.serve_with_incoming(listener));
+        let mut client = AccountsClient::connect(url).await.unwrap();
+        let call = client.batch(BatchRequest { amounts: vec![1, second_row, 3] });
+        let mut replies = call.await.unwrap().into_inner();
+        assert_eq!(replies.message().await.unwrap().unwrap().balance, 1);
+        bank.gate.until_started(1).await;
+        Self { redis, bank, replies }
+    }
+
+    /// The number of remaining replies, and the status.
+    async fn end(&mut self) -> (usize, Code) {
+        let mut rows = 0;
+        loop {
+            match within("the end of the stream", secs(60), self.replies.message()).await {
+                Ok(Some(_)) => rows += 1,
+                Ok(None) => return (rows, Code::Ok),
+                Err(status) => return (rows, status.code()),
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn stream_ends_with_internal_after_a_lost_lock_max_hold_a_drain_or_a_panic() {
+    let mut ends = Vec::new();
+    for lock in [Lock::Layer, Lock::InHandler] {
+        for cut in ["restart of Redis", "max_hold", "drain", "panic"] {
+            let settings = if cut == "max_hold" { settings().max_hold(secs(3)) } else { settings() };
+            let mut batch = Batch::start(lock, settings, PANICS).await;
+            match cut {
+                "restart of Redis" => batch.redis.restart().await,
+                "drain" => assert_eq!(batch.bank.locker.drain(secs(0)).await.stopped(), 1),
+                "panic" => batch.bank.gate.open_for(1),
+                _ => {}
+            }
+            ends.push((lock, cut, batch.end().await));
+        }
+    }
+    assert!(ends.iter().all(|(.., end)| *end == (0, Code::Internal)), "{ends:?}");
+}
+
+#[tokio::test]
+async fn stream_ends_with_the_result_of_its_work_and_frees_the_key() {
+    for lock in [Lock::Layer, Lock::InHandler] {
+        for (row, end) in [(WAITS, (2, Code::Ok)), (IS_REFUSED, (0, Code::FailedPrecondition))] {
+            let mut batch = Batch::start(lock, settings(), row).await;
+            batch.bank.gate.open_for(1);
+            assert_eq!(batch.end().await, end, "{lock:?}");
+            batch.redis.until_no_key(KEY, secs(60)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn stream_behind_the_layer_that_passes_on_deadline_exceeded_keeps_its_key_busy() {
+    let mut batch = Batch::start(Lock::Layer, settings(), TIMES_OUT).await;
+    batch.bank.gate.open_for(1);
+    assert_eq!(batch.end().await, (0, Code::DeadlineExceeded));
+    batch.bank.locker.drain(secs(60)).await; // waits for any release
+    assert!(batch.redis.get(KEY).await.is_some());
+}
