@@ -152,8 +152,8 @@ async fn task_that_feeds_a_stream_ends_under_its_lock_after_a_disconnect_and_the
 }
 
 #[tokio::test]
-async fn timeout_of_a_downstream_call_keeps_the_key_but_another_cancellation_frees_it() {
-    for way in ["timeout in the head", "timeout in the trailers", "cancelled"] {
+async fn timeout_or_cancellation_of_a_downstream_call_keeps_the_key_but_another_status_frees_it() {
+    for way in ["timeout in the head", "timeout in the trailers", "cancelled", "aborted"] {
         let redis = RedisServer::start().await;
         // Accepts connections, and never answers.
         let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -165,13 +165,18 @@ async fn timeout_of_a_downstream_call_keeps_the_key_but_another_cancellation_fre
                 match way {
                     "timeout in the head" => Err(forward.await.unwrap_err()),
                     "timeout in the trailers" => Ok(Response::new(once(forward).boxed())),
-                    _ => Err(Status::cancelled("the client gave up")),
+                    "cancelled" => Err(Status::cancelled("h2 protocol error")),
+                    _ => Err(Status::aborted("the client gave up")),
                 }
             }
         };
         let status = async { open(&serve(&locker, method), None).await?.message().await }.await.unwrap_err();
-        assert_eq!(status.code(), Code::Cancelled, "{way}: {status}");
-        assert_eq!(locker.holder(&key()).await.unwrap().is_some(), way != "cancelled", "{way}: {status}");
+        assert_eq!(
+            status.code(),
+            if way == "aborted" { Code::Aborted } else { Code::Cancelled },
+            "{way}: {status}"
+        );
+        assert_eq!(locker.holder(&key()).await.unwrap().is_some(), way != "aborted", "{way}: {status}");
     }
 }
 

@@ -16,7 +16,8 @@ pub async fn all_amounts(mut rows: Streaming<ImportRow>) -> Result<Vec<i64>, Sta
     while amounts.len() < MAX_ROWS {
         // A silent client would otherwise hold the lock until `max_hold`.
         let next = tokio::time::timeout(Duration::from_secs(30), rows.message()).await;
-        let row = next.map_err(|_| Status::cancelled("no row for 30 s"))??;
+        // Nothing is written yet. `CANCELLED` or `DEADLINE_EXCEEDED` would keep the key busy for a TTL.
+        let row = next.map_err(|_| Status::aborted("no row for 30 s"))??;
         let row = row.ok_or_else(|| Status::invalid_argument("last row missing"))?;
         amounts.push(row.amount);
         if row.is_last {

@@ -8,6 +8,7 @@ mod accounts;
 mod import;
 
 use std::future::pending;
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +16,11 @@ use accounts::accounts_client::AccountsClient;
 use accounts::accounts_server::{Accounts, AccountsServer};
 use accounts::{DebitReply, DebitRequest, Entry, ExportRequest, ImportRow, TransferRequest};
 use test_support::guards::Guards;
+use test_support::lockers::{builder_on, ttl_and_wait};
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::LayerExt;
@@ -33,6 +38,8 @@ struct Importer {
     before_reading: Duration,
     before_commit: Duration,
     started: Notify,
+    /// If set, the handler takes the lock itself.
+    locker: Option<Locker>,
     /// The number of rows in each commit.
     commits: Mutex<Vec<usize>>,
 }
@@ -40,6 +47,14 @@ struct Importer {
 #[tonic::async_trait]
 impl Accounts for Importer {
     async fn import(&self, call: Request<Streaming<ImportRow>>) -> Result<Response<DebitReply>, Status> {
+        if let Some(locker) = &self.locker {
+            let read = |_| {
+                self.started.notify_one();
+                import::all_amounts(call.into_inner())
+            };
+            locker.with_lock(&lock_key!("account")?, read).await??;
+            return Ok(Response::new(DebitReply::default()));
+        }
         self.started.notify_one();
         if !self.before_reading.is_zero() {
             sleep(self.before_reading).await;
@@ -146,4 +161,62 @@ async fn none_of_300_imports_commits_a_part_if_the_client_drops_its_call_and_its
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn none_of_300_imports_commits_a_part_if_the_call_reaches_its_deadline() {
     check(give_up_at_the_deadline).await;
+}
+
+/// Starts an import on a connection of its own, and gives it up once its handler runs.
+async fn give_up(way: &str, server: SocketAddr, importer: &Importer) {
+    let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", relay.local_addr().unwrap());
+    let is_reset = way == "reset connection";
+    let relay = tokio::spawn(async move {
+        let mut to_server = TcpStream::connect(server).await.unwrap();
+        if is_reset {
+            to_server.set_zero_linger().unwrap();
+        }
+        copy_bidirectional(&mut relay.accept().await.unwrap().0, &mut to_server).await
+    });
+    let (mut client, (mut call, producer)) = (AccountsClient::connect(url).await.unwrap(), stalling_call());
+    if way == "deadline" {
+        call.set_timeout(Duration::from_secs(3));
+    }
+    let (call, producer) = (tokio::spawn(async move { client.import(call).await }), tokio::spawn(producer));
+    timeout(NEVER_REACHED, importer.started.notified()).await.unwrap();
+    match way {
+        "dropped call and rows" => {
+            [call.abort_handle(), producer.abort_handle()].iter().for_each(|it| it.abort())
+        }
+        "dropped call" => call.abort(),
+        "closed connection" | "reset connection" => relay.abort(),
+        _ => {}
+    }
+    assert!(!matches!(call.await, Ok(Ok(_))), "{way}");
+}
+
+#[tokio::test]
+async fn import_that_its_client_gives_up_in_any_way_frees_its_key() {
+    let ways = ["dropped call and rows", "dropped call", "deadline", "closed connection", "reset connection"];
+    let mut cases = JoinSet::new();
+    for (way, has_layer) in ways.into_iter().flat_map(|way| [(way, true), (way, false)]) {
+        cases.spawn(async move {
+            // The wait ends before a lock expires, and before `all_amounts` gives up on a silent client.
+            let settings = ttl_and_wait(NEVER_REACHED, Duration::from_secs(20));
+            let locker = builder_on(MemoryStore::new(), "p:", settings).build().unwrap();
+            let importer =
+                Arc::new(Importer { locker: (!has_layer).then(|| locker.clone()), ..Importer::default() });
+            let locks = LockLayer::from_body_fn(locker.clone(), async |_, _| lock_key!("account"));
+            let (mut server, accounts) = (Server::builder(), AccountsServer::from_arc(Arc::clone(&importer)));
+            let router = if has_layer {
+                server.add_service(locks.read_body_if(|_| false).named_layer(accounts))
+            } else {
+                server.add_service(accounts)
+            };
+            let listener = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
+            let address = listener.local_addr().unwrap();
+            tokio::spawn(router.serve_with_incoming(listener));
+            give_up(way, address, &importer).await;
+            (way, has_layer, locker.with_lock(&lock_key!("account").unwrap(), async |_| ()).await.is_ok())
+        });
+    }
+    let cases = cases.join_all().await;
+    assert!(cases.iter().all(|&(.., is_free)| is_free), "{cases:?}");
 }

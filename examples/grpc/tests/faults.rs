@@ -53,7 +53,7 @@ async fn silent_import_frees_its_account_within_a_minute_and_a_row_every_5_s_is_
         let mut client = connect(&address).await;
         let rows = tokio_stream::once(ImportRow { amount: 1, is_last: false }).chain(tokio_stream::pending());
         let status = within("the import to end", secs(60), client.import(for_account(7, rows))).await;
-        assert_eq!(status.unwrap_err().code(), Code::Cancelled);
+        assert_eq!(status.unwrap_err().code(), Code::Aborted);
         assert_eq!(balance(&address, 7).await.unwrap(), 0);
     };
     let slow = async {

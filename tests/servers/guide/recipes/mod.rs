@@ -14,6 +14,7 @@ mod errors;
 mod extractors;
 mod file_server;
 mod handler;
+mod how_work_ends;
 mod hyper_upload;
 mod import;
 mod kept_lock;
