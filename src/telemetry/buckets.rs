@@ -5,7 +5,10 @@
 /// exporter produces summaries, whose quantiles cannot be aggregated across instances.
 ///
 /// The macro does not require a Cargo feature. It expands to code that uses your own
-/// `metrics_exporter_prometheus` dependency, which must be available under that name.
+/// `metrics_exporter_prometheus`, which must be a direct dependency under that name.
+///
+/// **The exporter must match your version of `metrics`, or it silently drops your own series.** Exporter
+/// 0.19 needs `metrics` 0.25, and 0.18 needs 0.24. `telemetry::prometheus::install_with` exports both.
 ///
 /// ```
 /// use metrics_exporter_prometheus::PrometheusBuilder;

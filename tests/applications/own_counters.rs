@@ -1,4 +1,4 @@
-//! Has `metrics` 0.25, and calls `install`. The arguments are the steps of its start, in their order.
+//! Has `metrics` 0.24 or 0.25, and calls `install`. The arguments are the steps of its start, in their order.
 
 mod service;
 

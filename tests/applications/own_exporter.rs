@@ -1,4 +1,4 @@
-//! Has `metrics` 0.25 and its own exporter 0.19, and the default features of the lock.
+//! Has `metrics` 0.24 or 0.25, its own exporter 0.19, and the default features of the lock.
 
 mod service;
 

@@ -1,4 +1,4 @@
-//! The service of the applications with metrics. It has metrics of its own, of `metrics` 0.25.
+//! The service of the applications with metrics. It has metrics of its own.
 
 use std::collections::HashMap;
 use std::env;

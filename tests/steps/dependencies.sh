@@ -18,10 +18,10 @@ add_lock_and_build() { # [FEATURE]
   cargo build --quiet --manifest-path "$app/Cargo.toml"
 }
 
-build_application() { # NAME FEATURE [ARGUMENT of cargo add]...
+build_application() { # NAME[-VARIANT] FEATURE [ARGUMENT of cargo add]...
   echo "building $1"
   new_application "$1" "${@:3}"
-  cp "tests/applications/$1.rs" "$app/src/main.rs"
+  cp "tests/applications/${1%%-*}.rs" "$app/src/main.rs"
   cp tests/applications/{service,own_rustls}.rs "$app/src"
   add_lock_and_build "$2"
 }
@@ -65,6 +65,10 @@ step_applications() {
 
   build_own_exporter
   build_application own_counters prometheus metrics@0.25 metrics-exporter-prometheus@0.19
+  build_application own_counters-0_24 prometheus metrics@0.24 metrics-exporter-prometheus@0.19 --no-default-features
+  build_application own_exporter-0_24 "" metrics@0.24 metrics-exporter-prometheus@0.19 --no-default-features
+  build_application own_listener "" metrics@0.24 metrics-exporter-prometheus@0.18 --no-default-features \
+    --features metrics-exporter-prometheus@0.18/http-listener
   build_application own_aws_lc tls-rustls-aws-lc rustls@0.23
   build_application own_ring tls-rustls-ring rustls@0.23 --no-default-features --features ring,std
   build_application both_providers tls-rustls-ring rustls@0.23 redis@1 --features redis@1/tokio-rustls-comp
