@@ -32,15 +32,15 @@ const PAUSE: Duration = Duration::from_millis(1100);
 const READ_SUCCESS_EVERY: u32 = 16;
 
 impl Locker {
-    /// Makes sure that `work` is done once, although every instance calls this method. For a periodic
+    /// Runs `work` on one of the instances that call this method, and skips repeats only for `skip_for`, so a
+    /// [migration](crate::guide::jobs#migrations) needs [`with_lock`](Self::with_lock) instead. For a periodic
     /// job, prefer [`run_on_schedule`](Self::run_on_schedule).
     ///
     /// If another instance is running the work, the call waits, and takes over if that instance fails
     /// or dies. After a success, calls skip the work for `skip_for`. After
     /// [`no_wait`](Self::no_wait), the call returns the busy error instead of waiting. No `max_wait` limits the wait.
     ///
-    /// **This is not for migrations,** because the next release would skip its own. See
-    /// [migrations](crate::guide::jobs#migrations).
+    /// **This is not for migrations,** because a release within `skip_for` would skip its own.
     ///
     /// | result | meaning |
     /// |---|---|

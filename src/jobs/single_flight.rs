@@ -64,6 +64,9 @@ impl Locker {
     /// async fn compute_prices() -> std::io::Result<String> { Ok("9.99".to_owned()) }
     /// ```
     ///
+    /// This example fails on a miss while Redis is down. The [guide's recipe](crate::guide::jobs#cache-stampedes)
+    /// then computes the value without storing it.
+    ///
     /// Once it has begun, `fill` continues even if its caller leaves, so it must own its data. Call
     /// [`single_flight_scoped`](Self::single_flight_scoped) for a fill that borrows, is not `Send`, or must
     /// end with its caller.

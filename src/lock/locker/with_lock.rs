@@ -150,21 +150,7 @@ impl Locker {
     }
 
     /// Waits for the lock as [`with_lock`](Self::with_lock) does, starts `work` in a task, and returns
-    /// without waiting for it. A handler can thus answer 409 or 202:
-    ///
-    /// ```
-    /// use axum::extract::{Path, State};
-    /// use axum::http::StatusCode;
-    /// use tower_redis_lock::{Locker, Rejection, lock_key};
-    ///
-    /// async fn rebuild(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<StatusCode, Rejection> {
-    ///     locker.spawn_with_lock(&lock_key!("index", id)?, |_held| rebuild_index(id)).await?;
-    ///     Ok(StatusCode::ACCEPTED)
-    /// }
-    ///
-    /// // Your code:
-    /// async fn rebuild_index(_id: u64) {}
-    /// ```
+    /// without waiting for it. A handler can thus [answer 409 or 202](crate::guide::jobs#answer-with-202).
     ///
     /// A handler can also return a stream that `work` feeds. **End that stream with the task's result.** The
     /// channel closes after a cut or a panic too, so the response would otherwise look complete. The guide has

@@ -5,7 +5,7 @@ use test_support::eventually::{eventually, secs};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tower::BoxError;
-use tower_redis_lock::{LockError, Locker, lock_key};
+use tower_redis_lock::{AcquireError, LockError, Locker, lock_key};
 
 use super::single_flight::{check_waiters_survive_a_late_crash, with_default_wait};
 use super::{End, Work};
@@ -18,7 +18,11 @@ async fn prices(locker: &Locker, cache: &Cache) -> Result<String, BoxError> {
         cache.set("cache:prices", &prices).await?;
         Ok(prices)
     };
-    locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
+    match locker.single_flight(&lock_key!("prices")?, look_up, fill).await {
+        Err(LockError::Acquire(AcquireError::Store(_))) => compute_prices().await,
+        Ok(Err(error)) if error.is::<redis::RedisError>() => compute_prices().await, // the cache is down
+        result => result?,
+    }
 }
 
 /// Connects for each command, so that it survives a restart of Redis.
@@ -75,11 +79,24 @@ async fn cache_is_filled_again_after_each_restart_of_redis() {
     let mut redis = RedisServer::start().await;
     let instance = instance(&redis);
     for _ in 0..3 {
-        let works = async || is_served(&instance).await;
+        let works = async || is_served(&instance).await && redis.get("cache:prices").await.is_some();
         eventually("a request that succeeds", secs(60), works).await;
         assert_eq!(redis.get("cache:prices").await.as_deref(), Some("9.99"));
         redis.restart().await;
     }
+}
+
+#[tokio::test]
+async fn prices_are_computed_but_not_stored_while_the_redis_of_the_locks_or_of_the_cache_is_down() {
+    let (healthy, mut down) = (RedisServer::start().await, RedisServer::start().await);
+    down.kill();
+    for (locks, cache) in [(&down, &healthy), (&down, &down), (&healthy, &down)] {
+        Work::end(End::Success);
+        assert_eq!(prices(&instance(locks).0, &instance(cache).1).await.unwrap(), "9.99");
+        assert_eq!(healthy.get("cache:prices").await, None);
+    }
+    Work::end(End::Error);
+    assert_eq!(request(&instance(&healthy)).end().await.unwrap_err().to_string(), "the work has failed");
 }
 
 #[tokio::test]

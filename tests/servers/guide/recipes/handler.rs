@@ -1,7 +1,8 @@
 //! "In a handler" in `guide/jobs.md`.
 
 use axum::extract::{Path, State};
-use axum::{Router, http::Method, routing::post};
+use axum::response::{IntoResponse, Response};
+use axum::{Router, http::Method, http::StatusCode, routing::post};
 use test_support::eventually::secs;
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
@@ -11,12 +12,47 @@ use tower_redis_lock::{Locker, MemoryStore, Rejection, lock_key};
 
 use super::{End, FastForward, MINUTE, Server, Work, at};
 
-async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), Rejection> {
-    Ok(locker.with_lock(&lock_key!("order", id)?, |_held| archive_order(id)).await?)
+enum AppError {
+    Lock(Rejection),
+    Database(std::io::Error),
 }
 
-async fn archive_order(_id: u64) {
-    Work::run().await.unwrap();
+impl IntoResponse for AppError {
+    fn into_response(self) -> Response {
+        match self {
+            Self::Lock(rejection) => rejection.into_response(),
+            Self::Database(error) => {
+                eprintln!("request failed: {error}");
+                StatusCode::INTERNAL_SERVER_ERROR.into_response()
+            }
+        }
+    }
+}
+
+fn refused(error: impl Into<Rejection>) -> AppError {
+    AppError::Lock(error.into())
+}
+
+async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), AppError> {
+    let key = lock_key!("order", id).map_err(refused)?;
+    let archived = locker.with_lock(&key, |_held| archive_order(id)).await.map_err(refused)?;
+    archived.map_err(AppError::Database)
+}
+
+async fn archive_order(_id: u64) -> std::io::Result<()> {
+    Work::run().await
+}
+
+#[tokio::test]
+async fn failed_work_gets_500_and_frees_the_order_but_an_outage_gets_503() {
+    let mut redis = RedisServer::start().await;
+    let app = Router::new().route("/{id}", post(archive)).with_state(tolerant_locker(&redis.url(), "shop:"));
+    Work::end(End::Error);
+    assert_eq!(send(&app, service::post("/42")).await.status, 500);
+    assert_eq!(redis.get("shop:order:42").await, None);
+    redis.kill();
+    let refused = send(&app, service::post("/42")).await;
+    assert_eq!((refused.status.as_u16(), refused.headers.contains_key("retry-after")), (503, true));
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ mod consumer;
 mod cooldown;
 mod debug_locks;
 mod errors;
+mod export;
 mod extractors;
 mod file_server;
 mod handler;

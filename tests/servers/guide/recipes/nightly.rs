@@ -1,7 +1,6 @@
 //! "Scheduled jobs" in `guide/jobs.md`, and `Schedule::not_before`.
 
 use std::collections::HashMap;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -11,34 +10,40 @@ use test_support::eventually::{eventually, secs};
 use test_support::lockers::{builder_on, tolerant};
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tower_redis_lock::{Clock, ConfigError, Locker, RedisStore, Run, Schedule};
+use tokio::time::sleep;
+use tower::BoxError;
+use tower_redis_lock::{Clock, ConfigError, LockSettings, Locker, RedisStore, Run, Schedule, lock_key};
 
-use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
+use super::{End, FastForward, Service, Work, at, other_process};
 
-const HOUR: Duration = Duration::from_hours(1);
+const MINUTE: Duration = Duration::from_mins(1);
 
 fn start_bills(locker: &Locker, db: Pool) -> Result<(), ConfigError> {
-    let nightly = Schedule::every(24 * HOUR)?.offset(2 * HOUR); // 02:00 UTC
-    tokio::spawn(locker.run_on_schedule("bills", nightly, move |run| send_bills(db.clone(), run)));
+    let nightly = Schedule::every(Duration::from_hours(24))?.offset(Duration::from_hours(2)); // 02:00 UTC
+    let per_bill = LockSettings::builder().max_wait(MINUTE).max_hold(MINUTE).build()?;
+    let orders = locker.with_name("billed-orders").with_settings(per_bill);
+    let work = move |run| send_bills(orders.clone(), db.clone(), run);
+    tokio::spawn(locker.run_on_schedule("bills", nightly, work));
     Ok(())
 }
 
-async fn send_bills(db: Pool, run: Run) -> io::Result<()> {
+async fn send_bills(orders: Locker, db: Pool, run: Run) -> Result<(), BoxError> {
     let mut result = Ok(());
-    for bill in unsent_bills(&db, run.due()).await? {
+    for order in unbilled_orders(&db, run.due()).await? {
         if run.is_shutting_down() {
-            return Err(io::Error::other("shutting down")); // a retry sends the rest
+            return Err("shutting down".into()); // `Ok` would mark the tick as done
         }
-        let idempotency_key = format!("bill-{bill}");
-        let send = send_and_mark_sent(&db, bill, &idempotency_key);
-        let sent = tokio::time::timeout(Duration::from_mins(1), send).await;
-        if let Err(error) = sent.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            eprintln!("bill {bill} failed: {error}");
+        let (key, idempotency_key) = (lock_key!("order", order)?, format!("bill-{order}"));
+        let sent = orders.with_lock_scoped(&key, |_held| bill_if_unbilled(&db, order, &idempotency_key));
+        if let Err(error) = sent.await.unwrap_or_else(|error| Err(error.into())) {
+            eprintln!("bill {order} failed: {error}");
             result = Err(error); // the later bills are still sent
         }
     }
     result
 }
+
+const HOUR: Duration = Duration::from_hours(1);
 
 #[derive(Clone, Default)]
 struct Pool {
@@ -51,7 +56,7 @@ struct Pool {
     delivered: Arc<Mutex<HashMap<String, u64>>>,
 }
 
-async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
+async fn unbilled_orders(db: &Pool, due: SystemTime) -> Result<Vec<u64>, BoxError> {
     db.tries.lock().push(due);
     let mut unsent = db.unsent.lock();
     if unsent.is_empty() {
@@ -60,11 +65,11 @@ async fn unsent_bills(db: &Pool, due: SystemTime) -> io::Result<Vec<u64>> {
     Ok(unsent.clone())
 }
 
-async fn send_and_mark_sent(db: &Pool, bill: u64, idempotency_key: &str) -> io::Result<()> {
+async fn bill_if_unbilled(db: &Pool, bill: u64, idempotency_key: &str) -> Result<(), BoxError> {
     Work::run().await?;
     db.delivered.lock().entry(idempotency_key.to_owned()).or_insert(bill);
     if db.marking_fails {
-        return Err(io::Error::other("the database is read-only"));
+        return Err("the database is read-only".into());
     }
     db.unsent.lock().retain(|unsent| *unsent != bill);
     Ok(())
@@ -117,6 +122,39 @@ async fn nightly_job_that_always_fails_is_tried_ten_times() {
     assert_eq!(*db.tries.lock(), [at(2, 0); 10]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn job_bills_an_order_as_soon_as_a_request_of_5_s_or_a_killed_holder_has_left_it() {
+    for (held_for, is_killed) in [(secs(5), false), (secs(30), true)] {
+        let (service, db) = (Service::starting_at(at(2, 0)), Pool::default());
+        let (other, key) = (service.instance(), lock_key!("order", 0).unwrap());
+        let request = Running::start(async move { other.with_lock_scoped(&key, |_| sleep(secs(5))).await });
+        sleep(secs(1) / 10).await;
+        let _request = (!is_killed).then_some(request); // cut work leaves its lock to expire
+        let (locker, before) = (service.instance(), Work::started());
+        start_bills(&locker, db.clone()).unwrap();
+        Work::end(End::Success);
+        service.sleep_until(at(2, 0) + held_for - secs(1)).await;
+        assert_eq!(Work::started(), before);
+        service.sleep_until(at(2, 0) + held_for + secs(1)).await;
+        assert_eq!((db.delivered.lock().len(), db.tries.lock().len()), (1, 1));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_an_order_outlasts_the_timeout_of_a_shutdown_and_another_instance_retries_the_run() {
+    let (service, db) = (Service::starting_at(at(2, 0)), Pool::default());
+    let request = service.instance().acquire_unsupervised(&lock_key!("order", 0).unwrap()).await.unwrap();
+    let old = service.instance();
+    start_bills(&old, db.clone()).unwrap();
+    sleep(secs(1)).await;
+    start_bills(&service.instance(), db.clone()).unwrap();
+    assert_ne!(old.drain(secs(20)).await.stopped(), 0);
+    drop(request);
+    Work::end(End::Success);
+    service.sleep_until(at(3, 0)).await;
+    assert_eq!((db.delivered.lock().len(), db.tries.lock().len()), (1, 2));
+}
+
 const KEY: &str = "shop:job::bills";
 
 #[tokio::test]
@@ -155,6 +193,8 @@ async fn run_sends_the_bills_after_one_that_fails_and_one_that_hangs_and_then_fa
     Work::end(End::Success);
     eventually("the failure", secs(60), async || !log.lines_with("job failed").is_empty()).await;
     assert_eq!((db.unsent.lock().clone(), db.tries.lock().len()), (vec![1, 2], 1));
+    let locked: Vec<_> = service.redis.keys("shop:order:*").await.into_iter().map(|(key, _)| key).collect();
+    assert_eq!(locked, ["shop:order:2"], "the write of the bill that hung may be in flight");
 }
 
 #[tokio::test]

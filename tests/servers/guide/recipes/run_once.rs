@@ -147,3 +147,17 @@ async fn cron_program_fails_if_redis_restarts_and_the_next_one_sends_the_invoice
     cron_program(&redis.url()).end().await.unwrap();
     assert_eq!(Work::started(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn cron_program_that_waits_like_the_worker_succeeds_while_a_request_holds_its_order_for_5_s() {
+    let (service, order) = (Service::starting_at(at(2, 0)), lock_key!("order", 42).unwrap());
+    let (locker, other) = (service.instance(), service.instance());
+    let patient = tower_redis_lock::LockSettings::builder().max_wait(secs(60)).build().unwrap();
+    let (orders, day) = (locker.with_name("orders").with_settings(patient), lock_key!("nightly", DAY).unwrap());
+    let cron = async {
+        sleep(secs(1)).await;
+        locker.run_once_scoped(&day, SKIP_FOR, |_held| orders.with_lock(&order, async |_held| ())).await
+    };
+    let (request, cron) = tokio::join!(other.with_lock(&order, |_held| sleep(secs(5))), cron);
+    assert!(matches!((request, cron), (Ok(()), Ok(Ok(true)))));
+}
