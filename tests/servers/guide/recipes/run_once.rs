@@ -153,7 +153,8 @@ async fn cron_program_that_waits_like_the_worker_succeeds_while_a_request_holds_
     let (service, order) = (Service::starting_at(at(2, 0)), lock_key!("order", 42).unwrap());
     let (locker, other) = (service.instance(), service.instance());
     let patient = tower_redis_lock::LockSettings::builder().max_wait(secs(60)).build().unwrap();
-    let (orders, day) = (locker.with_name("orders").with_settings(patient), lock_key!("nightly", DAY).unwrap());
+    let (orders, day) =
+        (locker.with_name("orders").with_settings(patient), lock_key!("nightly", DAY).unwrap());
     let cron = async {
         sleep(secs(1)).await;
         locker.run_once_scoped(&day, SKIP_FOR, |_held| orders.with_lock(&order, async |_held| ())).await
