@@ -17,28 +17,7 @@ use crate::{eventually, post};
 mod recipe {
     use super::ship_order;
 
-    use actix_web::error::InternalError;
-    use actix_web::web::{Data, Path};
-    use actix_web::{Error, HttpResponse, http::StatusCode};
-    use tower_redis_lock::{Locker, Rejection, lock_key};
-
-    fn refuse(error: impl Into<Rejection>) -> Error {
-        let rejection = error.into();
-        let (head, body) = rejection.to_response().into_parts();
-        let status = StatusCode::from_u16(head.status.as_u16());
-        let mut response = HttpResponse::build(status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR));
-        for (name, value) in &head.headers {
-            response.insert_header((name.as_str(), value.as_bytes()));
-        }
-        InternalError::from_response(rejection, response.body(body)).into()
-    }
-
-    async fn ship(locker: Data<Locker>, id: Path<u64>) -> Result<String, Error> {
-        let key = lock_key!("order", id).map_err(refuse)?;
-        let work = async move { locker.with_lock_scoped(&key, |_held| ship_order(*id)).await };
-        // actix drops the handler of a reset connection, which would cut the work.
-        actix_web::rt::spawn(work).await.expect("the work panicked").map_err(refuse)
-    }
+    test_support::recipe!("src/http/rejection/mod.rs", "fn refuse");
 
     pub async fn ship_directly(locker: Locker, id: u64) -> Result<String, Error> {
         ship(Data::new(locker), id.into()).await
@@ -136,10 +115,7 @@ fn serve(
     let shared = web::Data::new(locker.clone());
     let server = HttpServer::new(move || App::new().app_data(shared.clone()).configure(recipe::routes));
     let server = server.workers(2).bind("127.0.0.1:0").unwrap();
-    let server = server.shutdown_signal(async move {
-        shutdown.await; // SIGTERM or Ctrl-C
-        locker.drain(std::time::Duration::from_secs(30)).await; // as long as actix's own timeout
-    });
+    test_support::recipe!("src/http/rejection/mod.rs", "shutdown_signal");
     (server.addrs()[0], actix_web::rt::spawn(server.run()))
 }
 

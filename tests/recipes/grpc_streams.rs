@@ -50,15 +50,7 @@ fn harmless(rows: Rows) -> Response<Rows> {
     response
 }
 
-fn until_shutdown<T, E>(
-    items: impl Stream<Item = Result<T, E>>,
-    locker: Locker,
-    error: E,
-) -> impl Stream<Item = Result<T, E>> {
-    let items = items.take_until(locker.shutting_down());
-    let end = once(async move { locker.is_shutting_down().then_some(Err(error)) });
-    items.chain(end.filter_map(ready))
-}
+test_support::recipe!("guide/layers.md", "fn until_shutdown");
 
 /// Returns the address, and the future of a server whose every call goes to `method`, behind the layer.
 fn server<F>(

@@ -66,14 +66,7 @@ async fn add_to_cart(_lock: HeldLock, session: Session) {
 
 #[allow(clippy::let_and_return, reason = "the lines of the guide")]
 fn recipe(locker: Locker, backend: Backend, sessions: Sessions) -> Router {
-    let locks = LockLayer::from_fn(locker, async |auth: AuthSession<Backend>| {
-        auth.user().await.map(|user| lock_key!("cart", user.id)).ok_or(StatusCode::UNAUTHORIZED)
-    });
-    let add = post(add_to_cart)
-        .route_layer(sessions.clone()) // reloads and saves the session
-        .route_layer(locks);
-    let auth = AuthManagerLayerBuilder::new(backend, sessions.with_always_save(false)).build();
-    let app = Router::new().route("/cart", add).layer(auth);
+    test_support::recipe!("src/http/layer/from_fn.rs", "AuthSession<");
     app
 }
 

@@ -16,33 +16,7 @@ use tokio::time::sleep;
 use tower::BoxError;
 use tower_redis_lock::{LockSettings, Locker, lock_key, telemetry::prometheus};
 
-async fn run_worker(
-    locker: &Locker,
-    queue: impl Stream<Item = Item>,
-    listener: TcpListener,
-    shutdown: impl Future,
-) -> Result<(), BoxError> {
-    let metrics = axum::Router::new().route_service("/metrics", prometheus::install()?);
-    tokio::spawn(axum::serve(listener, metrics).into_future());
-    let patient = LockSettings::builder().max_wait(Duration::from_mins(1)).build()?; // longer than the TTL
-    let orders = locker.with_name("worker").with_settings(patient);
-    let worker = async |stop| {
-        queue.take_until(stop).for_each_concurrent(10, |item| handle(&orders, item)).await;
-        Ok(())
-    };
-    locker.serve_until(shutdown, Duration::from_secs(20), worker).await.map(drop)
-}
-
-async fn handle(locker: &Locker, item: Item) {
-    let locked = async |id| {
-        let task = locker.spawn_with_lock(&lock_key!("order", id)?, |_held| process(id)).await?;
-        task.await?? // a panic fails only this item
-    };
-    let Err(error) = locked(item.order).await else { return item.acknowledge().await };
-    eprintln!("order {} is retried: {error}", item.order);
-    tokio::time::sleep(Duration::from_secs(1)).await; // in an outage, new calls fail immediately
-    item.requeue().await;
-}
+test_support::recipe!("guide/jobs.md", "fn run_worker");
 
 struct Item {
     order: u64,

@@ -12,6 +12,7 @@
 //! | `clients` | ways to ask for a lock |
 //! | `checks` | waits and assertions |
 //! | `doubles` | a scripted store, and collectors of metrics, spans and logs |
+//! | `recipe` | the macro [`recipe!`], which compiles the code of a page |
 #![cfg(unix)] // Processes are paused and ended with signals.
 #![allow(clippy::disallowed_methods, reason = "the rules of src do not apply")]
 #![allow(clippy::new_without_default, clippy::len_without_is_empty, reason = "tests do not need them")]
@@ -29,3 +30,5 @@ pub use self::clients::*;
 pub use self::faults::*;
 pub use self::processes::*;
 pub use self::servers::*;
+
+pub use recipe_macro::recipe;

@@ -12,10 +12,7 @@ use tower_redis_lock::{ConfigError, HeldLock, LockSettings, Locker, OnLost, lock
 
 type Error = Box<dyn std::error::Error + Send + Sync>;
 
-pub(super) fn for_token(locker: &Locker, fill_limit: Duration) -> Result<Locker, ConfigError> {
-    let settings = LockSettings::builder().on_lost(OnLost::Notify).max_hold(fill_limit).build()?;
-    Ok(locker.with_name("token").with_settings(settings))
-}
+test_support::recipe!("src/jobs/single_flight.rs", "fn for_token");
 
 /// Returns what the database contains afterwards.
 async fn refresh_token_while_redis_restarts(configure: fn(Locker) -> Locker) -> Option<&'static str> {

@@ -30,8 +30,7 @@ async fn request_for_an_order_gets_409_while_a_job_holds_its_lock() -> Result<()
     let merge = |from, to| try_join(archive(from), archive(to));
 
     let (locker, id, from, to) = (locker(&redis.url()), 42, 42, 7);
-    locker.with_lock(&lock_key!("order", id)?, |_held| archive(id)).await??;
-    locker.with_locks(&[lock_key!("order", from)?, lock_key!("order", to)?], |_held| merge(from, to)).await??;
+    test_support::recipe!("README.md", "with_lock(");
     assert_eq!(ship(id).await, 200);
     Ok(())
 }

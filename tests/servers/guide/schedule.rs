@@ -36,14 +36,7 @@ async fn job_continues_after_a_panic_and_a_restart_of_redis() {
     assert_eq!(locker.drain(secs(20)).await.unfinished(), 0);
 }
 
-fn three_in_berlin() -> Result<Schedule, Box<dyn std::error::Error>> {
-    let cron: croner::Cron = "0 3 * * *".parse()?;
-    let berlin = jiff::tz::TimeZone::get("Europe/Berlin")?;
-    Ok(Schedule::from_fn(move |after| {
-        let after = jiff::Timestamp::try_from(after).ok()?.to_zoned_datetime(berlin.clone());
-        cron.find_next_occurrence(&after, false).ok()?.try_into().ok()
-    }))
-}
+test_support::recipe!("guide/jobs.md", "fn three_in_berlin");
 
 /// Paused time runs through the next 370 days, and so through both changes of summer time.
 #[tokio::test(start_paused = true)]
@@ -63,15 +56,7 @@ async fn daily_job_runs_at_3_am_berlin_time_on_each_day_of_a_year() {
     assert_eq!(hours, [23, 24, 25].into());
 }
 
-async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let shutdown = async {
-        tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
-    };
-    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
-    Ok(())
-}
+test_support::recipe!("src/lock/locker/serve.rs", "fn serve");
 
 #[tokio::test]
 async fn sigterm_lets_running_work_end_and_leaves_no_lock() {

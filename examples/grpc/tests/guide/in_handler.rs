@@ -33,8 +33,7 @@ impl Shop {
 
     async fn import(&self, id: u64, call: Request<Streaming<ImportRow>>) -> Result<DebitReply, Status> {
         let db = self.db.clone();
-        let amounts = all_amounts(call.into_inner()).await?; // before the lock
-        let reply = self.locker.with_lock(&lock_key!("account", id)?, |_held| book(db, amounts)).await??;
+        test_support::recipe!("guide/hyper_and_tonic.md", "// before the lock");
         Ok(reply)
     }
 }
@@ -48,12 +47,8 @@ async fn book(db: Gate, amounts: Vec<i64>) -> Result<DebitReply, Status> {
     Ok(DebitReply { balance: amounts.iter().sum() })
 }
 
-/// For tonic 0.11, whose `http` types differ from this crate's, so `Status::from_header_map` cannot replace it.
-pub fn to_status(error: impl Into<Rejection>) -> Status {
-    let rejection = error.into();
-    let code = Code::from_bytes(rejection.to_grpc_response().headers()["grpc-status"].as_bytes());
-    Status::new(code, rejection.to_string())
-}
+// For tonic 0.11, whose `http` types differ from this crate's, so `Status::from_header_map` cannot replace it.
+test_support::recipe!("reference/compatibility.md", "fn to_status");
 
 #[tokio::test]
 async fn handler_answers_aborted_like_the_layer_and_internal_once_its_work_has_begun() {

@@ -102,9 +102,7 @@ async fn check_needs(
 #[tokio::test(start_paused = true)]
 async fn order_id_in_the_path_becomes_a_lock_key_with_the_locker_prefix() -> Result<(), BoxError> {
     let (store, locker) = shop();
-    let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
-    let locks = LockLayer::new(locker, per_order);
-    let app = Router::new().route("/orders/{id}/ship", post(ship).route_layer(locks));
+    test_support::recipe!("guide/keys.md", "/orders/{id}/ship");
     assert_eq!(
         check_needs("shop:order:42", &store, &app, json("/orders/042/ship", "")).await,
         "shop:order:42"
@@ -123,8 +121,7 @@ async fn id_parsed_from_a_json_value_excludes_the_route() -> Result<(), BoxError
     };
 
     let event = serde_json::json!({ "order": "42" });
-    let id: u64 = event["order"].as_str().ok_or("the event has no order")?.parse()?;
-    let key = lock_key!("order", id)?;
+    test_support::recipe!("guide/keys.md", "as_str()");
     assert_eq!(status_under(key).await, ("order:42".into(), 409));
     Ok(())
 }
@@ -135,14 +132,7 @@ async fn racing_requests_spend_the_last_credit_once_and_anonymous_ones_get_401()
     db.credits.store(2, SeqCst);
     let waiting = locker.settings().to_builder().max_wait(Duration::from_secs(1)).build().unwrap();
     let locker = locker.with_settings(waiting);
-    let per_user = async |user: User| Keys::new(lock_key!("credits", user.id())).with(user.id());
-    let locks = LockLayer::from_fn(locker, per_user);
-    let app = Router::new().route("/spend", post(spend).route_layer(locks)).with_state(db);
-
-    async fn spend(_lock: HeldLock, db: State<Db>, id: Extension<UserId>) -> Result<(), StatusCode> {
-        let left = db.credits(&id).await.checked_sub(1).ok_or(StatusCode::PAYMENT_REQUIRED)?;
-        db.set_credits(&id, left).await
-    }
+    test_support::recipe!("guide/keys.md", "fn spend");
 
     let anonymous = send(&app, test_support::service::post("/spend")).await;
     assert_eq!((anonymous.status.as_u16(), &*anonymous.text), (401, "sign in"));
@@ -160,13 +150,7 @@ async fn racing_requests_spend_the_last_credit_once_and_anonymous_ones_get_401()
 #[tokio::test(start_paused = true)]
 async fn key_comes_from_the_json_body_and_malformed_json_gets_the_usual_axum_error() {
     let (store, locker) = shop();
-    let per_order = async |_: User, Json(refund): Json<Refund>| lock_key!("order", refund.order);
-    let locks = LockLayer::from_fn(locker, per_order);
-    let app = Router::new().route("/refunds", post(refund).route_layer(locks));
-
-    async fn refund(_lock: HeldLock, Json(refund): Json<Refund>) -> String {
-        format!("order {} refunded", refund.order)
-    }
+    test_support::recipe!("guide/keys.md", "fn refund");
 
     let plain: Router = Router::new().route("/refunds", post(async |_: Json<Refund>| ()));
     for body in ["", "{", "{}", r#"{"order":1,"order":2}"#] {
@@ -182,13 +166,7 @@ async fn key_comes_from_the_json_body_and_malformed_json_gets_the_usual_axum_err
 #[tokio::test(start_paused = true)]
 async fn key_function_locks_the_order_found_in_the_database_or_returns_404() {
     let ((store, locker), db) = (shop(), Db::default());
-    async fn order_of(State(db): State<Db>, Path(parcel): Path<Uuid>) -> Result<Keys, StatusCode> {
-        let order = db.order_of_parcel(parcel).await.ok_or(StatusCode::NOT_FOUND)?;
-        Ok(Keys::new(lock_key!("order", order)))
-    }
-
-    let locks = LockLayer::from_fn_with_state(locker, db, order_of);
-    let app = Router::new().route("/parcels/{id}/ship", post(ship).route_layer(locks));
+    test_support::recipe!("guide/keys.md", "fn order_of");
 
     let request = |parcel| json(&format!("/parcels/{parcel}/ship"), "");
     assert_eq!(send(&app, request(Uuid::nil())).await.status, 404);
@@ -208,15 +186,7 @@ async fn read_once_note_is_served_to_one_of_three_racing_requests_and_other_note
     let ((store, locker), db) = (shop(), Db::default());
     let waiting = locker.settings().to_builder().max_wait(Duration::from_secs(1)).build().unwrap();
     let locker = locker.with_settings(waiting);
-    async fn note_key(State(db): State<Db>, Path(name): Path<String>) -> Result<Keys, StatusCode> {
-        let id = name.strip_suffix(".txt").unwrap_or(&name);
-        let id: u64 = id.parse().map_err(|_| StatusCode::NOT_FOUND)?;
-        let note = db.note(id).await.ok_or(StatusCode::NOT_FOUND)?;
-        let keys = if note.is_read_once { Keys::new(lock_key!("note", id)) } else { Keys::unlocked() };
-        Ok(keys.with(NoteId(id)))
-    }
-    let locks = LockLayer::from_fn_with_state(locker, db.clone(), note_key);
-    let app = Router::new().route("/notes/{name}", get(read_note).route_layer(locks)).with_state(db);
+    test_support::recipe!("src/http/key_fn/keys.rs", "fn note_key");
 
     let race = async |id: u64| {
         let paths = [format!("/notes/{id}"), format!("/notes/{id}.txt"), format!("/notes/0{id}.txt")];
@@ -235,15 +205,7 @@ async fn read_once_note_is_served_to_one_of_three_racing_requests_and_other_note
 #[tokio::test(start_paused = true)]
 async fn transfer_locks_both_accounts_and_gets_a_fencing_token_for_each() {
     let (store, locker) = shop();
-    let both = async |_: User, Json(transfer): Json<Transfer>| {
-        [lock_key!("account", transfer.from), lock_key!("account", transfer.to)]
-    };
-    let locks = LockLayer::from_fn(locker, both);
-    let app = Router::new().route("/transfers", post(transfer).route_layer(locks));
-
-    async fn transfer(locks: HeldLocks) -> Result<Json<[u64; 2]>, Rejection> {
-        Ok(Json([locks[0].fencing_token().await?, locks[1].fencing_token().await?]))
-    }
+    test_support::recipe!("guide/keys.md", "fn transfer");
 
     for account in ["shop:account:3", "shop:account:7"] {
         let text = check_needs(account, &store, &app, json("/transfers", r#"{"from":7,"to":3}"#)).await;

@@ -9,7 +9,7 @@ use tower_redis_lock::{LockError, Locker, lock_key};
 use super::{End, Work, other_process};
 
 async fn archive(locker: &Locker) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    locker.with_lock(&lock_key!("order", 42)?, |_held| archive_order(42)).await??;
+    test_support::recipe!("guide/jobs.md", "archive_order(42)");
     Ok(())
 }
 

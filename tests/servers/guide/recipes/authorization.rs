@@ -54,9 +54,7 @@ fn in_a_middleware(locker: Locker) -> MethodRouter {
 }
 
 fn in_the_key_function(locker: Locker) -> MethodRouter {
-    let own_order = async |user: User, Path(id): Path<u64>| {
-        user.check_owns(id).await.map(|()| lock_key!("order", id)) // your check; its error is a 403
-    };
+    test_support::recipe!("guide/layers.md", "own_order");
     post(ship).route_layer(LockLayer::from_fn(locker, own_order))
 }
 

@@ -10,20 +10,7 @@ use tower_redis_lock::{AcquireError, LockError, Locker, lock_key};
 use super::single_flight::{check_waiters_survive_a_late_crash, with_default_wait};
 use super::{End, Work};
 
-async fn prices(locker: &Locker, cache: &Cache) -> Result<String, BoxError> {
-    let look_up = || cache.get("cache:prices");
-    let cache = cache.clone(); // the fill can outlive this call, so it owns what it uses
-    let fill = |_held| async move {
-        let prices = compute_prices().await?;
-        cache.set("cache:prices", &prices).await?;
-        Ok(prices)
-    };
-    match locker.single_flight(&lock_key!("prices")?, look_up, fill).await {
-        Err(LockError::Acquire(AcquireError::Store(_))) => compute_prices().await,
-        Ok(Err(error)) if error.is::<redis::RedisError>() => compute_prices().await, // the cache is down
-        result => result?,
-    }
-}
+test_support::recipe!("guide/jobs.md", "fn prices");
 
 /// Connects for each command, so that it survives a restart of Redis.
 #[derive(Clone)]

@@ -10,17 +10,7 @@ use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, RouteKey, lock_
 
 use super::{End, Server, Work};
 
-async fn send_code(lock: HeldLock) -> Result<(), StatusCode> {
-    send_text_message().await?; // after an error, the client can retry immediately
-    lock.hold_at_least(Duration::from_mins(1));
-    Ok(())
-}
-
-fn one_code_a_minute(locker: Locker) -> Result<Router, ConfigError> {
-    let per_user = RouteKey::new("code:{id}")?.typed::<u64>("id")?;
-    let locks = LockLayer::new(locker, per_user).max_wait(Duration::ZERO);
-    Ok(Router::new().route("/users/{id}/code", post(send_code).route_layer(locks)))
-}
+test_support::recipe!("guide/recipes.md", "fn send_code");
 
 async fn send_text_message() -> Result<(), StatusCode> {
     Work::run().await.map_err(|_| StatusCode::BAD_GATEWAY)

@@ -13,33 +13,7 @@ use tower_redis_lock::{Locker, Rejection, lock_key};
 
 use super::{End, Server, Work, other_process};
 
-async fn start(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<StatusCode, Rejection> {
-    let own = locker.clone();
-    let work = async move |_held| {
-        if let Err(error) = export(&own, id).await {
-            eprintln!("export {id} failed: {error}");
-            let _ = store_outcome(id, "failed").await;
-        }
-    };
-    locker.spawn_with_lock(&lock_key!("export", id)?, work).await?;
-    Ok(StatusCode::ACCEPTED)
-}
-
-async fn export(locker: &Locker, id: u64) -> Result<(), BoxError> {
-    store_outcome(id, "interrupted").await?; // remains after a cut, a panic or a crash
-    for page in 0..100 {
-        if locker.is_shutting_down() {
-            return Err("shutting down".into());
-        }
-        export_page(id, page).await?;
-    }
-    store_outcome(id, "done").await
-}
-
-async fn status(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<String, Rejection> {
-    let is_locked = locker.holder(&lock_key!("export", id)?).await?.is_some();
-    Ok(if is_locked { "busy".to_owned() } else { read_outcome(id).await })
-}
+test_support::recipe!("guide/jobs.md", "fn export(");
 
 thread_local! {
     /// The address of the Redis that stands for the database.

@@ -13,38 +13,24 @@ use tower_redis_lock::{
     FromFn, HeaderKey, KeyError, LockKey, LockLayer, Locker, PathKey, RouteKey, lock_key,
 };
 
-use super::semaphore::three_per_tenant;
+use super::semaphore::semaphore_per_tenant;
 use super::{End, Server, Work};
 
 #[derive(Clone)]
 struct UserId(u64);
 
 fn wiki_layers(locker: Locker) -> Result<[LockLayer; 2], BoxError> {
-    // Decodes the path once. A path that does not match gets 500. In axum, use `RouteKey`.
-    let page = PathKey::new("/wiki/{*page}", "page:{page}")?.typed::<String>("page")?;
-    let per_page = LockLayer::new(locker.clone(), page);
-
-    // Your authentication middleware has inserted the `UserId`.
-    let user =
-        |head: &Parts| lock_key!("drafts", head.extensions.get::<UserId>().ok_or(KeyError::Missing)?.0);
-    let per_user = LockLayer::new(locker, user);
+    test_support::recipe!("src/http/extractor/mod.rs", "per_page");
     Ok([per_page, per_user])
 }
 
 fn per_customer(locker: Locker) -> Result<LockLayer, BoxError> {
-    // One request at a time for each customer. The gateway sets the header, not the client.
-    let key = HeaderKey::new("x-customer", "customer:{id}")?.typed::<u64>();
-    let layer = LockLayer::new(locker, key);
+    test_support::recipe!("src/http/extractor/header.rs", "x-customer");
     Ok(layer)
 }
 
 fn per_order_of_a_tenant(locker: Locker) -> LockLayer<FromFn<Body>> {
-    // Order 42 of the tenant acme is `acme:order:42`. The gateway sets the header, not the client.
-    let key = async |headers: HeaderMap, Path(id): Path<u64>| {
-        let tenant = headers.get("x-tenant").ok_or(KeyError::Missing)?;
-        LockKey::from_parts([tenant.as_bytes().trim_ascii(), b"order", id.to_string().as_bytes()])
-    };
-    let layer = LockLayer::from_fn(locker, key).read_body_if(|_| false);
+    test_support::recipe!("src/http/extractor/header.rs", "x-tenant");
     layer.name("orders")
 }
 
@@ -117,7 +103,7 @@ async fn each_layer_frees_its_key_after_a_panic_and_serves_a_retry_after_a_redis
         wiki_layers(locker()).unwrap()[0].clone(),
         wiki_layers(locker()).unwrap()[1].clone(),
         per_customer(locker()).unwrap(),
-        three_per_tenant(locker()).unwrap(),
+        semaphore_per_tenant(locker()),
     ];
     for locks in layers {
         let write = post(async || Work::run().await.unwrap()).route_layer(locks);

@@ -17,34 +17,12 @@ use tower_redis_lock::{FromFn, KeyError, LockLayer, LockedBody, Locker, RequestB
 
 use super::{Service, Work, at};
 
-// A method that is not listed here runs without a lock. Add any other that writes in your server.
-const WRITES: &[&str] = &["PUT", "PATCH", "POST", "DELETE", "MOVE", "COPY", "MKCOL", "PROPPATCH", "LOCK"];
+test_support::recipe!("src/http/layer/from_body_fn.rs", "fn file_locks");
 
-pub(super) fn file_locks(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
-    let keys = async |head: Parts, _empty| {
-        let mut keys = vec![lock_key!("file", normalise(head.uri.path())?)];
-        if head.method == "MOVE" || head.method == "COPY" {
-            let target = head.headers.get("destination").and_then(|url| Uri::try_from(url.as_bytes()).ok());
-            keys.push(lock_key!("file", normalise(target.ok_or(KeyError::Missing)?.path())?));
-        }
-        Ok::<_, KeyError>(keys)
-    };
-    LockLayer::from_body_fn(locker, keys)
-        .read_body_if(|_| false) // streams uploads of any size, for up to `max_hold`
-        .methods(WRITES.iter().map(|method| method.parse().unwrap()))
-}
+test_support::recipe!("src/http/layer/from_body_fn.rs", "fn route");
 
-type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;
-type Body = Either<LockedBody<String>, String>;
-
-async fn route(request: Request<Incoming>, uploads: Locked) -> Result<Response<Body>, Infallible> {
-    // A `LOCK` without a body only refreshes a WebDAV lock, as a client must during a long upload.
-    let is_refresh = request.method() == "LOCK" && request.body().is_end_stream();
-    if WRITES.contains(&request.method().as_str()) && !is_refresh {
-        Ok(uploads.oneshot(request).await?.map(Either::Left))
-    } else {
-        Ok(serve_unlocked(request).await.map(Either::Right))
-    }
+pub(super) fn locks_of_files(locker: Locker) -> LockLayer<FromFn<RequestBody>> {
+    file_locks(locker)
 }
 
 async fn serve_unlocked(_request: Request<Incoming>) -> Response<String> {

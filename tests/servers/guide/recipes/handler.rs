@@ -12,32 +12,7 @@ use tower_redis_lock::{Locker, MemoryStore, Rejection, lock_key};
 
 use super::{End, FastForward, MINUTE, Server, Work, at};
 
-enum AppError {
-    Lock(Rejection),
-    Database(std::io::Error),
-}
-
-impl IntoResponse for AppError {
-    fn into_response(self) -> Response {
-        match self {
-            Self::Lock(rejection) => rejection.into_response(),
-            Self::Database(error) => {
-                eprintln!("request failed: {error}");
-                StatusCode::INTERNAL_SERVER_ERROR.into_response()
-            }
-        }
-    }
-}
-
-fn refused(error: impl Into<Rejection>) -> AppError {
-    AppError::Lock(error.into())
-}
-
-async fn archive(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<(), AppError> {
-    let key = lock_key!("order", id).map_err(refused)?;
-    let archived = locker.with_lock(&key, |_held| archive_order(id)).await.map_err(refused)?;
-    archived.map_err(AppError::Database)
-}
+test_support::recipe!("guide/jobs.md", "enum AppError");
 
 async fn archive_order(_id: u64) -> std::io::Result<()> {
     Work::run().await

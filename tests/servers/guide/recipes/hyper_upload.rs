@@ -20,28 +20,16 @@ use test_support::running::Running;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tower::{ServiceBuilder, ServiceExt, util::BoxCloneService};
-use tower_http::timeout::{RequestBodyTimeoutLayer, TimeoutBody};
 use tower_redis_lock::{LockLayer, LockedBody, PathKey, RequestBody};
 
-use super::file_server::file_locks;
+use super::file_server::locks_of_files;
 use super::{End, Work};
 
 const KEY: &str = "files:file:a";
 
 type Locked = BoxCloneService<Request<Incoming>, Response<LockedBody<String>>, Infallible>;
 
-async fn upload(request: Request<RequestBody>) -> Result<Response<String>, Infallible> {
-    let mut response = Response::default();
-    // If the handler returned the error, hyper would close the connection without a response.
-    if let Err(error) = save(request).await {
-        tracing::warn!("upload failed: {error:#}");
-        *response.status_mut() = match error.downcast_ref::<tower::BoxError>() {
-            Some(_of_the_body) => http::StatusCode::BAD_REQUEST,
-            None => http::StatusCode::INTERNAL_SERVER_ERROR,
-        };
-    }
-    Ok(response)
-}
+test_support::recipe!("guide/hyper_and_tonic.md", "fn upload");
 
 async fn save(request: Request<RequestBody>) -> anyhow::Result<()> {
     let (head, body) = request.into_parts();
@@ -63,13 +51,7 @@ async fn save(request: Request<RequestBody>) -> anyhow::Result<()> {
 macro_rules! serve {
     ($locks:expr) => {{
         let locks = $locks;
-        let uploads: Locked = ServiceBuilder::new()
-            .map_request(|request: Request<Incoming>| request.map(RequestBody::new))
-            .layer(locks)
-            .layer(RequestBodyTimeoutLayer::new(Duration::from_secs(10)))
-            .map_request(|request: Request<TimeoutBody<RequestBody>>| request.map(RequestBody::new))
-            .service_fn(upload)
-            .boxed_clone();
+        test_support::recipe!("guide/hyper_and_tonic.md", "let uploads");
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = Running::start(async move {
@@ -103,7 +85,7 @@ async fn check_silent_client_loses_its_lock(redis: &RedisServer, address: Socket
 #[tokio::test]
 async fn silent_client_of_the_file_server_loses_its_lock_after_the_idle_timeout() {
     let redis = RedisServer::start().await;
-    let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
+    let (address, _server) = serve!(locks_of_files(tolerant_locker(&redis.url(), "files:")));
     check_silent_client_loses_its_lock(&redis, address).await;
 }
 
@@ -117,7 +99,7 @@ async fn silent_client_of_a_layer_with_a_path_key_loses_its_lock_after_the_idle_
 #[tokio::test]
 async fn slow_upload_that_outlasts_the_idle_timeout_without_a_long_pause_is_served() {
     let redis = RedisServer::start().await;
-    let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
+    let (address, _server) = serve!(locks_of_files(tolerant_locker(&redis.url(), "files:")));
     let mut client = TcpStream::connect(address).await.unwrap();
     let head = "PUT /a HTTP/1.1\r\nhost: files\r\nconnection: close\r\ncontent-length: 12\r\n\r\n";
     client.write_all(head.as_bytes()).await.unwrap();
@@ -133,7 +115,7 @@ async fn slow_upload_that_outlasts_the_idle_timeout_without_a_long_pause_is_serv
 #[tokio::test]
 async fn upload_that_cannot_be_saved_gets_500_and_the_log_has_the_cause() {
     let (redis, log) = (RedisServer::start().await, Logged::start());
-    let (address, _server) = serve!(file_locks(tolerant_locker(&redis.url(), "files:")));
+    let (address, _server) = serve!(locks_of_files(tolerant_locker(&redis.url(), "files:")));
     let answer = HttpClient::new(address, Version::H1).post_json("/a", "ada", "too much").await;
     assert_eq!((answer.status.as_u16(), log.lines_with("upload failed: the disk is full").len()), (500, 1));
 }
@@ -142,7 +124,7 @@ async fn upload_that_cannot_be_saved_gets_500_and_the_log_has_the_cause() {
 async fn upload_leaves_its_file_free_after_a_disconnect_a_panic_and_a_redis_restart() {
     let mut redis = RedisServer::start().await;
     let locker = tolerant_locker(&redis.url(), "files:");
-    let (address, _server) = serve!(file_locks(locker.clone()));
+    let (address, _server) = serve!(locks_of_files(locker.clone()));
     let begin = async |redis: &RedisServer| {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(b"PUT /a HTTP/1.1\r\nhost: files\r\ncontent-length: 5\r\n\r\na ").await.unwrap();

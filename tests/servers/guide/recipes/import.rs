@@ -11,36 +11,7 @@ use tower_redis_lock::{KeyError, LockError, LockKey, LockLayer, LockSettings, Lo
 
 use super::{End, FastForward, MINUTE, Server, Work, at};
 
-/// How many bookings of a tenant run at a time. Bookings and imports must use the same limit.
-const BOOKINGS: NonZeroU8 = NonZeroU8::new(16).unwrap();
-/// How long an import waits. Choose more than the slowest booking takes.
-const IMPORT_WAIT: Duration = Duration::from_secs(10);
-/// Stops an import job that hangs, which would block all bookings. The route has this limit by default.
-const IMPORT_LIMIT: Duration = Duration::from_mins(5);
-
-fn tenant_key(tenant: u64) -> Result<LockKey, KeyError> {
-    Ok(lock_key!("tenant", tenant)?.at_most(BOOKINGS))
-}
-
-fn routes(locker: Locker) -> Router {
-    let one = LockLayer::from_fn(locker.clone(), async |Path(ids): Path<(u64, u64)>| {
-        let (tenant, seat) = ids;
-        [lock_key!("seat", tenant, seat), tenant_key(tenant)]
-    });
-    let all = LockLayer::from_fn(locker, async |Path(tenant): Path<u64>| {
-        tenant_key(tenant).map(|key| key.places())
-    });
-    Router::new()
-        .route("/{tenant}/seats/{seat}", post(book).route_layer(one))
-        .route("/{tenant}/import", post(import).route_layer(all.max_wait(IMPORT_WAIT)))
-}
-
-async fn import_as_job(locker: &Locker, tenant: u64) -> Result<(), BoxError> {
-    let settings = LockSettings::builder().max_wait(IMPORT_WAIT).max_hold(IMPORT_LIMIT).build()?;
-    let places = tenant_key(tenant)?.places();
-    locker.with_settings(settings).with_locks(&places, |_held| import()).await?;
-    Ok(())
-}
+test_support::recipe!("src/key/places.rs", "fn import_as_job");
 
 async fn book() {
     Work::run().await.unwrap();

@@ -49,9 +49,7 @@ async fn give_to_bob(_lock: HeldLock) {
 async fn status_of_the_former_owner(ship: MethodRouter) -> StatusCode {
     OWNER.set("ada");
     let redis = RedisServer::start().await;
-    let own_order = async |user: User, Path(id): Path<u64>| {
-        user.check_owns(id).await.map(|()| lock_key!("order", id)) // your check; its error is a 403
-    };
+    test_support::recipe!("guide/layers.md", "own_order");
     let routes = Router::new().route("/{id}/give", post(give_to_bob)).route("/{id}/ship", ship);
     let shop =
         Server::start(routes.route_layer(LockLayer::from_fn(patient_locker(&redis.url()), own_order))).await;

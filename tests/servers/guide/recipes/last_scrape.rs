@@ -14,11 +14,7 @@ use tower_redis_lock::{LockLayer, Locker, MemoryStore, ShutdownReport};
 
 use super::{Server, Work};
 
-async fn wait_for_a_scrape(report: ShutdownReport, scrape_interval: Duration) {
-    if report.stopped() > 0 {
-        tokio::time::sleep(scrape_interval + Duration::from_secs(1)).await;
-    }
-}
+test_support::recipe!("src/lock/locker/drain.rs", "fn wait_for_a_scrape");
 
 /// Runs in a process of its own, because it installs the global recorder.
 #[tokio::test]

@@ -13,21 +13,7 @@ use tower_redis_lock::{KeyError, Leadership, Locker, TermEnd, lock_key};
 
 use super::{End, FastForward, Work, at};
 
-fn start_relay(locker: &Locker, db: Database) -> Result<(), KeyError> {
-    let (locker, key) = (locker.with_name("outbox"), lock_key!("outbox")?);
-    tokio::spawn(locker.run_as_leader(&key, move |leader| relay(db.clone(), leader)));
-    Ok(())
-}
-
-async fn relay(db: Database, leader: Leadership) -> Result<TermEnd, BoxError> {
-    loop {
-        timeout(Duration::from_secs(30), leader.held().run(send_next_batch(&db))).await???;
-        tokio::select! {
-            () = sleep(Duration::from_secs(1)) => {}
-            () = leader.shutting_down() => return Ok(leader.stand_by()),
-        }
-    }
-}
+test_support::recipe!("guide/jobs.md", "fn start_relay");
 
 /// The name of its instance. The test can tell from the number of clones whether a loop has ended.
 type Database = Arc<&'static str>;

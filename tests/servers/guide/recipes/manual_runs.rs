@@ -7,13 +7,7 @@ use tower_redis_lock::{LockKey, Locker, Schedule};
 
 use super::{End, FastForward, MINUTE, Service, Work, at, other_process};
 
-async fn bill_by_hand(locker: &Locker) -> Result<String, Box<dyn std::error::Error + Send + Sync>> {
-    let (locker, key) = (locker.with_name("bills"), LockKey::of_job("bills"));
-    match locker.no_wait().with_lock(&key, |_held| send_bills()).await {
-        Err(error) if error.is_busy() => Err("the job is busy: try again later".into()),
-        sent => Ok(format!("{} bills sent", sent??)),
-    }
-}
+test_support::recipe!("src/key/job.rs", "fn bill_by_hand");
 
 async fn send_bills() -> std::io::Result<u64> {
     Work::run().await.map(|()| 3)

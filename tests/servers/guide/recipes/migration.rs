@@ -13,11 +13,7 @@ use tower_redis_lock::{LockSettings, Locker, lock_key};
 
 use super::{End, Work, other_process};
 
-async fn migrate_in_turn(locker: &Locker, db: Pool) -> Result<(), BoxError> {
-    let patient = LockSettings::builder().max_wait(Duration::from_hours(2)).build()?;
-    let locker = locker.with_name("migration").with_settings(patient);
-    Ok(locker.with_lock(&lock_key!("migration")?, |_held| migrate(db)).await??)
-}
+test_support::recipe!("guide/jobs.md", "fn migrate_in_turn");
 
 /// The schema that a release needs.
 type Pool = u32;

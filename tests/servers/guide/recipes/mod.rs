@@ -1,7 +1,7 @@
 //! Runs the code of the guide's recipes through restarts, disconnects, panics and drains.
 //!
 //! Recipes that need actix-web or a database are in `tests/recipes`.
-//! `tests/memory/documents.rs` checks that each copy of a recipe matches the guide.
+//! `test_support::recipe!` includes the code of a page.
 
 mod manual_runs;
 mod archive;

@@ -16,32 +16,7 @@ use tower_redis_lock::{Clock, ConfigError, LockSettings, Locker, RedisStore, Run
 
 use super::{End, FastForward, Service, Work, at, other_process};
 
-const MINUTE: Duration = Duration::from_mins(1);
-
-fn start_bills(locker: &Locker, db: Pool) -> Result<(), ConfigError> {
-    let nightly = Schedule::every(Duration::from_hours(24))?.offset(Duration::from_hours(2)); // 02:00 UTC
-    let per_bill = LockSettings::builder().max_wait(MINUTE).max_hold(MINUTE).build()?;
-    let orders = locker.with_name("billed-orders").with_settings(per_bill);
-    let work = move |run| send_bills(orders.clone(), db.clone(), run);
-    tokio::spawn(locker.run_on_schedule("bills", nightly, work));
-    Ok(())
-}
-
-async fn send_bills(orders: Locker, db: Pool, run: Run) -> Result<(), BoxError> {
-    let mut result = Ok(());
-    for order in unbilled_orders(&db, run.due()).await? {
-        if run.is_shutting_down() {
-            return Err("shutting down".into()); // `Ok` would mark the tick as done
-        }
-        let (key, idempotency_key) = (lock_key!("order", order)?, format!("bill-{order}"));
-        let sent = orders.with_lock_scoped(&key, |_held| bill_if_unbilled(&db, order, &idempotency_key));
-        if let Err(error) = sent.await.unwrap_or_else(|error| Err(error.into())) {
-            eprintln!("bill {order} failed: {error}");
-            result = Err(error); // the later bills are still sent
-        }
-    }
-    result
-}
+test_support::recipe!("guide/jobs.md", "fn start_bills");
 
 const HOUR: Duration = Duration::from_hours(1);
 

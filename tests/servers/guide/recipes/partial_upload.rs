@@ -15,10 +15,7 @@ use tower_redis_lock::{HeldLock, LockLayer, lock_key};
 
 use super::{Service, at};
 
-async fn upload(_lock: HeldLock, headers: HeaderMap, body: Bytes) -> StatusCode {
-    let declared = headers.get("content-length").and_then(|value| value.to_str().ok()?.parse().ok());
-    if declared == Some(body.len()) { save(body).await } else { StatusCode::LENGTH_REQUIRED }
-}
+test_support::recipe!("guide/layers.md", "fn upload");
 
 thread_local!(static SAVED: RefCell<Option<Bytes>> = const { RefCell::new(None) });
 

@@ -17,20 +17,10 @@ use test_support::service::{self, send};
 use tower::ServiceExt;
 use tower_redis_lock::{ConfigError, HeldLock, LockLayer, LockSettings, Locker, OnLost, RouteKey};
 
-use super::semaphore::three_per_tenant;
+use super::semaphore::semaphore_per_tenant;
 use super::{End, FastForward, Server, Service, Work, at};
 
-fn payments(locker: Locker) -> Result<LockLayer, ConfigError> {
-    let settings = LockSettings::builder().on_lost(OnLost::Notify).build()?;
-    let per_order = RouteKey::new("order:{id}")?.typed::<u64>("id")?;
-    Ok(LockLayer::new(locker, per_order).settings(settings)) // the handler continues if its lock is lost
-}
-
-async fn charge(_lock: HeldLock, Path(order): Path<u64>) -> Result<(), StatusCode> {
-    let idempotency_key = format!("charge-order-{order}"); // the same in each retry
-    let call = tokio::time::timeout(Duration::from_secs(10), call_provider(order, &idempotency_key));
-    call.await.map_err(|_| StatusCode::GATEWAY_TIMEOUT)? // the charge may still succeed
-}
+test_support::recipe!("guide/recipes.md", "fn payments");
 
 thread_local! {
     /// The order of each charge, by its idempotency key.
@@ -207,7 +197,7 @@ async fn redis_restart_stops_a_payment_inside_a_semaphore_unless_that_layer_has_
         let mut redis = RedisServer::start().await;
         let locker = tolerant_locker(&redis.url(), "shop:");
         let settings = LockSettings::builder().on_lost(on_lost).build().unwrap();
-        let per_tenant = three_per_tenant(locker.clone()).unwrap().settings(settings);
+        let per_tenant = semaphore_per_tenant(locker.clone()).settings(settings);
         let route = post(async || Work::run().await.unwrap()).route_layer(payments(locker.clone()).unwrap());
         let shop = Server::start(Router::new().route("/{tenant}/{id}", route.route_layer(per_tenant))).await;
         let payment = shop.begin("/7/42").await;

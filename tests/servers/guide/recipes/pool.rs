@@ -10,8 +10,7 @@ async fn locking_succeeds_while_the_applications_redis_connection_pool_is_exhaus
 -> Result<(), tower::BoxError> {
     let redis = RedisServer::start().await;
     let url = &*redis.url();
-    let pool = bb8::Pool::builder().build(RedisConnectionManager::new(url)?).await?; // for your data
-    let locker = Locker::new(RedisStore::new(url)?, "shop:prod:")?;
+    test_support::recipe!("guide/redis.md", "bb8::Pool");
 
     let _all_ten = futures_util::future::try_join_all((0..10).map(|_| pool.get())).await?;
     let from_pool = Locker::new(RedisStore::from_pool(pool.clone()), "shop:prod:")?;

@@ -13,13 +13,7 @@ use tower_redis_lock::{KeyError, Locker, lock_key};
 
 use super::{End, Service, Work, at, other_process};
 
-const SKIP_FOR: Duration = Duration::from_hours(12); // how long a repeat for a day is skipped
-
-async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let key = lock_key!("nightly", "invoices", day)?;
-    locker.run_once(&key, SKIP_FOR, |_held| send_invoices(day.to_owned())).await??;
-    Ok(())
-}
+test_support::recipe!("guide/jobs.md", "fn invoice_once");
 
 thread_local! {
     /// The day of each run that succeeded.

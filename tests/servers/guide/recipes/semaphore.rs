@@ -9,11 +9,10 @@ use tower_redis_lock::{ConfigError, HeldLock, LockLayer, Locker, RouteKey};
 
 use super::{Server, Work};
 
-const THREE: NonZeroU8 = NonZeroU8::new(3).unwrap();
+test_support::recipe!("guide/recipes.md", "fn three_per_tenant");
 
-pub(super) fn three_per_tenant(locker: Locker) -> Result<LockLayer, ConfigError> {
-    let key = RouteKey::new("exports:{tenant}")?.typed::<u64>("tenant")?; // the handler's type
-    Ok(LockLayer::new(locker, key).at_most(THREE))
+pub(super) fn semaphore_per_tenant(locker: Locker) -> LockLayer {
+    three_per_tenant(locker).unwrap()
 }
 
 /// A `POST` runs until the test ends, and a `GET` returns immediately.

@@ -10,29 +10,12 @@ use test_support::redis_server::RedisServer;
 use test_support::running::Running;
 use tokio::time::sleep;
 use tower::BoxError;
-use tower_redis_lock::{ConfigError, LockSettings, Locker, lock_key};
+use tower_redis_lock::{ConfigError, LockSettings, Locker, OnLost, lock_key};
 
 use super::{End, Work, other_process};
-use crate::guide::jobs::for_token;
 
-const FILL_LIMIT: Duration = Duration::from_secs(10);
-
-// Call this once, at startup, and pass the result to `prices`.
-fn for_prices(locker: &Locker) -> Result<Locker, ConfigError> {
-    let settings = LockSettings::builder().max_hold(FILL_LIMIT).build()?;
-    Ok(locker.with_name("prices").with_settings(settings))
-}
-
-// In production, use a cache that all instances share.
-async fn prices(locker: &Locker, cache: &Arc<OnceLock<String>>) -> Result<String, BoxError> {
-    let look_up = || async { Ok(cache.get().cloned()) };
-    let cache = Arc::clone(cache);
-    let fill = |_held| async move {
-        let prices = compute_prices().await?;
-        Ok(cache.get_or_init(|| prices).clone())
-    };
-    locker.single_flight(&lock_key!("prices")?, look_up, fill).await?
-}
+test_support::recipe!("src/jobs/single_flight.rs", "fn for_token");
+test_support::recipe!("src/jobs/single_flight.rs", "const FILL_LIMIT");
 
 /// The recipes rely on the default, which `tolerant_locker` replaces by a choice.
 pub(super) fn with_default_wait(url: &str) -> Locker {

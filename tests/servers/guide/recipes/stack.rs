@@ -15,15 +15,7 @@ use tower_redis_lock::{LockLayer, Locker, MemoryStore, RouteKey};
 
 use super::{End, Server, Service, Work, at};
 
-fn protect(routes: Router, locks: LockLayer) -> Router {
-    let stack = ServiceBuilder::new()
-        .layer(TraceLayer::new_for_http()) // outermost: runs first
-        .layer(TimeoutLayer::with_status_code(StatusCode::GATEWAY_TIMEOUT, Duration::from_secs(30)))
-        .layer(from_fn(authenticate))
-        .layer(locks)
-        .layer(GlobalConcurrencyLimitLayer::new(10));
-    routes.route_layer(stack)
-}
+test_support::recipe!("guide/layers.md", "fn protect");
 
 /// The concurrency limit in `protect`.
 const LIMIT: usize = 10;

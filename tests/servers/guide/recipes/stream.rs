@@ -18,27 +18,9 @@ use tower_redis_lock::{HeldLock, HeldLocks, LockLayer, Locker, OnDisconnect, Rej
 
 use super::{End, Server, Work};
 
-async fn chat(locks: HeldLocks, question: String) -> impl IntoResponse {
-    let (sender, mut events) = unbounded_channel();
-    let task = tokio::spawn(async move { locks.run(answer_and_save(question, sender)).await });
-    let events = stream::poll_fn(move |cx| events.poll_recv(cx)).map(Ok);
-    let end = stream::once(async {
-        task.await???; // a panic, a cut, or the work's error
-        Ok::<_, BoxError>(Event::default().data("[DONE]"))
-    });
-    (Extension(OnDisconnect::Stop), Sse::new(events.chain(end)))
-}
+test_support::recipe!("guide/layers.md", "fn chat");
 
-async fn import(State(locker): State<Locker>, Path(id): Path<u64>) -> Result<Body, Rejection> {
-    let (sender, mut rows) = unbounded_channel(); // a slow client must not stall the work
-    let task = locker.spawn_with_lock(&lock_key!("account", id)?, |_held| import_rows(id, sender)).await?;
-    let rows = stream::poll_fn(move |cx| rows.poll_recv(cx)).map(Ok);
-    let end = stream::once(async {
-        task.await???; // a panic, a cut, or the work's error
-        Ok::<_, BoxError>("done\n".to_owned())
-    });
-    Ok(Body::from_stream(rows.chain(end)))
-}
+test_support::recipe!("src/lock/locker/with_lock.rs", "fn import(");
 
 async fn answer_and_save(_question: String, events: UnboundedSender<Event>) -> std::io::Result<()> {
     let _ = events.send(Event::default().data("hello"));

@@ -14,45 +14,7 @@ use tower_redis_lock::{LockSettings, Locker, Schedule, lock_key};
 
 use super::{End, MINUTE, Service, Work, at};
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
-type Jobs = HashMap<u64, (Plan, JoinHandle<()>)>;
-
-#[derive(PartialEq)]
-struct Plan {
-    time_of_day: Duration,
-    since: SystemTime, // the last activation or change: earlier ticks are not owed
-}
-
-// Spawn this on every instance.
-async fn run_reports(locker: Locker, db: Pool) {
-    let reports = locker.with_name("reports"); // once, so that all jobs share one limit for log lines
-    let mut jobs = Jobs::new();
-    loop {
-        if let Err(error) = update_reports(&reports, &db, &mut jobs).await {
-            eprintln!("reports not updated: {error}");
-        }
-        tokio::time::sleep(Duration::from_mins(1)).await;
-    }
-}
-
-async fn update_reports(reports: &Locker, db: &Pool, jobs: &mut Jobs) -> Result<(), Error> {
-    let tenants = tokio::time::timeout(Duration::from_mins(1), load_tenants(db)).await??;
-    for (_, (_, job)) in jobs.extract_if(|id, (plan, _)| tenants.get(id) != Some(plan)) {
-        job.abort(); // removed or changed
-    }
-    // By default, ten reports that hang would stop all others for a day.
-    let settings = LockSettings::builder().max_hold(Duration::from_mins(2)).build()?;
-    let reports = reports.with_settings(settings);
-    let daily = Schedule::every(Duration::from_hours(24))?.max_concurrent(10);
-    for (id, plan) in tenants {
-        let Entry::Vacant(entry) = jobs.entry(id) else { continue };
-        let schedule = daily.clone().offset(plan.time_of_day).not_before(plan.since);
-        let (key, db) = (lock_key!("report", id)?, db.clone());
-        let work = move |_run| send_report(db.clone(), id);
-        entry.insert((plan, tokio::spawn(reports.run_on_schedule_for(&key, schedule, work))));
-    }
-    Ok(())
-}
+test_support::recipe!("src/jobs/scheduled/mod.rs", "fn update_reports");
 
 #[derive(Clone, Default)]
 struct Pool {

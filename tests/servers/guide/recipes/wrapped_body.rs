@@ -4,9 +4,7 @@ use test_support::eventually::secs;
 use test_support::lockers::tolerant_locker;
 use test_support::redis_server::RedisServer;
 use test_support::running::Running;
-use tonic::service::LayerExt;
 use tower::{ServiceExt, service_fn};
-use tower_redis_lock::RequestBody;
 use tower_redis_lock::{LockLayer, lock_key};
 
 use super::{End, Work};
@@ -19,10 +17,7 @@ async fn call_keeps_its_lock_if_cancelled_frees_it_after_a_panic_and_is_stopped_
         Work::run().await.map(|()| http::Response::new(tonic::body::Body::empty()))
     });
 
-    let locks = tower::ServiceBuilder::new()
-        .map_request(|call: http::Request<tonic::body::Body>| call.map(RequestBody::new))
-        .layer(locks);
-    let accounts = locks.named_layer(accounts); // pass this to `Server::add_service`
+    test_support::recipe!("guide/hyper_and_tonic.md", "Server::add_service");
 
     let start = || {
         let call = http::Request::post("/").header("content-type", "application/grpc");

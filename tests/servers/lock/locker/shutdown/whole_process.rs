@@ -36,15 +36,7 @@ use tower_redis_lock::{
 const URL: &str = "INSTANCE_OF_REDIS";
 const ORDERS: u8 = 10;
 
-async fn serve(listener: TcpListener, app: axum::Router, locker: Locker) -> std::io::Result<()> {
-    let mut terminate = signal(SignalKind::terminate())?;
-    let shutdown = async {
-        tokio::select! { _ = terminate.recv() => {}, _ = ctrl_c() => {} }
-    };
-    let server = |stop| axum::serve(listener, app).with_graceful_shutdown(stop);
-    locker.serve_until(shutdown, Duration::from_secs(20), server).await?;
-    Ok(())
-}
+test_support::recipe!("src/lock/locker/serve.rs", "fn serve");
 
 async fn work(held: &HeldLock, work: impl Future<Output = ()>) {
     let (token, start) = (held.fencing_token().await.unwrap(), now_us());
