@@ -1,7 +1,7 @@
 //! Runs the code of the guide's recipes through restarts, disconnects, panics and drains.
 //!
 //! Recipes that need actix-web or a database are in `tests/recipes`.
-//! `tests/memory/documents.rs` checks that each copy of a recipe matches the guide.
+//! `test_support::recipe!` includes the code of a page.
 
 mod manual_runs;
 mod archive;
@@ -11,9 +11,11 @@ mod consumer;
 mod cooldown;
 mod debug_locks;
 mod errors;
+mod export;
 mod extractors;
 mod file_server;
 mod handler;
+mod how_work_ends;
 mod hyper_upload;
 mod import;
 mod kept_lock;

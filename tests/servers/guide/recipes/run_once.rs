@@ -13,13 +13,7 @@ use tower_redis_lock::{KeyError, Locker, lock_key};
 
 use super::{End, Service, Work, at, other_process};
 
-const SKIP_FOR: Duration = Duration::from_hours(12); // how long a repeat for a day is skipped
-
-async fn invoice_once(locker: &Locker, day: &str) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let key = lock_key!("nightly", "invoices", day)?;
-    locker.run_once(&key, SKIP_FOR, |_held| send_invoices(day.to_owned())).await??;
-    Ok(())
-}
+test_support::recipe!("guide/jobs.md", "fn invoice_once");
 
 thread_local! {
     /// The day of each run that succeeded.
@@ -146,4 +140,19 @@ async fn cron_program_fails_if_redis_restarts_and_the_next_one_sends_the_invoice
     Work::end(End::Success);
     cron_program(&redis.url()).end().await.unwrap();
     assert_eq!(Work::started(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn cron_program_that_waits_like_the_worker_succeeds_while_a_request_holds_its_order_for_5_s() {
+    let (service, order) = (Service::starting_at(at(2, 0)), lock_key!("order", 42).unwrap());
+    let (locker, other) = (service.instance(), service.instance());
+    let patient = tower_redis_lock::LockSettings::builder().max_wait(secs(60)).build().unwrap();
+    let (orders, day) =
+        (locker.with_name("orders").with_settings(patient), lock_key!("nightly", DAY).unwrap());
+    let cron = async {
+        sleep(secs(1)).await;
+        locker.run_once_scoped(&day, SKIP_FOR, |_held| orders.with_lock(&order, async |_held| ())).await
+    };
+    let (request, cron) = tokio::join!(other.with_lock(&order, |_held| sleep(secs(5))), cron);
+    assert!(matches!((request, cron), (Ok(()), Ok(Ok(true)))));
 }
