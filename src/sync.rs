@@ -1,4 +1,4 @@
-//! The mutex that protects this process's table of held and awaited locks. Normal builds use
+//! The mutex of the table, of each held lock, and of the background task's timers. Normal builds use
 //! parking_lot. Concurrency tests use the shuttle crate, which explores thread interleavings.
 
 #[cfg(not(all(test, tower_lock_shuttle)))]

@@ -18,7 +18,7 @@ const LEVELS: [&[&str]; 6] = [
 const ONLY_IN: [(&[&str], &[&str]); 11] = [
     (&["redis::", "bb8"], &["store/redis/", "store/mod.rs"]),
     (&["RedisStore"], &["store/redis/", "store/mod.rs"]),
-    (&["MemoryStore"], &["store/memory.rs", "store/mod.rs"]),
+    (&["MemoryStore"], &["store/memory.rs", "store/mod.rs", "lock/locker/interleavings.rs"]),
     (&["uuid::"], &["store/token.rs"]),
     (&["metrics::"], &["telemetry/"]),
     (&["\"tower_lock_"], &["telemetry/names.rs"]),

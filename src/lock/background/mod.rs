@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, OptionFuture};
-use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -43,6 +42,7 @@ use crate::clock::{Clock, Moment};
 use crate::lock::outage::MeteredStore;
 use crate::log;
 use crate::store::{Recheck, ServerMonitor};
+use crate::sync::Mutex;
 use crate::telemetry::StoreMetrics;
 
 /// The shortest time between two checks for a fork. Each check is a system call, and only serves a
