@@ -8,8 +8,8 @@ use super::acquire::{StartDelay, acquire};
 use super::several;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::hold::{Hold, Locks, Reference};
-use crate::lock::table::{AcquireOptions, IfHeld};
+use crate::lock::engine::lease::{Hold, Locks, Reference};
+use crate::lock::engine::table::{AcquireOptions, IfHeld};
 use crate::telemetry::{AcquisitionOutcome, CallMetrics};
 
 impl Locker {

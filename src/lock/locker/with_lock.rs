@@ -9,8 +9,8 @@ use tokio::task::JoinHandle;
 use super::Locker;
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::hold::{Locks, Reference, release_all};
-use crate::lock::table::AcquireOptions;
+use crate::lock::engine::lease::{Locks, Reference, release_all};
+use crate::lock::engine::table::AcquireOptions;
 use crate::lock::work::{Effect, HeldLock, Scope, Work, WorkKind, boxed_work};
 
 impl Locker {

@@ -6,7 +6,7 @@ use super::Locker;
 use super::with_lock::{run, start};
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::hold::Locks;
+use crate::lock::engine::lease::Locks;
 use crate::lock::work::HeldLocks;
 
 impl Locker {

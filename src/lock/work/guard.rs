@@ -5,7 +5,7 @@ use std::fmt;
 use super::held_lock::HeldLock;
 use super::scope::before_drop_of;
 use crate::error::LockError;
-use crate::lock::hold::Reference;
+use crate::lock::engine::lease::Reference;
 
 /// Holds a lock until it is released or dropped. Returned by
 /// [`Locker::acquire_unsupervised`](crate::Locker::acquire_unsupervised).

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::scope::before_drop_of;
 use crate::error::{LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::hold::{Hold, LossSignal, Reference};
+use crate::lock::engine::lease::{Hold, LossSignal, Reference};
 use crate::lock::settings::LockSettings;
 
 /// A held lock, as a handler, a job or the work of [`with_lock`](crate::Locker::with_lock) sees it.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::scope::{Scope, WorkKind};
 use crate::error::LostReason;
-use crate::lock::hold::Hold;
+use crate::lock::engine::lease::Hold;
 use crate::lock::settings::OnLost;
 use crate::telemetry::Event;
 

@@ -40,7 +40,7 @@ pub(crate) use self::scope::{
     runs_under,
 };
 use crate::error::{LockError, LostReason};
-use crate::lock::hold::{Cause, Locks, LossSignal, OneThread, Reference, release_all};
+use crate::lock::engine::lease::{Cause, Locks, LossSignal, OneThread, Reference, release_all};
 
 /// Whether stopping some work can leave a write in flight.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use super::held_locks::HeldLocks;
 use super::scope::{Scope, WorkKind};
 use super::{Effect, Work, boxed_work};
 use crate::error::LostReason;
-use crate::lock::hold::{Locks, release_all};
+use crate::lock::engine::lease::{Locks, release_all};
 
 impl HeldLock {
     /// Runs `work` until it completes, or the lock is lost or released. In the last two cases, `work`

@@ -13,7 +13,7 @@ use tracing::Span;
 
 use crate::error::LostReason;
 use crate::lock::engine::LockContext;
-use crate::lock::hold::{Cause, Hold, Reference};
+use crate::lock::engine::lease::{Cause, Hold, Reference};
 use crate::store::OwnerToken;
 
 tokio::task_local! {

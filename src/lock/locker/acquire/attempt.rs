@@ -4,10 +4,10 @@ use super::results::end_of;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Claim;
 use crate::lock::engine::LockContext;
+use crate::lock::engine::claim::Claim;
+use crate::lock::engine::table::AcquireOptions;
 use crate::lock::locker::wait::{RetryState, SHORTEST_INTERVAL};
-use crate::lock::table::AcquireOptions;
 use crate::store::queue::QueueEntry;
 use crate::store::{Acquire, AcquirePlace, Attempt};
 

@@ -5,8 +5,8 @@ use std::sync::Weak;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::hold::Hold;
-use crate::lock::table::AttemptEnd;
+use crate::lock::engine::lease::Hold;
+use crate::lock::engine::table::AttemptEnd;
 use crate::store::{Holder, StoreError, StoreErrorKind};
 
 /// Classifies an attempt's result by what it may have left in the store, which determines whether a

@@ -3,9 +3,9 @@
 use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Claim;
 use crate::lock::engine::LockContext;
-use crate::lock::table::{IfHeld, KnownHolder, WaitReason};
+use crate::lock::engine::claim::Claim;
+use crate::lock::engine::table::{IfHeld, KnownHolder, WaitReason};
 use crate::lock::work::is_of_current_work;
 
 impl Acquisition<'_> {

@@ -20,11 +20,11 @@ use super::attempt::send_attempt;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::Claim;
+use crate::lock::engine::claim::Claim;
+use crate::lock::engine::lease::{Hold, Reference};
+use crate::lock::engine::table::{AcquireOptions, Next, Step};
 use crate::lock::engine::{LockContext, LongWait};
-use crate::lock::hold::{Hold, Reference};
 use crate::lock::locker::Locker;
-use crate::lock::table::{AcquireOptions, Next, Step};
 
 /// A grant that has waited this long for its turn is confirmed by another attempt. Only a hold
 /// checks its key after a failover, so the hold must begin within the start delay of 0.5 s.

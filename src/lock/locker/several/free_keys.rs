@@ -7,8 +7,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{BATCH, Refused, Several, send_batch};
+use crate::lock::engine::table::AcquireOptions;
 use crate::lock::locker::acquire::Tried;
-use crate::lock::table::AcquireOptions;
 
 /// A batch is sent only if the call can still wait this long. Two competing calls can each win some
 /// of the keys, and then need time to release them and to acquire them in order.

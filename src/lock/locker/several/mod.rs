@@ -33,10 +33,10 @@ use super::acquire::acquire_among_several;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::claim::ProvisionalLocks;
 use crate::lock::engine::LongWait;
-use crate::lock::hold::{Locks, Reference};
-use crate::lock::table::{AcquireOptions, IfHeld};
+use crate::lock::engine::claim::ProvisionalLocks;
+use crate::lock::engine::lease::{Locks, Reference};
+use crate::lock::engine::table::{AcquireOptions, IfHeld};
 use crate::store::{StoreError, StoreErrorKind};
 
 /// A call that has no time to wait tries its keys one at a time for this long, and only then in

@@ -1,9 +1,9 @@
 //! Fetches a lock's fencing token.
 
 use super::Hold;
-use super::lease::LeaseState;
+use super::period::LeaseState;
 use crate::error::{LockError, LostReason};
-use crate::lock::background::Observer;
+use crate::lock::engine::background::Observer;
 use crate::store::Fence;
 
 impl Hold {

@@ -15,16 +15,16 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::lease::LeaseState;
 use super::limit::Limit;
+use super::period::LeaseState;
 use super::reference::Keeper;
 use super::{Duty, Hold};
 use crate::clock::Moment;
 use crate::error::{LockError, LostReason};
-use crate::lock::background::Observer;
-use crate::lock::claim::{End, give_back, hand_over};
-use crate::lock::outage::MeteredStore;
-use crate::lock::table::{POLL_GRACE, ReleaseAnswer};
+use crate::lock::engine::background::Observer;
+use crate::lock::engine::claim::{End, give_back, hand_over};
+use crate::lock::engine::outage::MeteredStore;
+use crate::lock::engine::table::{POLL_GRACE, ReleaseAnswer};
 use crate::store::queue::PassOn;
 use crate::store::{Release, StoreError, StoreErrorKind};
 use crate::telemetry::{LogLine, ReleaseOutcome};

@@ -15,9 +15,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::clock::Moment;
-use crate::lock::background::{Scheduled, TimerSlot};
 use crate::lock::engine::Engine;
-use crate::lock::outage::MeteredStore;
+use crate::lock::engine::background::{Scheduled, TimerSlot};
+use crate::lock::engine::outage::MeteredStore;
 
 /// The delay before the background task checks whether waiting jobs can use a free or expired
 /// permit.

@@ -98,7 +98,7 @@ pub(crate) use self::token_state::{AttemptEnd, TokenState, Traces};
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::background::Wakeups;
+use crate::lock::engine::background::Wakeups;
 use crate::store::queue::PassOn;
 use crate::sync::Mutex;
 

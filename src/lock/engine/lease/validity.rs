@@ -1,11 +1,11 @@
 //! Decides whether a held lock is still valid, and records its loss.
 
-use super::lease::LeaseState;
+use super::period::LeaseState;
 use super::{Duty, Hold, end_after};
 use crate::clock::Moment;
 use crate::error::LostReason;
-use crate::lock::claim::End;
 use crate::lock::engine::LockContext;
+use crate::lock::engine::claim::End;
 use crate::lock::settings::OnLost;
 use crate::telemetry::{LogLine, ReleaseOutcome};
 

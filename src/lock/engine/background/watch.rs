@@ -20,7 +20,7 @@ use super::task_set::TaskSet;
 use crate::clock::{Clock, Moment};
 use crate::key::LockKey;
 use crate::lock::backoff::Backoff;
-use crate::lock::outage::MeteredStore;
+use crate::lock::engine::outage::MeteredStore;
 use crate::log;
 use crate::store::{
     Change, ChangeSink, Evidence, KeyWatch, OpenedWatch, Ownership, StoreError, StoreErrorKind,

@@ -6,7 +6,7 @@
 
 use std::task::{Context, Poll};
 
-use super::lease::LeaseState;
+use super::period::LeaseState;
 use super::{Cause, Hold, LossSignal};
 use crate::error::LostReason;
 

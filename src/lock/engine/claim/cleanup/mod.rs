@@ -22,8 +22,8 @@ use super::End;
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::Engine;
-use crate::lock::outage::MeteredStore;
-use crate::lock::table::{Abandoned, AcquireOptions, ClaimId, Presence, TokenState, Traces};
+use crate::lock::engine::outage::MeteredStore;
+use crate::lock::engine::table::{Abandoned, AcquireOptions, ClaimId, Presence, TokenState, Traces};
 use crate::store::{Owned, Release, StoreError};
 use crate::telemetry::LockMetrics;
 

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use super::task_set::{CONGESTED, TaskSet};
-use crate::lock::outage::MeteredStore;
+use crate::lock::engine::outage::MeteredStore;
 
 /// The maximum number of concurrent background actions. The limit keeps renewals from being delayed
 /// when many cancelled requests need cleaning up at the same time.

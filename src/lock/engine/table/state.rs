@@ -12,7 +12,7 @@ use super::{Sequence, Update};
 use crate::clock::{Moment, OptionalMoment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::background::Wakeups;
+use crate::lock::engine::background::Wakeups;
 use crate::store::{Holder, OwnerToken};
 
 pub(super) struct ClaimState<H> {

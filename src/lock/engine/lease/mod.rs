@@ -12,14 +12,21 @@
 //!
 //! This module does not know which work runs under a lock. `lock/work` decides how that work ends.
 
+#[path = "../../work/hold/cause.rs"]
 mod cause;
+#[path = "../../work/hold/expiry.rs"]
 mod expiry;
 mod fencing;
+#[path = "../../work/hold/idle_runtime.rs"]
 mod idle_runtime;
-mod lease;
+mod period;
+#[path = "../../work/hold/countdown.rs"]
 mod limit;
+#[path = "../../work/hold/loss.rs"]
 mod loss;
+#[path = "../../work/hold/parked.rs"]
 mod parked;
+#[path = "../../work/hold/reference.rs"]
 mod reference;
 mod release;
 mod renewal;
@@ -35,11 +42,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 pub(crate) use self::cause::Cause;
-pub(super) use self::idle_runtime::OneThread;
-use self::lease::{Lease, LeaseState};
+pub(crate) use self::idle_runtime::OneThread;
 use self::limit::Limit;
 pub(crate) use self::loss::LossSignal;
 pub(crate) use self::parked::Parked;
+use self::period::{Lease, LeaseState};
 use self::reference::Runs;
 pub(crate) use self::reference::{Locks, Reference, release_all};
 use self::release::Releasing;
@@ -48,10 +55,10 @@ pub(crate) use self::snapshot::HeldSnapshot;
 use crate::clock::{Moment, OptionalMoment};
 use crate::error::LostReason;
 use crate::key::LockKey;
-use crate::lock::background::{Background, TimerSlot, Wakeups};
-use crate::lock::claim::{Claim, End};
 use crate::lock::engine::LockContext;
-use crate::lock::table::Grant;
+use crate::lock::engine::background::{Background, TimerSlot, Wakeups};
+use crate::lock::engine::claim::{Claim, End};
+use crate::lock::engine::table::Grant;
 use crate::store::{OwnerToken, Unanswered};
 use crate::sync::Mutex;
 use crate::telemetry::{Event, HoldMetrics, LogLine, ReleaseOutcome};
@@ -134,7 +141,7 @@ impl Hold {
     ///
     /// Fails if the acquiring future went unpolled for so long that the background task revoked its
     /// token. The error returns `claim`, so that the caller can start over.
-    pub(super) fn start(
+    pub(crate) fn start(
         claim: Claim,
         wakeups: Option<Wakeups>,
         grant: Grant,
@@ -230,7 +237,7 @@ impl Hold {
     }
 
     /// Time until the lock is lost unless it is renewed; zero if it is not held.
-    pub(super) fn remaining(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         match self.lease.state() {
             LeaseState::Held => self.lost_at().since(self.now()),
             _ => Duration::ZERO,
@@ -246,7 +253,7 @@ impl Hold {
         now.since(self.granted)
     }
 
-    pub(super) fn hold_at_least(&self, duration: Duration) {
+    pub(crate) fn hold_at_least(&self, duration: Duration) {
         let until = self.granted + duration.min(MAX_KEPT);
         let mut state = self.state.lock();
         state.kept_until = OptionalMoment::of(state.kept_until.get().map_or(until, |kept| kept.max(until)));
@@ -295,7 +302,7 @@ impl Hold {
     }
 
     /// Wakes the work under this lock, which then checks whether it has to stop.
-    pub(super) fn wake_work(&self) {
+    pub(crate) fn wake_work(&self) {
         self.loss.notify_waiters();
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::lease::LeaseState;
+use super::period::LeaseState;
 use super::{Duty, Hold};
 use crate::key::LockKey;
 use crate::store::{Holder, OwnerToken};

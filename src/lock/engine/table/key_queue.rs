@@ -9,7 +9,7 @@ use super::fairness::{Fairness, ReleaseAnswer, TurnLimit};
 use super::state::{ClaimState, Phase, Places, WaitState, held_in_this_process};
 use super::{Sequence, Update};
 use crate::clock::Moment;
-use crate::lock::background::Wakeups;
+use crate::lock::engine::background::Wakeups;
 use crate::store::OwnerToken;
 
 pub(super) struct KeyQueue<H> {

@@ -7,14 +7,14 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tracing::level_filters::LevelFilter;
 
-use super::lease::LeaseState;
+use super::period::LeaseState;
 use super::{Duty, Hold};
 use crate::clock::Moment;
 use crate::error::LostReason;
-use crate::lock::background::{LongHold, Observer, Pace, Scheduled, TimerSlot};
-use crate::lock::outage::MeteredStore;
+use crate::lock::engine::background::{LongHold, Observer, Pace, Scheduled, TimerSlot};
+use crate::lock::engine::outage::MeteredStore;
+use crate::lock::engine::table::Grant;
 use crate::lock::settings::LockSettings;
-use crate::lock::table::Grant;
 use crate::log;
 use crate::store::{Owned, Ownership, Recheck, Renewal, StoreError};
 use crate::telemetry::RenewalOutcome;

@@ -23,8 +23,8 @@ pub(crate) use self::revoke::ProvisionalLocks;
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::LockContext;
-use crate::lock::hold::Hold;
-use crate::lock::table::{
+use crate::lock::engine::lease::Hold;
+use crate::lock::engine::table::{
     AcquireOptions, AttemptEnd, ClaimId, Entered, HoldEnd, Left, Next, ReleaseAnswer, TokenState,
 };
 use crate::store::OwnerToken;

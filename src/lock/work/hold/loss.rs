@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
 use super::Hold;
-use super::lease::LeaseState;
+use super::period::LeaseState;
 use crate::error::LostReason;
 
 /// Signals when any lock in a set is lost. Each poll checks the locks' deadlines directly instead

@@ -39,7 +39,7 @@ use self::timer_queue::{EntryId, TimerQueue};
 pub(crate) use self::wakeups::Wakeups;
 use self::watch::Watch;
 use crate::clock::{Clock, Moment};
-use crate::lock::outage::MeteredStore;
+use crate::lock::engine::outage::MeteredStore;
 use crate::log;
 use crate::store::{Recheck, ServerMonitor};
 use crate::sync::Mutex;

@@ -32,11 +32,11 @@ use super::End;
 use super::cleanup::Cleanup;
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::background::{Scheduled, TimerSlot};
+use crate::lock::engine::background::{Scheduled, TimerSlot};
+use crate::lock::engine::lease::Reference;
+use crate::lock::engine::outage::MeteredStore;
+use crate::lock::engine::table::{AcquireOptions, Interruption, POLL_GRACE, STEP_EVERY};
 use crate::lock::engine::{Engine, LockContext};
-use crate::lock::hold::Reference;
-use crate::lock::outage::MeteredStore;
-use crate::lock::table::{AcquireOptions, Interruption, POLL_GRACE, STEP_EVERY};
 use crate::telemetry::LockMetrics;
 
 fn log_revocation(metrics: &LockMetrics, key: &LockKey) {

@@ -6,8 +6,8 @@ use super::End;
 use super::cleanup::Cleanup;
 use crate::clock::Moment;
 use crate::lock::engine::LockContext;
-use crate::lock::outage::MeteredStore;
-use crate::lock::table::{Handover, Recipient};
+use crate::lock::engine::outage::MeteredStore;
+use crate::lock::engine::table::{Handover, Recipient};
 use crate::store::{Owned, Release, StoreError};
 
 /// Tells the request that receives a lock whether the handover worked. The result is reported in

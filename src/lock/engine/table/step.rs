@@ -12,7 +12,7 @@ use super::options::STEP_EVERY;
 use super::state::{ClaimState, Phase, held_in_this_process, is_reservation};
 use crate::clock::{Moment, OptionalMoment};
 use crate::error::AcquireError;
-use crate::lock::background::Wakeups;
+use crate::lock::engine::background::Wakeups;
 use crate::store::Holder;
 
 /// How many requests for one key may try to acquire it concurrently without queueing (rule 7 in

@@ -13,8 +13,8 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::backoff::Backoff;
 use crate::lock::engine::Engine;
-use crate::lock::outage::{MeteredStore, PROBE_EVERY};
-use crate::lock::table::{Presence, Traces};
+use crate::lock::engine::outage::{MeteredStore, PROBE_EVERY};
+use crate::lock::engine::table::{Presence, Traces};
 use crate::store::queue::PassOn;
 use crate::store::{Attempt, Owned, Release, StoreError, Unanswered};
 

@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 use super::cause::Cause;
 use super::{Hold, end_after};
 use crate::clock::{Moment, OptionalMoment};
-use crate::lock::claim::End;
+use crate::lock::engine::claim::End;
 use crate::telemetry::{Details, Event, ReleaseOutcome};
 
 impl Hold {
