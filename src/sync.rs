@@ -2,10 +2,10 @@
 //! parking_lot. Concurrency tests use the shuttle crate, which explores thread interleavings.
 
 #[cfg(not(all(test, tower_lock_shuttle)))]
-pub(crate) use parking_lot::Mutex;
+pub(crate) use parking_lot::{Mutex, MutexGuard};
 
 #[cfg(all(test, tower_lock_shuttle))]
-pub(crate) use shuttled::Mutex;
+pub(crate) use {shuttle::sync::MutexGuard, shuttled::Mutex};
 
 #[cfg(all(test, tower_lock_shuttle))]
 mod shuttled {

@@ -24,7 +24,7 @@ pub(crate) use self::job_group::{JobGroup, StoreLimit};
 pub(crate) use self::limiter::{Limiter, Permit, Priority};
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::engine::lease::Hold;
+use crate::lock::Hold;
 use crate::store::OwnerToken;
 
 #[derive(Default)]

@@ -3,13 +3,12 @@
 use std::future::Future;
 use std::sync::Arc;
 
-use super::Locker;
 use super::acquire::{StartDelay, acquire};
-use super::several;
+use super::{Locker, several};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::lease::{Hold, Locks, Reference};
 use crate::lock::engine::table::{AcquireOptions, IfHeld};
+use crate::lock::work::{Hold, Locks, Reference};
 use crate::telemetry::{AcquisitionOutcome, CallMetrics};
 
 impl Locker {

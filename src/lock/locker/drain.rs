@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::Locker;
+use crate::lock::work::Hold;
 use crate::log;
 use crate::telemetry::{Details, Event};
 
@@ -119,9 +120,15 @@ impl Locker {
         self.context.engine.shutdown.until_begun()
     }
 
+    /// Returns the locks that delay a drain, including lost locks whose work is still running.
+    fn awaited_holds(&self) -> impl Iterator<Item = Arc<Hold>> {
+        let holders = self.context.engine.table.holders().into_iter();
+        holders.filter_map(|hold| Hold::upgrade(&hold)).filter(|hold| hold.delays_drain())
+    }
+
     fn log_awaited(&self) {
         let engine = &self.context.engine;
-        for hold in engine.holds().filter(|hold| hold.delays_drain()) {
+        for hold in self.awaited_holds() {
             hold.context().metrics.log().of_key(Event::DrainWaitsForWork, hold.key());
         }
         let error = engine.availability.fails_fast(engine.clock.now());
@@ -139,7 +146,7 @@ impl Locker {
         let mut asked = HashMap::new();
         let stop = async {
             loop {
-                for hold in engine.holds().filter(|hold| hold.delays_drain()) {
+                for hold in self.awaited_holds() {
                     hold.stop();
                     asked.insert(Arc::as_ptr(&hold).addr(), hold);
                 }

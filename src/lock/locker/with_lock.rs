@@ -9,9 +9,8 @@ use tokio::task::JoinHandle;
 use super::Locker;
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::engine::lease::{Locks, Reference, release_all};
 use crate::lock::engine::table::AcquireOptions;
-use crate::lock::work::{Effect, HeldLock, Scope, Work, WorkKind, boxed_work};
+use crate::lock::work::{Effect, HeldLock, Locks, Reference, Scope, Work, WorkKind, boxed_work, release_all};
 
 impl Locker {
     /// Acquires the lock, runs `work` and releases the lock.

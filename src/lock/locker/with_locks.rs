@@ -6,8 +6,7 @@ use super::Locker;
 use super::with_lock::{run, start};
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::engine::lease::Locks;
-use crate::lock::work::HeldLocks;
+use crate::lock::work::{HeldLocks, Locks};
 
 impl Locker {
     /// Like [`with_lock`](Self::with_lock), for several keys, such as both accounts of a transfer.

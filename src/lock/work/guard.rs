@@ -3,9 +3,9 @@
 use std::fmt;
 
 use super::held_lock::HeldLock;
+use super::hold::Reference;
 use super::scope::before_drop_of;
 use crate::error::LockError;
-use crate::lock::engine::lease::Reference;
 
 /// Holds a lock until it is released or dropped. Returned by
 /// [`Locker::acquire_unsupervised`](crate::Locker::acquire_unsupervised).

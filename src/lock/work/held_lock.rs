@@ -5,10 +5,10 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::hold::{Hold, LossSignal, Reference};
 use super::scope::before_drop_of;
 use crate::error::{LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::engine::lease::{Hold, LossSignal, Reference};
 use crate::lock::settings::LockSettings;
 
 /// A held lock, as a handler, a job or the work of [`with_lock`](crate::Locker::with_lock) sees it.

@@ -5,7 +5,7 @@ use std::slice;
 use std::sync::Arc;
 
 use super::held_lock::HeldLock;
-use crate::lock::engine::lease::Hold;
+use super::hold::Hold;
 
 /// The locks of a request or a call: a slice with one [`HeldLock`] per key, in the order in which
 /// the keys were listed. Duplicate keys refer to the same lock.

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::hold::Hold;
 use super::scope::{Scope, WorkKind};
 use crate::error::LostReason;
-use crate::lock::engine::lease::Hold;
 use crate::lock::settings::OnLost;
 use crate::telemetry::Event;
 

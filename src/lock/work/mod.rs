@@ -14,6 +14,7 @@
 mod guard;
 mod held_lock;
 mod held_locks;
+mod hold;
 mod limit;
 mod run;
 mod scope;
@@ -34,13 +35,14 @@ use tracing::{Instrument, Span};
 pub use self::guard::LockGuard;
 pub use self::held_lock::HeldLock;
 pub use self::held_locks::HeldLocks;
+use self::hold::OneThread;
+pub(crate) use self::hold::{Cause, Hold, Locks, LossSignal, Parked, Reference, Uses, release_all};
 use self::limit::Grace;
 pub(crate) use self::scope::{
     Scope, WorkKind, current_work_timed_out, is_being_stopped, is_in_detached_work, is_of_current_work,
     runs_under,
 };
 use crate::error::{LockError, LostReason};
-use crate::lock::engine::lease::{Cause, Locks, LossSignal, OneThread, Reference, release_all};
 
 /// Whether stopping some work can leave a write in flight.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -8,10 +8,10 @@ use futures_util::FutureExt;
 
 use super::held_lock::HeldLock;
 use super::held_locks::HeldLocks;
+use super::hold::{Locks, release_all};
 use super::scope::{Scope, WorkKind};
 use super::{Effect, Work, boxed_work};
 use crate::error::LostReason;
-use crate::lock::engine::lease::{Locks, release_all};
 
 impl HeldLock {
     /// Runs `work` until it completes, or the lock is lost or released. In the last two cases, `work`

@@ -11,9 +11,9 @@ use tokio::runtime::Handle;
 use tokio::task;
 use tracing::Span;
 
+use super::hold::{Cause, Hold, Reference};
 use crate::error::LostReason;
 use crate::lock::engine::LockContext;
-use crate::lock::engine::lease::{Cause, Hold, Reference};
 use crate::store::OwnerToken;
 
 tokio::task_local! {

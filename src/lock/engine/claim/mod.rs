@@ -19,11 +19,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use self::cleanup::Cleanup;
 pub(crate) use self::cleanup::give_back;
 pub(crate) use self::handover::hand_over;
-pub(crate) use self::revoke::ProvisionalLocks;
+pub(crate) use self::revoke::log_revocation;
 use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::LockContext;
-use crate::lock::engine::lease::Hold;
 use crate::lock::engine::table::{
     AcquireOptions, AttemptEnd, ClaimId, Entered, HoldEnd, Left, Next, ReleaseAnswer, TokenState,
 };
@@ -62,7 +61,7 @@ impl Claim {
         token: OwnerToken,
         options: &AcquireOptions,
         now: Moment,
-    ) -> (Self, Next<Hold>) {
+    ) -> (Self, Next) {
         let engine = &context.engine;
         let token_state = TokenState::new(token, engine.shutdown.tasks.token());
         let Entered { id, next, needs_supervision } =
@@ -77,12 +76,7 @@ impl Claim {
     /// Resumes acquiring `key` with a new token. Called after the background task revoked the old
     /// token because the request's future was not polled in time.
     #[cold]
-    pub(crate) fn restart(
-        &mut self,
-        key: LockKey,
-        token: OwnerToken,
-        options: &AcquireOptions,
-    ) -> Next<Hold> {
+    pub(crate) fn restart(&mut self, key: LockKey, token: OwnerToken, options: &AcquireOptions) -> Next {
         let engine = &self.context.engine;
         let token_state = TokenState::new(token, engine.shutdown.tasks.token());
         // Keep the old token state alive until this function returns. Otherwise its destructor

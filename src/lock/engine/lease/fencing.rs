@@ -1,13 +1,13 @@
 //! Fetches a lock's fencing token.
 
-use super::Hold;
 use super::period::LeaseState;
+use super::{Lease, Usage};
 use crate::error::{LockError, LostReason};
 use crate::lock::engine::background::Observer;
 use crate::store::Fence;
 
-impl Hold {
-    pub(crate) async fn fencing_token(&self) -> Result<u64, LockError> {
+impl<U: Usage> Lease<U> {
+    pub(in crate::lock) async fn fencing_token(&self) -> Result<u64, LockError> {
         let settings = &self.context().settings;
         // Retry even if `max_wait` is zero. A zero `max_wait` only means "do not wait for other
         // holders"; work that already holds the lock should still survive a transient error.

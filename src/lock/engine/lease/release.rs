@@ -1,4 +1,4 @@
-//! Releases a lock in the store once its last reference is gone.
+//! Releases a lock in the store once it is no longer in use.
 //!
 //! Only one task is responsible for the release at a time. Initially, that is the holder's own task
 //! or, with `ReleaseMode::Background`, another task on the same runtime. If that task is dropped or
@@ -9,16 +9,15 @@
 //! [`End::MaybeStored`], and a background cleanup retries the release (`claim/cleanup/`).
 
 use std::borrow::Borrow;
+use std::marker::PhantomData;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 
-use super::limit::Limit;
 use super::period::LeaseState;
-use super::reference::Keeper;
-use super::{Duty, Hold};
+use super::{Duty, Lease, State, Usage};
 use crate::clock::Moment;
 use crate::error::{LockError, LostReason};
 use crate::lock::engine::background::Observer;
@@ -27,6 +26,7 @@ use crate::lock::engine::outage::MeteredStore;
 use crate::lock::engine::table::{POLL_GRACE, ReleaseAnswer};
 use crate::store::queue::PassOn;
 use crate::store::{Release, StoreError, StoreErrorKind};
+use crate::sync::MutexGuard;
 use crate::telemetry::{LogLine, ReleaseOutcome};
 
 /// If the release task has not started within this time, its runtime is assumed to be blocked. The
@@ -34,6 +34,17 @@ use crate::telemetry::{LogLine, ReleaseOutcome};
 const FIRST_POLL: Duration = Duration::from_millis(100);
 /// A TTL is rounded down to whole milliseconds, so a key can expire this much earlier than asked.
 const TTL_ROUNDING: Duration = Duration::from_millis(1);
+
+/// What will send a release that has [begun](Lease::begin_release).
+#[derive(Clone, Copy)]
+pub(crate) enum Sender {
+    /// [`Lease::release`]
+    Caller,
+    /// [`Lease::release_in_task`]
+    Task,
+    /// [`Lease::release_in_background`]
+    Background,
+}
 
 pub(super) struct Releasing {
     /// The deadline at which the background task takes over the release from the holder's task.
@@ -52,25 +63,18 @@ impl Releasing {
 
 /// A drop guard that delegates the release to the background task if the releasing future is
 /// dropped before it completes.
-struct ReleaseGuard<H: Borrow<Arc<Hold>>>(H);
+struct ReleaseGuard<U: Usage, L: Borrow<Arc<Lease<U>>>>(L, PhantomData<fn(U)>);
 
-impl<H: Borrow<Arc<Hold>>> Drop for ReleaseGuard<H> {
+impl<U: Usage, L: Borrow<Arc<Lease<U>>>> Drop for ReleaseGuard<U, L> {
     fn drop(&mut self) {
-        self.0.borrow().continue_in_background();
+        self.0.borrow().release_in_background();
     }
 }
 
-impl Hold {
-    /// Decrements the lock's reference count. If the count reaches zero, releases the lock and
-    /// waits for the store's reply.
-    pub(super) async fn release(self: &Arc<Self>, keeper: Keeper) -> Result<(), LockError> {
-        // If this task stalls, the background task resends the release. Add `POLL_GRACE` to the
-        // deadline, so that a task that is merely slow can finish first. A duplicate release can
-        // hide a lost lock, because a missing key then looks like the other release's success.
-        let Some(now) = self.drop_reference(self.longest_release() + POLL_GRACE, keeper)? else {
-            return Ok(());
-        };
-        let sender = ReleaseGuard(self);
+impl<U: Usage> Lease<U> {
+    /// Sends the release that began at `now`, and waits for the store's reply.
+    pub(in crate::lock) async fn release(self: &Arc<Self>, now: Moment) -> Result<(), LockError> {
+        let sender = ReleaseGuard(self, PhantomData);
         let result = self.send_release(None, now).await;
         // The guard would lock the state only to find nothing to delegate. It holds just a
         // reference, so forgetting it leaks nothing.
@@ -82,31 +86,22 @@ impl Hold {
         }
     }
 
-    /// Decrements the lock's reference count. If the count reaches zero, the background task
-    /// releases the lock.
-    pub(super) fn release_in_background(self: &Arc<Self>, keeper: Keeper) {
-        if let Ok(Some(_)) = self.drop_reference(POLL_GRACE, keeper) {
-            self.continue_in_background();
-        }
-    }
-
-    /// Decrements the lock's reference count. If the count reaches zero, releases the lock in a
-    /// task on the current runtime, which avoids waking the background task.
-    pub(super) fn start_release(self: &Arc<Self>, keeper: Keeper) {
-        let Ok(Some(now)) = self.drop_reference(FIRST_POLL, keeper) else { return };
+    /// Sends the release that began at `now` in a task on the current runtime, which avoids waking the
+    /// background task.
+    pub(in crate::lock) fn release_in_task(self: &Arc<Self>, now: Moment) {
         let engine = &self.context().engine;
         engine.table.orphan(&self.claim.id, now);
-        let sender = ReleaseGuard(Arc::clone(self));
+        let sender = ReleaseGuard(Arc::clone(self), PhantomData);
         engine.release_tasks.run(Box::pin(async move {
-            let ReleaseGuard(hold) = &sender;
-            let now = hold.now();
-            if let Duty::Release(Releasing { take_over_at: Some(at), .. }) = &mut hold.state.lock().duty {
+            let ReleaseGuard(lease, _) = &sender;
+            let now = lease.now();
+            if let Duty::Release(Releasing { take_over_at: Some(at), .. }) = &mut lease.state.lock().duty {
                 // The release task has started, so reset its deadline to two command timeouts. If
                 // it stalls, the background task then resends the release. That is still in time
                 // for the next local request for this key, which waits up to three timeouts.
-                *at = now + hold.longest_release();
+                *at = now + lease.longest_release();
             }
-            hold.send_unawaited(None, now).await;
+            lease.send_unawaited(None, now).await;
         }));
     }
 
@@ -116,42 +111,25 @@ impl Hold {
         self.context().settings.command_timeout() * 2
     }
 
-    /// Decrements the lock's reference count, and returns `None` if other references remain or the
-    /// lock is left to expire.
-    ///
-    /// For the last reference, returns the current time, or an error if the lock was lost. On
-    /// success, the caller must release the lock within `limit`, or the background task takes over.
-    fn drop_reference(
+    /// Ends a lease that is no longer in use. The caller must then let `sender` send the release, or the
+    /// background task takes over. Fails if the lock was lost, which needs no release.
+    pub(in crate::lock) fn begin_release(
         self: &Arc<Self>,
-        limit: Duration,
-        keeper: Keeper,
-    ) -> Result<Option<Moment>, LostReason> {
-        let mut state = self.state.lock();
-        debug_assert!(state.reference_count > 0, "each reference is dropped once");
-        state.reference_count -= 1;
-        state.owners -= u32::from(keeper == Keeper::Owner);
-        if state.reference_count > 0 {
-            return Ok(None);
-        }
-        let (is_marked, has_runs) = (state.cut_by.is_some(), state.runs.count > 0);
-        let is_step = matches!(state.limit, Limit::Step(_));
-        drop(state);
-        if is_step {
-            self.end_step();
-        }
-        let is_cut = (keeper == Keeper::Handle && self.mark_if_runtime_is_ending()) || is_marked;
-        let now = self.now();
-        self.state_at(now);
-        let expires = (is_cut || has_runs) && self.leave_to_expire(now);
-        if expires {
-            self.loss.notify_waiters(); // stops `HeldLock::run`
-            return self.lease.lost_reason().map_or(Ok(None), Err);
-        }
+        mut state: MutexGuard<'_, State<U>>,
+        sender: Sender,
+        now: Moment,
+    ) -> Result<(), LostReason> {
+        let limit = match sender {
+            // Add `POLL_GRACE`, so that a task that is merely slow can finish first. A duplicate release
+            // can hide a lost lock, because a missing key then looks like the other release's success.
+            Sender::Caller => self.longest_release() + POLL_GRACE,
+            Sender::Task => FIRST_POLL,
+            Sender::Background => POLL_GRACE,
+        };
         // Mark the lease as released and switch `duty` from renewing to releasing while the mutex
         // is held. Otherwise the background task could start to renew a lock that is being
         // released.
-        let mut state = self.state.lock();
-        if let LeaseState::Lost(reason) = self.lease.release() {
+        if let LeaseState::Lost(reason) = self.period.release() {
             drop(state);
             self.end_lost(reason);
             return Err(reason);
@@ -163,11 +141,7 @@ impl Hold {
             matches!(&state.duty, Duty::Renew(renewing) if renewing.is_watched_by(now + POLL_GRACE));
         let may_be_extended = matches!(&state.duty, Duty::Renew(renewing) if renewing.is_in_flight);
         state.duty = Duty::Release(Releasing { take_over_at: Some(now + limit), was_sent: false });
-        let has_runs = state.runs.count > 0;
         drop(state);
-        if has_runs {
-            self.loss.notify_waiters(); // stops `HeldLock::run`
-        }
         // Assume that a renewal in flight extends the TTL. If the release fails, the cleanup
         // retries until the key must have expired, and may compute that time before the renewal's
         // reply arrives.
@@ -175,24 +149,24 @@ impl Hold {
             self.claim.renewed(now);
         }
         if !is_due_soon {
-            self.background().schedule(self);
+            self.reschedule();
         }
-        Ok(Some(now))
+        Ok(())
     }
 
     /// Delegates the release to the background task, unless the release is already delegated or
     /// finished.
-    pub(super) fn continue_in_background(self: &Arc<Self>) {
+    pub(in crate::lock) fn release_in_background(self: &Arc<Self>) {
         match &mut self.state.lock().duty {
             Duty::Release(Releasing { take_over_at: at @ Some(_), .. }) => *at = None,
             _ => return,
         }
         self.background().unschedule(&self.slot);
         self.context().engine.table.orphan(&self.claim.id, self.now());
-        let hold = Arc::clone(self);
+        let lease = Arc::clone(self);
         let is_accepted = self.background().run(move |store| {
-            let hold = Arc::clone(&hold);
-            Box::pin(async move { hold.send_unawaited(Some(&*store), hold.now()).await })
+            let lease = Arc::clone(&lease);
+            Box::pin(async move { lease.send_unawaited(Some(&*store), lease.now()).await })
         });
         if !is_accepted {
             // The background queue is full, so record the release as failed. This also tries to
@@ -341,7 +315,7 @@ impl Hold {
 
     fn end(&self, end: End, answer: Option<ReleaseAnswer>, now: Moment) {
         let mut state = self.state.lock();
-        debug_assert_eq!(state.reference_count, 0, "a token is released only after its last reference");
+        debug_assert!(!state.usage.is_in_use(), "a token is released only after its last use");
         state.duty = Duty::None;
         let kept_until = state.kept_until.get();
         drop(state);

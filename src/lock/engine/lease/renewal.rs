@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tracing::level_filters::LevelFilter;
 
 use super::period::LeaseState;
-use super::{Duty, Hold};
+use super::{Duty, Lease, Usage};
 use crate::clock::Moment;
 use crate::error::LostReason;
 use crate::lock::engine::background::{LongHold, Observer, Pace, Scheduled, TimerSlot};
@@ -86,7 +86,7 @@ fn next_renewal(settings: &LockSettings, sent: Moment, jitter: f64) -> Moment {
     sent + pause.saturating_sub(pause.min(settings.ttl()).mul_f64(fastrand::f64() * jitter))
 }
 
-impl Scheduled for Hold {
+impl<U: Usage> Scheduled for Lease<U> {
     fn slot(&self) -> &TimerSlot {
         &self.slot
     }
@@ -120,7 +120,7 @@ impl Scheduled for Hold {
         }
         let is_release_stuck = matches!(&self.state.lock().duty, Duty::Release(release) if release.take_over_at.is_some_and(|at| at <= now));
         if is_release_stuck {
-            self.continue_in_background();
+            self.release_in_background();
         } else if let Some(reason) = self.expired_reason(now) {
             self.lose(reason);
         }
@@ -135,7 +135,7 @@ impl Scheduled for Hold {
             }
             is_due
         });
-        self.background().schedule(&self);
+        self.reschedule();
         starts_renewal?.then(|| {
             let renewal = RenewalInFlight(self);
             let store = Arc::clone(store);
@@ -157,23 +157,23 @@ impl Scheduled for Hold {
             }
             renews
         });
-        self.background().schedule(&self);
+        self.reschedule();
         renews.unwrap_or(false)
     }
 }
 
 /// A drop guard that schedules the next renewal, even if the current renewal panics or its runtime
 /// shuts down.
-struct RenewalInFlight(Arc<Hold>);
+struct RenewalInFlight<U: Usage>(Arc<Lease<U>>);
 
-impl Drop for RenewalInFlight {
+impl<U: Usage> Drop for RenewalInFlight<U> {
     fn drop(&mut self) {
         self.0.if_renewing(|renewing| renewing.is_in_flight = false);
-        self.0.background().schedule(&self.0);
+        self.0.reschedule();
     }
 }
 
-impl Hold {
+impl<U: Usage> Lease<U> {
     /// Calls `apply` on the renewal state. Returns `None` if the lock is no longer being renewed.
     fn if_renewing<T>(&self, apply: impl FnOnce(&mut Renewing) -> T) -> Option<T> {
         if let Duty::Renew(renewing) = &mut self.state.lock().duty { Some(apply(renewing)) } else { None }
@@ -181,7 +181,7 @@ impl Hold {
 
     /// Whether the lock is still being renewed. Renewals stop when the lock is lost, unless the
     /// loss was caused by a shutdown timeout.
-    pub(super) fn is_renewed(&self) -> bool {
+    pub(in crate::lock) fn is_renewed(&self) -> bool {
         self.if_renewing(|_| ()).is_some()
     }
 
@@ -214,7 +214,7 @@ impl Hold {
     }
 
     async fn renew(&self, store: &dyn MeteredStore) {
-        self.until_runtime_runs().await;
+        U::until_renewal_is_wanted(self).await;
         let sent = self.now();
         let left = self.deadline().since(sent);
         // The lock may have been released or lost since this renewal was scheduled.
@@ -260,7 +260,7 @@ impl Hold {
                 }
                 debug_assert!(sent <= now, "a lease counts from the time at which its command was sent");
                 let left = self.deadline().since(now);
-                self.lease.extend(sent);
+                self.period.extend(sent);
                 self.if_renewing(|renewing| {
                     renewing.failures = 0;
                     renewing.due = next_renewal(settings, sent, JITTER);
@@ -291,7 +291,7 @@ impl Hold {
     }
 }
 
-impl Observer for Hold {
+impl<U: Usage> Observer for Lease<U> {
     fn owned(&self) -> Owned<'_> {
         Owned::new(self.key(), self.token(), self.context().settings.command_timeout())
     }
@@ -302,9 +302,9 @@ impl Observer for Hold {
     /// so work that keeps running is still protected. We need to know if that token disappears:
     /// another request could then acquire the lock, and the handler's response must not be sent.
     fn is_interested(&self) -> bool {
-        match self.lease.state() {
+        match self.period.state() {
             LeaseState::Held => true,
-            LeaseState::Lost(_) => self.has_references() && self.excludes_others(),
+            LeaseState::Lost(_) => self.is_in_use() && self.excludes_others(),
             LeaseState::Released => false,
         }
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::period::LeaseState;
-use super::{Duty, Hold};
+use super::{Duty, Lease, Usage};
 use crate::key::LockKey;
 use crate::store::{Holder, OwnerToken};
 
@@ -24,17 +24,17 @@ pub(crate) struct HeldSnapshot {
     pub(crate) failed_renewals: u32,
 }
 
-impl Hold {
+impl<U: Usage> Lease<U> {
     /// Returns the holder details to include in the error when another request finds this lock
     /// held.
-    pub(crate) fn holder(&self) -> Holder {
+    pub(in crate::lock) fn holder(&self) -> Holder {
         Holder::new(self.token().clone(), Some(self.remaining()))
     }
 
     /// Returns a snapshot of this lock, or `None` if it has been lost or its release has finished.
     pub(crate) fn snapshot(&self) -> Option<HeldSnapshot> {
         let now = self.now();
-        let is_valid = self.lease.state() == LeaseState::Held && now < self.lost_at();
+        let is_valid = self.period.state() == LeaseState::Held && now < self.lost_at();
         let (releasing, failed_renewals) = match &self.state.lock().duty {
             Duty::Renew(renewing) if is_valid => (false, renewing.failures),
             Duty::Release(_) => (true, 0),

@@ -40,7 +40,7 @@ pub(crate) enum Handover {
     Unanswered,
 }
 
-impl<H> KeyQueue<H> {
+impl KeyQueue {
     /// Chooses which waiter receives the lock from the holder at `index`: the first waiter whose
     /// `max_wait` has not elapsed.
     pub(super) fn choose_receiver(
@@ -55,7 +55,7 @@ impl<H> KeyQueue<H> {
         if wants.has_limit() || self.claims.len() == 1 {
             return None;
         }
-        let is_ready = |claim: &ClaimState<H>| {
+        let is_ready = |claim: &ClaimState| {
             let Some(wait) = claim.wait.as_ref().filter(|_| claim.waits_for(wants)) else { return false };
             wait.is_admitted && now < wait.options.give_up && claim.is_polled(now)
         };

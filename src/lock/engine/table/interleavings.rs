@@ -17,7 +17,7 @@ const ITERATIONS: usize = 3_000;
 const NOW: Moment = Moment(1);
 
 struct Model {
-    table: Table<()>,
+    table: Table,
     /// The token that holds the lock in the store.
     store: Mutex<Option<OwnerToken>>,
     turns: Mutex<usize>,
@@ -85,7 +85,7 @@ impl Model {
             }
             next = self.table.step(&id, NOW);
         }
-        assert!(self.table.hold(&id, Weak::new(), None, Grant { sent: NOW, answered: NOW }));
+        assert!(self.table.hold(&id, Weak::<()>::new(), None, Grant { sent: NOW, answered: NOW }));
         *self.turns.lock() += 1;
         self.release(&id, &token_state);
     }

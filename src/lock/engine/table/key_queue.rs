@@ -1,21 +1,19 @@
 //! The queue of local requests (claims) for one key, and the state transitions that occur as they
 //! acquire and release the lock.
 
-use std::sync::Weak;
-
 use smallvec::SmallVec;
 
 use super::fairness::{Fairness, ReleaseAnswer, TurnLimit};
 use super::state::{ClaimState, Phase, Places, WaitState, held_in_this_process};
-use super::{Sequence, Update};
+use super::{AnyLease, Sequence, Update};
 use crate::clock::Moment;
 use crate::lock::engine::background::Wakeups;
 use crate::store::OwnerToken;
 
-pub(super) struct KeyQueue<H> {
+pub(super) struct KeyQueue {
     /// The local requests for this key. Those still acquiring the lock are in arrival order. One
     /// entry is stored inline, because most keys never have a second request.
-    pub(super) claims: SmallVec<ClaimState<H>, 1>,
+    pub(super) claims: SmallVec<ClaimState, 1>,
     pub(super) fairness: Fairness,
     /// The leftovers that left `claims` while an attempt was in flight, each with the time at which
     /// it left. The reply to that attempt can still name their tokens.
@@ -43,7 +41,7 @@ pub(crate) enum Presence {
     AwaitingExpiry,
 }
 
-impl<H> KeyQueue<H> {
+impl KeyQueue {
     pub(super) fn new(fairness: Fairness) -> Self {
         Self { claims: SmallVec::new(), fairness, removed_leftovers: Vec::new() }
     }
@@ -55,9 +53,9 @@ impl<H> KeyQueue<H> {
     /// Inserts a request into the queue, sorted by when its acquire call began (`arrived`), and
     /// returns its index. This is usually the end of the queue. A call that first waited for
     /// another key, or that has restarted, goes ahead of newer calls.
-    pub(super) fn insert(&mut self, claim: ClaimState<H>, arrived: Moment) -> usize {
+    pub(super) fn insert(&mut self, claim: ClaimState, arrived: Moment) -> usize {
         let is_later =
-            |other: &ClaimState<H>| other.wait.as_ref().is_some_and(|wait| wait.options.arrived > arrived);
+            |other: &ClaimState| other.wait.as_ref().is_some_and(|wait| wait.options.arrived > arrived);
         let Some(index) = self.claims.iter().position(is_later) else {
             self.claims.push(claim);
             return self.claims.len() - 1;
@@ -68,13 +66,13 @@ impl<H> KeyQueue<H> {
 
     /// Returns the request that is blocking the one at `index`, if any: the local lock holder, or a
     /// request that is currently acquiring the same lock (rule 1 in `mod.rs`).
-    pub(super) fn blocker(&self, index: usize, now: Moment) -> Option<&ClaimState<H>> {
+    pub(super) fn blocker(&self, index: usize, now: Moment) -> Option<&ClaimState> {
         let wants = self.claims[index].wants;
         // Do not wait behind a newer local request whose attempt has already failed. The store's
         // wait queue is ordered by arrival time, so we must join it with our own, earlier time. For
         // example, we arrived at t=1, a request in another process at t=2, and the newer local
         // request at t=3. Waiting behind t=3 would let t=2 overtake us.
-        let is_later_and_refused = |at: usize, other: &ClaimState<H>| {
+        let is_later_and_refused = |at: usize, other: &ClaimState| {
             at > index
                 && other.phase == Phase::Attempting
                 && other.wait.as_ref().is_some_and(|wait| wait.refusals > 0)
@@ -136,7 +134,7 @@ impl<H> KeyQueue<H> {
         &mut self,
         index: usize,
         place: u8,
-        holder: Weak<H>,
+        holder: AnyLease,
         mut wakeups: Option<Wakeups>,
         update: &mut Update<'_>,
     ) {

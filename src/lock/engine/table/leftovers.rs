@@ -23,10 +23,10 @@ pub(crate) enum Obstacle {
     StuckLeftover,
 }
 
-impl<H> Table<H> {
+impl Table {
     /// Whether the claim `id` is behind a release or a cleanup that the store has not confirmed.
     pub(crate) fn is_behind_removal(&self, id: &ClaimId, now: Moment) -> bool {
-        let is_behind = |queue: &mut KeyQueue<H>, index: usize, _: &mut Update<'_>| {
+        let is_behind = |queue: &mut KeyQueue, index: usize, _: &mut Update<'_>| {
             let mut others =
                 queue.claims.iter().filter(|other| other.competes_for(queue.claims[index].wants));
             others.any(|other| matches!(other.phase, Phase::Releasing { .. } | Phase::CleaningUp))
@@ -49,12 +49,12 @@ impl<H> Table<H> {
     /// Examines the `holder` with which the store has refused the last attempt of the claim `id`.
     pub(crate) fn obstacle(&self, id: &ClaimId, holder: &Holder, now: Moment) -> Obstacle {
         let examine =
-            |queue: &mut KeyQueue<H>, index, update: &mut Update<'_>| queue.obstacle(index, holder, update);
+            |queue: &mut KeyQueue, index, update: &mut Update<'_>| queue.obstacle(index, holder, update);
         self.update(id, now, examine).unwrap_or(Obstacle::Other)
     }
 }
 
-impl<H> ClaimState<H> {
+impl ClaimState {
     /// Whether only a cleanup still uses the token. A lost lock whose work is running has a holder,
     /// and a lock that `hold_at_least` keeps is meant to refuse other requests.
     fn is_leftover(&self, now: Moment) -> bool {
@@ -63,7 +63,7 @@ impl<H> ClaimState<H> {
     }
 }
 
-impl<H> KeyQueue<H> {
+impl KeyQueue {
     /// Returns the pending releases for the attempt that the claim at `index` is about to send.
     #[cold]
     pub(super) fn releases_for(&self, index: usize, now: Moment) -> Option<Box<Releases>> {
@@ -102,7 +102,7 @@ impl<H> KeyQueue<H> {
         }
         self.removed_leftovers.push((now, self.claims[index].token_state.token.clone()));
         // A request that is never polled again must not keep tokens here forever.
-        let sent_at = |other: &ClaimState<H>| {
+        let sent_at = |other: &ClaimState| {
             other.wait.as_ref()?.sent_at.get().filter(|_| !other.token_state.is_abandoned())
         };
         let oldest = self.claims.iter().filter_map(sent_at).min();
@@ -110,7 +110,7 @@ impl<H> KeyQueue<H> {
     }
 
     fn obstacle(&mut self, index: usize, holder: &Holder, update: &mut Update<'_>) -> Obstacle {
-        let is_named = |other: &ClaimState<H>| holder.token() == Some(&other.token_state.token);
+        let is_named = |other: &ClaimState| holder.token() == Some(&other.token_state.token);
         let is_local = self.claims.iter().any(is_named);
         let is_leftover = self.claims.iter().any(|other| is_named(other) && other.is_leftover(update.now));
         let ClaimState { wants, wait: Some(wait), .. } = &mut self.claims[index] else {

@@ -2,8 +2,7 @@
 //! the store next.
 //!
 //! Each key has one [`KeyQueue`] of claims. A semaphore also has a single queue, shared by all of
-//! its permits (*places*). The table performs no I/O, so it can be tested without a store. `H` is
-//! the type of a held lock.
+//! its permits (*places*). The table performs no I/O, so it can be tested without a store.
 //!
 //! ```text
 //!            ┌─► Receiving ─┐                    ┌─► AwaitingExpiry ─┐
@@ -74,6 +73,7 @@ mod revoke;
 #[cfg(test)]
 mod tests;
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::hash::BuildHasherDefault;
 use std::num::NonZeroU64;
@@ -102,15 +102,18 @@ use crate::lock::engine::background::Wakeups;
 use crate::store::queue::PassOn;
 use crate::sync::Mutex;
 
-pub(crate) struct Table<H> {
-    state: Mutex<State<H>>,
+/// A held lock. The table only stores and returns it, so its type is erased.
+pub(crate) type AnyLease = Weak<dyn Any + Send + Sync>;
+
+pub(crate) struct Table {
+    state: Mutex<State>,
     turn_limit: TurnLimit,
 }
 
-struct State<H> {
+struct State {
     /// The queues are boxed to save memory: up to half of a hash map's slots are empty, and each
     /// would otherwise be as large as a whole queue.
-    queues: HashMap<TableKey, Box<KeyQueue<H>>, BuildHasherDefault<KnownHash>>,
+    queues: HashMap<TableKey, Box<KeyQueue>, BuildHasherDefault<KnownHash>>,
     recent: Recent,
     counts: Counts,
     /// Whether a background scan for requests that are no longer being polled
@@ -143,9 +146,9 @@ pub(crate) struct ClaimId {
 }
 
 /// The result of adding a request to the table: its id, and what it has to do first.
-pub(crate) struct Entered<H> {
+pub(crate) struct Entered {
     pub(crate) id: ClaimId,
-    pub(crate) next: Next<H>,
+    pub(crate) next: Next,
     /// Whether the caller must schedule the background scan for unpolled requests
     /// ([`Table::revoke`]). False if a scan is already scheduled.
     pub(crate) needs_supervision: bool,
@@ -207,7 +210,7 @@ impl ClaimId {
     }
 }
 
-impl<H> Table<H> {
+impl Table {
     pub(crate) fn new(turn_limit: TurnLimit) -> Self {
         let state = State {
             queues: HashMap::default(),
@@ -225,7 +228,7 @@ impl<H> Table<H> {
         token_state: Arc<TokenState>,
         options: &AcquireOptions,
         now: Moment,
-    ) -> Entered<H> {
+    ) -> Entered {
         let key = TableKey::new(key);
         // Declare `deferred` before the mutex guard, so that its destructor runs after unlocking.
         let mut deferred = None;
@@ -243,13 +246,13 @@ impl<H> Table<H> {
 
     /// Returns the next step for a request that has finished waiting: send an acquire attempt, wait
     /// again, accept a handed-over lock, or give up.
-    pub(crate) fn step(&self, id: &ClaimId, now: Moment) -> Next<H> {
+    pub(crate) fn step(&self, id: &ClaimId, now: Moment) -> Next {
         self.update(id, now, KeyQueue::step).unwrap_or(Next::of(Step::Revoked))
     }
 
     /// Records that a request's attempt has failed, and returns its next step, usually to wait or
     /// to give up.
-    pub(crate) fn refused(&self, id: &ClaimId, refusal: Refusal, now: Moment) -> Next<H> {
+    pub(crate) fn refused(&self, id: &ClaimId, refusal: Refusal, now: Moment) -> Next {
         self.update(id, now, |queue, index, update| queue.refused(index, refusal, update))
             .unwrap_or(Next::of(Step::Revoked))
     }
@@ -259,9 +262,15 @@ impl<H> Table<H> {
     ///
     /// `wakeups` are the request's key-change subscriptions. For a semaphore, the next waiter with
     /// the same `at_most` limit inherits them instead of subscribing again.
-    pub(crate) fn hold(&self, id: &ClaimId, holder: Weak<H>, wakeups: Option<Wakeups>, grant: Grant) -> bool {
+    pub(crate) fn hold(
+        &self,
+        id: &ClaimId,
+        holder: AnyLease,
+        wakeups: Option<Wakeups>,
+        grant: Grant,
+    ) -> bool {
         let place = id.key().place_number();
-        let hold = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+        let hold = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].token_state.is_abandoned() {
                 return false;
             }
@@ -292,7 +301,7 @@ impl<H> Table<H> {
         may_hand_over: bool,
         now: Moment,
     ) -> (PassOn, Option<Box<Recipient>>) {
-        let release = |queue: &mut KeyQueue<H>, index, _: &mut Update<'_>| {
+        let release = |queue: &mut KeyQueue, index, _: &mut Update<'_>| {
             let pauses = queue.release(index, self.turn_limit, now)?;
             let receiver =
                 if may_hand_over && !pauses { queue.choose_receiver(index, id, now) } else { None };
@@ -316,7 +325,7 @@ impl<H> Table<H> {
         &self,
         id: &ClaimId,
         now: Moment,
-        apply: impl FnOnce(&mut KeyQueue<H>, usize, &mut Update<'_>) -> T,
+        apply: impl FnOnce(&mut KeyQueue, usize, &mut Update<'_>) -> T,
     ) -> Option<T> {
         // Declare `deferred` before the mutex guard, so that its destructor runs after unlocking.
         let mut deferred = None;

@@ -61,11 +61,11 @@ pub(crate) struct HoldEnd {
     pub(crate) answer: Option<ReleaseAnswer>,
 }
 
-impl<H> Table<H> {
+impl Table {
     /// Records that a request is done with its key. `hold` describes how the lock was released, and
     /// is `None` if the acquisition failed or was cancelled.
     pub(crate) fn end_claim(&self, id: &ClaimId, hold: Option<HoldEnd>, now: Moment) -> Left {
-        let end = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+        let end = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
             if queue.claims[index].phase == Phase::Receiving {
                 // The request was dropped while the lock was being handed over to it. Do not
                 // release yet: the release could reach the store before the handover and do
@@ -86,7 +86,7 @@ impl<H> Table<H> {
     /// Delivers the result of a handover command to the receiving request. If that request was
     /// cancelled in the meantime, ends its table entry and returns any token that needs a cleanup.
     pub(crate) fn handed_over(&self, receiver: &Recipient, result: Handover, now: Moment) -> Left {
-        let report = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+        let report = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
             // Ignore a result that arrives too late: the receiver may have stopped waiting for it,
             // and may even have restarted with a new token.
             let claim = &queue.claims[index];
@@ -112,8 +112,8 @@ impl<H> Table<H> {
         id: &ClaimId,
         token_state: Arc<TokenState>,
         options: &AcquireOptions,
-    ) -> (Next<H>, Left) {
-        let restart = |queue: &mut KeyQueue<H>, index: usize, update: &mut Update<'_>| {
+    ) -> (Next, Left) {
+        let restart = |queue: &mut KeyQueue, index: usize, update: &mut Update<'_>| {
             let left = queue.retire_token(index, &id.key, update);
             let claim = &mut queue.claims[index];
             claim.token_state = token_state;
@@ -180,7 +180,7 @@ impl<H> Table<H> {
     }
 }
 
-impl<H> KeyQueue<H> {
+impl KeyQueue {
     pub(super) fn end_claim(
         &mut self,
         index: usize,
@@ -271,7 +271,7 @@ impl<H> KeyQueue<H> {
     }
 }
 
-impl<H> ClaimState<H> {
+impl ClaimState {
     fn abandoned(&self, id: ClaimId) -> Abandoned {
         Abandoned { id, token_state: Arc::clone(&self.token_state), wants_any_place: self.wants.has_limit() }
     }

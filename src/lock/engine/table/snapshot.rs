@@ -3,12 +3,11 @@
 //! table's mutex is unlocked.
 
 use std::collections::HashMap;
-use std::sync::Weak;
 
 use super::key::TableKey;
 use super::options::AcquireOptions;
 use super::state::{Phase, Places};
-use super::{ClaimId, Table};
+use super::{AnyLease, ClaimId, Table};
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::store::{Holder, OwnerToken};
@@ -26,16 +25,16 @@ pub(crate) struct WaitingSnapshot {
 }
 
 /// What this process knows about the holder of a lock.
-pub(crate) enum KnownHolder<H> {
-    Local(Weak<H>),
+pub(crate) enum KnownHolder {
+    Local(AnyLease),
     /// The store named this holder when it refused a local request.
     Reported(Holder),
 }
 
-impl<H> Table<H> {
+impl Table {
     /// Returns a holder that the claim `id` is waiting for. Only the first waiter for a key asks the
     /// store, so the others rely on its refusal.
-    pub(crate) fn known_holder(&self, id: &ClaimId) -> Option<KnownHolder<H>> {
+    pub(crate) fn known_holder(&self, id: &ClaimId) -> Option<KnownHolder> {
         let state = self.state.lock();
         let queue = state.queues.get(&id.key)?;
         let wants = queue.claims[queue.index_of(id.number)?].wants;
@@ -50,7 +49,7 @@ impl<H> Table<H> {
     }
 
     /// Finds the locally held lock with the given key (`place`) and token, if any.
-    pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<Weak<H>> {
+    pub(crate) fn holder_with(&self, place: &LockKey, token: &OwnerToken) -> Option<AnyLease> {
         let key = TableKey::new(place.clone());
         let state = self.state.lock();
         // `place` may be the store's key name for one semaphore place, as given by the inspection
@@ -76,7 +75,7 @@ impl<H> Table<H> {
     }
 
     /// Returns all locks held by this process, including lost locks whose work is still running.
-    pub(crate) fn holders(&self) -> Vec<Weak<H>> {
+    pub(crate) fn holders(&self) -> Vec<AnyLease> {
         let state = self.state.lock();
         state
             .queues
@@ -98,7 +97,7 @@ impl<H> Table<H> {
     }
 
     /// A consistent snapshot of all waiting requests and all [`holders`](Self::holders).
-    pub(crate) fn snapshot(&self) -> (Vec<WaitingSnapshot>, Vec<Weak<H>>) {
+    pub(crate) fn snapshot(&self) -> (Vec<WaitingSnapshot>, Vec<AnyLease>) {
         let state = self.state.lock();
         let mut waiting = Vec::new();
         let mut held = Vec::new();

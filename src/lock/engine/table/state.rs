@@ -2,20 +2,20 @@
 
 use std::num::NonZeroU8;
 use std::ops::RangeInclusive;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use tokio::sync::Notify;
 
 use super::options::{AcquireOptions, IfHeld, POLL_GRACE};
 use super::token_state::TokenState;
-use super::{Sequence, Update};
+use super::{AnyLease, Sequence, Update};
 use crate::clock::{Moment, OptionalMoment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::background::Wakeups;
 use crate::store::{Holder, OwnerToken};
 
-pub(super) struct ClaimState<H> {
+pub(super) struct ClaimState {
     /// Distinguishes this entry from the other entries for the same key.
     pub(super) number: Sequence,
     /// When the request ended, if its token is still being removed in the background. Requests with
@@ -32,7 +32,7 @@ pub(super) struct ClaimState<H> {
     pub(super) wait: Option<Box<WaitState>>,
     /// The held lock. It is set when the lock is granted, and stays set if the lock is lost. It is
     /// cleared when the work has ended and only the token's cleanup remains.
-    pub(super) holder: Option<Weak<H>>,
+    pub(super) holder: Option<AnyLease>,
     /// The end of the `hold_at_least` period, if a cleanup still has to store that period.
     pub(super) kept_until: OptionalMoment,
     /// Requests do not wait for this leftover's removal, only because its release got no connection.
@@ -157,7 +157,7 @@ impl Places {
     }
 }
 
-impl<H> ClaimState<H> {
+impl ClaimState {
     pub(super) fn new(
         number: Sequence,
         token_state: Arc<TokenState>,

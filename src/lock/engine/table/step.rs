@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::Update;
 use super::handover::Handover;
 use super::key_queue::KeyQueue;
 use super::options::STEP_EVERY;
 use super::state::{ClaimState, Phase, held_in_this_process, is_reservation};
+use super::{AnyLease, Update};
 use crate::clock::{Moment, OptionalMoment};
 use crate::error::AcquireError;
 use crate::lock::engine::background::Wakeups;
@@ -31,14 +31,14 @@ const SHARE_OF_ONE_KEY: usize = 16;
 /// for tokio's minimum of 1 ms gives the earlier future a chance to resume as well.
 const PAUSE_BEFORE_OVERTAKING: Duration = Duration::from_millis(1);
 
-pub(crate) struct Next<H> {
-    pub(crate) step: Step<H>,
+pub(crate) struct Next {
+    pub(crate) step: Step,
     /// Whether the metrics should record contention: the lock had an active holder, as opposed to a
     /// leftover token from a finished request.
     pub(crate) is_contended: bool,
 }
 
-pub(crate) enum Step<H> {
+pub(crate) enum Step {
     /// Send an attempt to the store.
     Attempt,
     /// Accept the lock, which another local request has handed over, or which the store granted
@@ -55,7 +55,7 @@ pub(crate) enum Step<H> {
     },
     Refuse(AcquireError),
     /// Give up, because another local request holds the lock. The field refers to that holder.
-    RefuseFor(Weak<H>),
+    RefuseFor(AnyLease),
     /// Restart with a new token. The background task revoked the old one because the request's
     /// future went unpolled for too long.
     Revoked,
@@ -85,8 +85,8 @@ pub(crate) enum WaitReason {
     Pause,
 }
 
-impl<H> Next<H> {
-    pub(super) fn of(step: Step<H>) -> Self {
+impl Next {
+    pub(super) fn of(step: Step) -> Self {
         Self { step, is_contended: false }
     }
 }
@@ -95,8 +95,8 @@ impl<H> Next<H> {
 // invariants. First, `step` is called only for a request that is still acquiring its lock. Second,
 // a `Waiting` request is always blocked by another request, because `advance` would otherwise have
 // moved it to `Attempting`.
-impl<H> KeyQueue<H> {
-    pub(super) fn step(&mut self, index: usize, update: &mut Update<'_>) -> Next<H> {
+impl KeyQueue {
+    pub(super) fn step(&mut self, index: usize, update: &mut Update<'_>) -> Next {
         match self.claims[index].phase {
             // The handover timed out: the previous holder's future is blocked or is no longer being
             // polled.
@@ -126,7 +126,7 @@ impl<H> KeyQueue<H> {
         next.unwrap_or(Next::of(Step::Revoked))
     }
 
-    pub(super) fn refused(&mut self, index: usize, refusal: Refusal, update: &mut Update<'_>) -> Next<H> {
+    pub(super) fn refused(&mut self, index: usize, refusal: Refusal, update: &mut Update<'_>) -> Next {
         let Refusal { error, is_last } = refusal;
         let is_contended = matches!(error, AcquireError::Contended(_));
         let claim = &mut self.claims[index];
@@ -167,16 +167,16 @@ impl<H> KeyQueue<H> {
     fn has_to_wait_again(&self, index: usize, now: Moment) -> bool {
         let claim = &self.claims[index];
         let has_time = claim.wait.as_ref().is_some_and(|wait| wait.options.has_time(now));
-        let is_ahead = |earlier: &ClaimState<H>| {
+        let is_ahead = |earlier: &ClaimState| {
             earlier.wants == claim.wants && earlier.is_polled(now) || earlier.may_get_one_of(claim.wants, now)
         };
-        let is_holder = |other: &ClaimState<H>| other.has_lock() && other.blocks(claim.wants, now);
+        let is_holder = |other: &ClaimState| other.has_lock() && other.blocks(claim.wants, now);
         has_time
             && (self.claims[..index].iter().any(is_ahead) || self.claims.iter().any(is_holder))
             && !claim.token_state.has_traces()
     }
 
-    fn attempting(&mut self, index: usize, update: &mut Update<'_>) -> Option<Step<H>> {
+    fn attempting(&mut self, index: usize, update: &mut Update<'_>) -> Option<Step> {
         let predecessors = self.waits_for_predecessors(index, update.now);
         let passes_overdue = self.is_behind_overdue(index, update.now);
         let pause_until = self.fairness.pause_until();
@@ -219,7 +219,7 @@ impl<H> KeyQueue<H> {
 
     /// Waits for the result of a handover to this request, even beyond `max_wait`, because the
     /// request may already own the lock.
-    fn receiving(&mut self, index: usize) -> Option<Step<H>> {
+    fn receiving(&mut self, index: usize) -> Option<Step> {
         let wait = self.claims[index].wait.as_mut()?;
         let woken = Arc::clone(wait.waker.insert(Arc::default()));
         Some(Step::Wait { woken, until: wait.overdue_at, reason: WaitReason::Handover })
@@ -227,7 +227,7 @@ impl<H> KeyQueue<H> {
 
     /// Chooses the next step for a request queued behind another local request: wait, give up, or
     /// send an acquire attempt out of turn.
-    fn waiting(&mut self, index: usize, update: &mut Update<'_>) -> Option<Next<H>> {
+    fn waiting(&mut self, index: usize, update: &mut Update<'_>) -> Option<Next> {
         let now = update.now;
         let claim = &self.claims[index];
         let wants = claim.wants;
@@ -306,7 +306,7 @@ impl<H> KeyQueue<H> {
         // places one at a time, so a burst queues here even when there are places for all. For
         // example, if running local requests hold 3 of 10 places, allow `max_waiters` + 7 waiters.
         if wants.has_limit() && !is_refused {
-            let is_used = |other: &&ClaimState<H>| {
+            let is_used = |other: &&ClaimState| {
                 other.has_lock() && other.orphaned_at.is_none() && other.competes_for(*wants)
             };
             most += wants.range().len().saturating_sub(self.claims.iter().filter(is_used).count());
@@ -322,7 +322,7 @@ impl<H> KeyQueue<H> {
         // All admitted waiters may give up together, and a burst must be able to fill a semaphore.
         let most = MAX_ATTEMPTS.max(wait.options.max_waiters).max(wants.range().len());
         let is_trying =
-            |other: &&ClaimState<H>| other.wants == *wants && other.is_polled(now) && !other.is_queued();
+            |other: &&ClaimState| other.wants == *wants && other.is_polled(now) && !other.is_queued();
         index >= most && self.claims[..index].iter().filter(is_trying).count() >= most
     }
 
@@ -338,7 +338,7 @@ impl<H> KeyQueue<H> {
         self.claims.len() > 1 && self.claims.iter().any(|other| other.is_predecessor_of(&self.claims[index]))
     }
 
-    fn wait(&mut self, index: usize, until: Moment, reason: WaitReason) -> Option<Step<H>> {
+    fn wait(&mut self, index: usize, until: Moment, reason: WaitReason) -> Option<Step> {
         let wait = self.claims[index].wait.as_mut()?;
         wait.steps_by(until);
         wait.awaits_predecessor = matches!(reason, WaitReason::Predecessor);

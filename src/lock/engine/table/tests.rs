@@ -11,20 +11,14 @@ use crate::store::{Holder, OwnerToken, StoreError, StoreErrorKind};
 const SECOND: Duration = Duration::from_secs(1);
 const NOW: Moment = Moment(1_000_000_000);
 
-struct Rig(Table<()>);
+struct Rig(Table);
 
 impl Rig {
     fn new() -> Self {
         Self(Table::new(TurnLimit { turns: u32::MAX, time: SECOND }))
     }
 
-    fn enter_at(
-        &self,
-        name: &str,
-        max_wait: Duration,
-        max_waiters: usize,
-        now: Moment,
-    ) -> (ClaimId, Step<()>) {
+    fn enter_at(&self, name: &str, max_wait: Duration, max_waiters: usize, now: Moment) -> (ClaimId, Step) {
         let options = AcquireOptions {
             lock: "orders",
             arrived: now,
@@ -44,12 +38,12 @@ impl Rig {
         (id, next.step)
     }
 
-    fn enter(&self, name: &str) -> (ClaimId, Step<()>) {
+    fn enter(&self, name: &str) -> (ClaimId, Step) {
         self.enter_at(name, SECOND * 60, 3, NOW)
     }
 
     /// Adds a request with a zero `max_wait`, removes it again, and returns the step it was given.
-    fn try_once(&self) -> Step<()> {
+    fn try_once(&self) -> Step {
         let (id, step) = self.enter_at("a", Duration::ZERO, 3, NOW);
         self.leave(&id);
         step
@@ -66,7 +60,7 @@ impl Rig {
     /// Sets up a handover in progress, and returns the lock holder and the receiving waiter.
     fn hand_over(&self) -> (ClaimId, Box<Recipient>) {
         let (giver, _) = self.enter("a");
-        assert!(self.0.hold(&giver, Weak::new(), None, Grant { sent: NOW, answered: NOW }));
+        assert!(self.0.hold(&giver, Weak::<()>::new(), None, Grant { sent: NOW, answered: NOW }));
         self.enter("a");
         let receiver = self.0.release(&giver, true, NOW).1.expect("a waiter");
         (giver, receiver)
@@ -163,7 +157,7 @@ fn handed_over_lock_is_revoked_if_the_waiter_does_not_claim_it_in_time() {
     let late = NOW + POLL_GRACE;
     let (abandoned, _) = rig.0.revoke(late, false);
     assert!(matches!(rig.0.step(&receiver.id, late).step, Step::Revoked));
-    assert!(!rig.0.hold(&receiver.id, Weak::new(), None, Grant { sent: NOW, answered: late }));
+    assert!(!rig.0.hold(&receiver.id, Weak::<()>::new(), None, Grant { sent: NOW, answered: late }));
     rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
     rig.leave(&receiver.id);
     rig.check_empty();
@@ -180,7 +174,7 @@ fn late_handover_result_is_ignored_after_the_waiter_restarts_with_a_new_token() 
     let (abandoned, _) = rig.0.revoke(late, false);
     rig.0.report(&abandoned[0].0.id, Presence::Gone, late);
     let (next_giver, _) = rig.enter_at("a", SECOND * 60, 3, late);
-    assert!(rig.0.hold(&next_giver, Weak::new(), None, Grant { sent: late, answered: late }));
+    assert!(rig.0.hold(&next_giver, Weak::<()>::new(), None, Grant { sent: late, answered: late }));
     let token_state = TokenState::new(OwnerToken::random(), TaskTracker::new().token());
     let _ = rig.0.restart(&first.id, token_state, &AcquireOptions { since: late, ..first.options });
     assert!(rig.0.release(&next_giver, true, late).1.is_some());

@@ -1,12 +1,10 @@
 //! Converts the result of a step into what the token's state and the caller need.
 
-use std::sync::Weak;
-
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::lease::Hold;
-use crate::lock::engine::table::AttemptEnd;
+use crate::lock::engine::table::{AnyLease, AttemptEnd};
+use crate::lock::work::Hold;
 use crate::store::{Holder, StoreError, StoreErrorKind};
 
 /// Classifies an attempt's result by what it may have left in the store, which determines whether a
@@ -23,8 +21,8 @@ pub(super) fn end_of(result: &Result<Option<LockKey>, AcquireError>, expiry: Mom
 
 /// Builds the error for a lock held by another request in this process. If that request has since
 /// released the lock, the error does not identify a holder.
-pub(super) fn held_by(hold: &Weak<Hold>) -> AcquireError {
-    let holder = hold.upgrade().map_or_else(|| Holder::from_value(&[], None), |hold| hold.holder());
+pub(super) fn held_by(hold: &AnyLease) -> AcquireError {
+    let holder = Hold::upgrade(hold).map_or_else(|| Holder::from_value(&[], None), |hold| hold.holder());
     AcquireError::Contended(holder.in_this_process(true))
 }
 

@@ -6,7 +6,7 @@ use crate::key::LockKey;
 use crate::lock::engine::LockContext;
 use crate::lock::engine::claim::Claim;
 use crate::lock::engine::table::{IfHeld, KnownHolder, WaitReason};
-use crate::lock::work::is_of_current_work;
+use crate::lock::work::{Hold, is_of_current_work};
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.
@@ -34,7 +34,7 @@ impl Acquisition<'_> {
         }
         let LockContext { engine, metrics, .. } = self.context();
         let holder = || match engine.table.known_holder(&claim.id)? {
-            KnownHolder::Local(hold) => Some(hold.upgrade()?.holder()),
+            KnownHolder::Local(hold) => Some(Hold::upgrade(&hold)?.holder()),
             KnownHolder::Reported(holder) => Some(holder),
         };
         self.wait_of_call.unwrap_or(&self.own_wait).note(metrics, claim.key(), holder);

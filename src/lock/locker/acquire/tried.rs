@@ -21,10 +21,10 @@ use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::claim::Claim;
-use crate::lock::engine::lease::{Hold, Reference};
 use crate::lock::engine::table::{AcquireOptions, Next, Step};
 use crate::lock::engine::{LockContext, LongWait};
 use crate::lock::locker::Locker;
+use crate::lock::work::Reference;
 
 /// A grant that has waited this long for its turn is confirmed by another attempt. Only a hold
 /// checks its key after a failover, so the hold must begin within the start delay of 0.5 s.
@@ -124,7 +124,7 @@ impl<'a> Tried<'a> {
 
 impl Acquisition<'_> {
     /// Takes over a tried key in its turn. Returns its claim, its next step, and the current time.
-    pub(super) fn take_over(&mut self, answered: Answered) -> (Claim, Next<Hold>, Moment) {
+    pub(super) fn take_over(&mut self, answered: Answered) -> (Claim, Next, Moment) {
         let Answered { mut claim, refusal, at } = answered;
         claim.context = Arc::clone(&self.locker.context);
         claim.token_state.set_tried(None);

@@ -30,13 +30,13 @@ use tokio::time::timeout;
 
 use super::Locker;
 use super::acquire::acquire_among_several;
+use super::provisional::ProvisionalLocks;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
 use crate::lock::engine::LongWait;
-use crate::lock::engine::claim::ProvisionalLocks;
-use crate::lock::engine::lease::{Locks, Reference};
 use crate::lock::engine::table::{AcquireOptions, IfHeld};
+use crate::lock::work::{Locks, Reference};
 use crate::store::{StoreError, StoreErrorKind};
 
 /// A call that has no time to wait tries its keys one at a time for this long, and only then in

@@ -24,7 +24,7 @@ pub(crate) enum Cause {
 impl Cause {
     /// Whether a semaphore's places are freed despite the cut. These causes are routine, so a few slow
     /// calls, or clients that leave, would otherwise use up all places.
-    pub(super) fn spares_permits(self) -> bool {
+    pub(super) fn spares_places(self) -> bool {
         matches!(self, Self::TimedOut | Self::StreamDropped)
     }
 }

@@ -10,7 +10,6 @@
 
 use std::iter::once;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::Hold;
@@ -94,24 +93,24 @@ impl Hold {
         let now = self.now();
         let grace = grace.map(|grace| Box::new(Countdown::new(grace, 1, now)));
         let whole = Countdown::new(length, 0, now);
-        self.max_hold_ends.store(whole.lost_at.0, Ordering::Relaxed);
-        self.state.lock().limit = Limit::Default(Defaults { whole, grace, is_dropped: false });
+        self.set_end_of_max_hold(whole.lost_at);
+        self.lock().usage.limit = Limit::Default(Defaults { whole, grace, is_dropped: false });
         // The timer fires for the next renewal anyway, which is nearly always sooner.
         if length < self.context().settings.renew_every() {
-            self.background().schedule(self);
+            self.reschedule();
         }
     }
 
     fn change_defaults(self: &Arc<Self>, change: impl FnOnce(&mut Defaults, Moment)) {
         let now = self.now();
-        let mut state = self.state.lock();
-        let Limit::Default(defaults) = &mut state.limit else { return };
+        let mut state = self.lock();
+        let Limit::Default(defaults) = &mut state.usage.limit else { return };
         change(defaults, now);
-        let end = defaults.lost_at().0;
-        let is_sooner = end < self.max_hold_ends.swap(end, Ordering::Relaxed);
+        let is_sooner = defaults.lost_at() < self.end_of_max_hold();
+        self.set_end_of_max_hold(defaults.lost_at());
         drop(state);
         if is_sooner {
-            self.background().schedule(self);
+            self.reschedule();
         }
     }
 
@@ -134,12 +133,12 @@ impl Hold {
         for hold in &around {
             hold.change_defaults(|defaults, now| defaults.each().for_each(|it| it.begin_step(step, now)));
         }
-        self.state.lock().limit = Limit::Step(around);
+        self.lock().usage.limit = Limit::Step(around);
     }
 
     /// Called when the lock's last reference is dropped, or when the work around it no longer waits for it.
     pub(crate) fn end_step(&self) {
-        let around = match &mut self.state.lock().limit {
+        let around = match &mut self.lock().usage.limit {
             Limit::Step(around) => std::mem::take(around),
             _ => return,
         };
@@ -157,11 +156,10 @@ impl Hold {
 
     /// Lets `max_hold` end within `time`, whatever the settings say. No step extends it afterwards.
     pub(crate) fn limit_to(self: &Arc<Self>, time: Duration) {
-        if let limit @ Limit::Default(_) = &mut self.state.lock().limit {
+        if let limit @ Limit::Default(_) = &mut self.lock().usage.limit {
             *limit = Limit::None;
         }
-        self.max_hold_ends.fetch_min((self.now() + time).0, Ordering::Relaxed);
-        self.background().schedule(self);
+        self.shorten_max_hold(time);
     }
 
     pub(crate) fn until_max_hold(&self) -> Duration {

@@ -35,7 +35,7 @@ impl OneThread {
         }
         let this = Arc::new(Self { runtime: runtime.clone(), is_polled: AtomicBool::new(false) });
         for hold in holds {
-            let works = &mut hold.state.lock().on_one_thread;
+            let works = &mut hold.lock().usage.on_one_thread;
             works.retain(|work| work.strong_count() > 0);
             works.push(Arc::downgrade(&this));
         }
@@ -61,8 +61,8 @@ impl Hold {
     /// Returns when the lock should be renewed, or has ended.
     pub(super) async fn until_runtime_runs(&self) {
         let works: Vec<_> = {
-            let state = self.state.lock();
-            state.on_one_thread.iter().filter(|_| state.owners == 0).filter_map(|it| it.upgrade()).collect()
+            let uses = &self.lock().usage;
+            uses.on_one_thread.iter().filter(|_| uses.owners == 0).filter_map(|it| it.upgrade()).collect()
         };
         let Some(work) = works.first() else { return };
         let mut probe = work.runtime.spawn(async {});
@@ -72,7 +72,7 @@ impl Hold {
                 return;
             }
         }
-        if self.lease.lost_reason().is_some() {
+        if self.lost_reason().is_some() {
             self.context().metrics.log().of_key(Event::RuntimeIsIdle, self.key());
         }
     }

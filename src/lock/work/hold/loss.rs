@@ -7,7 +7,6 @@ use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
 use super::Hold;
-use super::period::LeaseState;
 use crate::error::LostReason;
 
 /// Signals when any lock in a set is lost. Each poll checks the locks' deadlines directly instead
@@ -25,7 +24,7 @@ impl Observed {
         // A release or a cut completes the future too, so a new one has to wait for the loss.
         while self.announced.as_mut().is_none_or(|announced| announced.as_mut().poll(cx).is_ready()) {
             let hold = Arc::clone(&self.hold);
-            self.announced = Some(Box::pin(async move { hold.loss.notified().await }));
+            self.announced = Some(Box::pin(async move { hold.changed.notified().await }));
         }
     }
 
@@ -33,10 +32,7 @@ impl Observed {
         // Register the waker before the lease is checked. In the other order, a loss between the two
         // steps would not wake this task.
         self.register(cx);
-        match self.hold.check_state() {
-            LeaseState::Lost(reason) => Poll::Ready(reason),
-            _ => Poll::Pending,
-        }
+        self.hold.lost_reason().map_or(Poll::Pending, Poll::Ready)
     }
 }
 

@@ -6,31 +6,24 @@
 
 use std::task::{Context, Poll};
 
-use super::period::LeaseState;
 use super::{Cause, Hold, LossSignal};
 use crate::error::LostReason;
 
 impl Hold {
-    /// Whether a shutdown must wait for this lock, because the work is still running and the token
-    /// may still be stored. This can be true even for a lost lock.
-    pub(crate) fn delays_drain(&self) -> bool {
-        self.has_references() && self.claim.delays_drain()
-    }
-
     /// Signals the work under this lock to stop. An idle response stream cannot react to the
     /// signal, so if only idle streams are holding the lock, this method ends it on their behalf.
     pub(crate) fn stop(&self) {
-        if self.check_state() == LeaseState::Held {
+        if self.is_held() {
             self.lose(LostReason::Drained);
         }
         // If all remaining references belong to idle response streams, end the lock without
         // waiting for them. This is safe because the lock is already marked as lost, and each
         // stream checks for a loss before doing any more work.
-        let state = self.state.lock();
-        let is_parked = state.reference_count > 0 && state.reference_count == state.parked;
-        let may_write = state.writers > 0;
+        let state = self.lock();
+        let is_parked = state.usage.references > 0 && state.usage.references == state.usage.parked;
+        let may_write = state.usage.writers > 0;
         drop(state);
-        let Some(reason) = self.lease.lost_reason().filter(|_| is_parked) else { return };
+        let Some(reason) = self.lost_reason().filter(|_| is_parked) else { return };
         if may_write {
             self.mark_cut(Cause::Lost(reason));
         }
@@ -83,8 +76,8 @@ impl Parked {
     fn set(&mut self, is_parked: bool) {
         let was_parked = std::mem::replace(&mut self.is_parked, is_parked);
         for hold in self.loss.holds() {
-            let mut state = hold.state.lock();
-            state.parked = state.parked + u32::from(is_parked) - u32::from(was_parked);
+            let uses = &mut hold.lock().usage;
+            uses.parked = uses.parked + u32::from(is_parked) - u32::from(was_parked);
         }
     }
 }

@@ -6,7 +6,10 @@ use futures_util::future::join_all;
 use smallvec::SmallVec;
 
 use super::Hold;
-use crate::error::LockError;
+use super::countdown::Limit;
+use crate::clock::Moment;
+use crate::error::{LockError, LostReason};
+use crate::lock::engine::lease::Sender;
 
 /// Locks that were acquired together. A single lock is stored inline, without allocating.
 pub(crate) type Locks = SmallVec<Reference, 1>;
@@ -17,55 +20,47 @@ pub(crate) type Locks = SmallVec<Reference, 1>;
 pub(crate) struct Reference {
     hold: Arc<Hold>,
     /// `None` if the reference is not counted.
-    keeper: Option<Keeper>,
+    role: Option<Role>,
 }
 
 /// Who has a counted reference to a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Keeper {
+enum Role {
     /// A guard, a call or a request.
     Owner,
     /// A handle that work was given, or work in a task of its own. Both can outlive the owner.
     Handle,
 }
 
-/// The calls of `HeldLock::run` that are in progress under a lock. They do not keep the lock.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Runs {
-    pub(super) count: u32,
-    /// Whether the work has given the lock's last reference to its call.
-    own_reference: bool,
-}
-
 impl Reference {
     /// Takes ownership of an owner's reference that `hold` has already counted.
-    pub(super) fn new(hold: Arc<Hold>) -> Self {
-        Self { hold, keeper: Some(Keeper::Owner) }
+    pub(in crate::lock) fn new(hold: Arc<Hold>) -> Self {
+        Self { hold, role: Some(Role::Owner) }
     }
 
     pub(crate) fn uncounted(hold: &Arc<Hold>) -> Self {
-        Self { hold: Arc::clone(hold), keeper: None }
+        Self { hold: Arc::clone(hold), role: None }
     }
 
     /// Adds another owner to a lock. Returns `None` if its release has begun.
     pub(crate) fn sharing(hold: &Arc<Hold>) -> Option<Self> {
-        Some(Self::add(hold, Keeper::Owner)).filter(Self::is_counted)
+        Some(Self::add(hold, Role::Owner)).filter(Self::is_counted)
     }
 
     /// Adds the reference of a handle. It is not counted if the lock's release has begun.
     pub(crate) fn of_handle(hold: &Arc<Hold>) -> Self {
-        Self::add(hold, Keeper::Handle)
+        Self::add(hold, Role::Handle)
     }
 
     /// This works even for a lost lock.
-    fn add(hold: &Arc<Hold>, keeper: Keeper) -> Self {
-        let mut state = hold.state.lock();
-        if state.reference_count == 0 {
+    fn add(hold: &Arc<Hold>, role: Role) -> Self {
+        let uses = &mut hold.lock().usage;
+        if uses.references == 0 {
             return Self::uncounted(hold);
         }
-        state.reference_count = state.reference_count.saturating_add(1);
-        state.owners += u32::from(keeper == Keeper::Owner);
-        Self { hold: Arc::clone(hold), keeper: Some(keeper) }
+        uses.references = uses.references.saturating_add(1);
+        uses.owners += u32::from(role == Role::Owner);
+        Self { hold: Arc::clone(hold), role: Some(role) }
     }
 
     pub(crate) fn hold(&self) -> &Arc<Hold> {
@@ -73,15 +68,15 @@ impl Reference {
     }
 
     pub(crate) fn is_counted(&self) -> bool {
-        self.keeper.is_some()
+        self.role.is_some()
     }
 
     /// If this is the last reference, the running calls of `HeldLock::run` take it over, and
     /// [`Hold::end_run`] returns it.
     pub(crate) fn leave_to_runs(&mut self) {
-        let mut state = self.hold.state.lock();
-        if self.is_counted() && state.reference_count == 1 && state.runs.count > 0 {
-            (state.runs.own_reference, state.owners, self.keeper) = (true, 1, None);
+        let uses = &mut self.hold.lock().usage;
+        if self.is_counted() && uses.references == 1 && uses.runs > 0 {
+            (uses.is_left_to_runs, uses.owners, self.role) = (true, 1, None);
         }
     }
 
@@ -89,8 +84,8 @@ impl Reference {
     /// for the reply. The release runs in a task on the current runtime, so it uses the same store
     /// connection as requests do, not the background task's connection.
     pub(crate) fn start_release(mut self) {
-        if let Some(keeper) = self.keeper.take() {
-            self.hold.start_release(keeper);
+        if let Ok(Some(now)) = self.give_up(Sender::Task) {
+            self.hold.release_in_task(now);
         }
     }
 
@@ -98,35 +93,71 @@ impl Reference {
     #[expect(clippy::manual_async_fn, reason = "an async fn would store `self` twice in a request's future")]
     pub(crate) fn release(mut self) -> impl Future<Output = Result<(), LockError>> {
         async move {
-            let Some(keeper) = self.keeper.take() else { return Ok(()) };
-            self.hold.release(keeper).await
+            let Some(now) = self.give_up(Sender::Caller)? else { return Ok(()) };
+            self.hold.release(now).await
         }
     }
 
     /// Moves the count to the returned reference.
     pub(crate) fn take(&mut self) -> Self {
-        Self { hold: Arc::clone(&self.hold), keeper: self.keeper.take() }
+        Self { hold: Arc::clone(&self.hold), role: self.role.take() }
+    }
+
+    /// Stops counting this reference, and ends the lease if it was the last one. Returns the time at which a
+    /// release began, which the caller must pass on to `sender`. Fails if the lock has ended as lost.
+    fn give_up(&mut self, sender: Sender) -> Result<Option<Moment>, LostReason> {
+        let (hold, Some(role)) = (&self.hold, self.role.take()) else { return Ok(None) };
+        let mut state = hold.lock();
+        let uses = &mut state.usage;
+        debug_assert!(uses.references > 0, "each reference is dropped once");
+        uses.references -= 1;
+        uses.owners -= u32::from(role == Role::Owner);
+        if uses.references > 0 {
+            return Ok(None);
+        }
+        let (is_marked, has_runs) = (uses.cut_by.is_some(), uses.runs > 0);
+        let is_step = matches!(uses.limit, Limit::Step(_));
+        drop(state);
+        if is_step {
+            hold.end_step();
+        }
+        let is_cut = (role == Role::Handle && hold.mark_if_runtime_is_ending()) || is_marked;
+        let now = hold.now();
+        hold.state_at(now);
+        if (is_cut || has_runs) && hold.leave_to_expire(now) {
+            hold.wake_work(); // stops `HeldLock::run`
+            return hold.lost_reason().map_or(Ok(None), Err);
+        }
+        // The state stays locked until the lease has ended. A call of `HeldLock::run` that begins meanwhile
+        // is therefore either woken, or finds the lock released.
+        let state = hold.lock();
+        let has_runs = state.usage.runs > 0;
+        hold.begin_release(state, sender, now)?;
+        if has_runs {
+            hold.wake_work();
+        }
+        Ok(Some(now))
     }
 }
 
 impl Drop for Reference {
     fn drop(&mut self) {
-        if let Some(keeper) = self.keeper {
-            self.hold.release_in_background(keeper);
+        if self.is_counted() && matches!(self.give_up(Sender::Background), Ok(Some(_))) {
+            self.hold.release_in_background();
         }
     }
 }
 
 impl Hold {
     pub(crate) fn begin_run(&self) {
-        self.state.lock().runs.count += 1;
+        self.lock().usage.runs += 1;
     }
 
     /// Returns the reference that the work has given up, if any.
     pub(crate) fn end_run(self: &Arc<Self>) -> Option<Reference> {
-        let runs = &mut self.state.lock().runs;
-        runs.count -= 1;
-        let has_reference = runs.count == 0 && std::mem::take(&mut runs.own_reference);
+        let uses = &mut self.lock().usage;
+        uses.runs -= 1;
+        let has_reference = uses.runs == 0 && std::mem::take(&mut uses.is_left_to_runs);
         has_reference.then(|| Reference::new(Arc::clone(self)))
     }
 }
