@@ -18,9 +18,7 @@ use super::leadership::{Leadership, Next, TermEnd};
 use super::standby::Standby;
 use crate::error::LostReason;
 use crate::key::LockKey;
-use crate::lock::{
-    Effect, HeldLock, Hold, LockContext, Locker, Reference, Scope, Work, WorkKind, boxed_work,
-};
+use crate::lock::{HeldLock, Hold, LockContext, Locker, Reference, Scope, Work, WorkKind, boxed_work};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// How often a leader candidate polls the lock if the store does not send change notifications. A
@@ -170,7 +168,7 @@ impl Locker {
         let run = async {
             let work = boxed_work(|| work(Leadership::new(held)));
             let work = work.map(|result| result.map_err(|error| describe(&error.into())));
-            Work::new(Arc::clone(&term.0), Effect::MayWrite, work).await
+            Work::new(Arc::clone(&term.0), work).await
         };
         let ended = tokio::select! {
             ended = AssertUnwindSafe(run).catch_unwind() => ended,
@@ -300,7 +298,7 @@ impl Term {
     fn begin(held: &HeldLock) -> Self {
         let hold = held.hold();
         hold.context().engine.jobs.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(hold)));
-        Self(Arc::new(Scope::new(hold.context(), [hold], WorkKind::Run)))
+        Self(Arc::new(Scope::new(hold.context(), [hold], WorkKind::Leader)))
     }
 }
 

@@ -16,7 +16,7 @@ use super::standby::Standby;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
 use crate::lock::{
-    AcquireOptions, Effect, HeldLock, IfDown, IfHeld, Locker, Reference, Scope, Work, WorkKind, boxed_work,
+    AcquireOptions, HeldLock, IfDown, IfHeld, Locker, Reference, Scope, Work, WorkKind, boxed_work,
     is_of_current_work,
 };
 use crate::store::Holder;
@@ -142,7 +142,7 @@ impl Locker {
     {
         self.admit().await?;
         let Some(lock) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
-        let run = self.once(&lock, key, skip_for, work).or_finish(|mut run| {
+        let run = self.once(WorkKind::Once, &lock, key, skip_for, work).or_finish(|mut run| {
             Box::pin(async move {
                 if let Some(success) = (&mut run).map(|ended| ended.ok()?.ok()).await {
                     success.announce().await;
@@ -172,21 +172,28 @@ impl Locker {
         F: Future<Output = Result<(), E>>,
     {
         let Some(lock) = self.acquire_unless_done(key).await? else { return Ok(Ok(false)) };
-        let run = self.once(&lock, key, skip_for, work);
+        let run = self.once(WorkKind::ScopedOnce, &lock, key, skip_for, work);
         end_run(run.await, lock).await
     }
 
     /// Begins a run, which counts and logs its own result, because its caller may leave.
-    fn once<W, F, E>(&self, lock: &Reference, key: &LockKey, skip_for: Duration, work: W) -> Work<Run<F>>
+    fn once<W, F, E>(
+        &self,
+        kind: fn(Duration) -> WorkKind,
+        lock: &Reference,
+        key: &LockKey,
+        skip_for: Duration,
+        work: W,
+    ) -> Work<Run<F>>
     where
         W: FnOnce(HeldLock) -> F,
         F: Future<Output = Result<(), E>>,
     {
         let (held, key) = (HeldLock::watching(lock.hold()), key.clone());
-        let scope = Scope::new(&self.context, [held.hold()], WorkKind::Job(skip_for)).begin();
+        let scope = Scope::new(&self.context, [held.hold()], kind(skip_for)).begin();
         let counted = CountedRun::new(self.metrics());
         let work = boxed_work(|| work(HeldLock::keeping(held.hold())));
-        Work::new(scope, Effect::MayWrite, Run { work, counted, held, key, skip_for })
+        Work::new(scope, Run { work, counted, held, key, skip_for })
     }
 
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.

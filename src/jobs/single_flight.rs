@@ -15,8 +15,8 @@ use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
 use crate::lock::{
-    AcquireOptions, Effect, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind, boxed_work,
-    runs_under, until_vacant,
+    AcquireOptions, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind, boxed_work, runs_under,
+    until_vacant,
 };
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
@@ -140,7 +140,7 @@ impl Locker {
         self.fly(key, WorkKind::Fill, look_up, |held, scope| async move {
             self.admit().await?;
             let fill = Box::pin(reported(held.watch(), boxed_work(|| fill(held))));
-            Ok(Work::new(scope, Effect::Harmless, fill).run_to_end().await??)
+            Ok(Work::new(scope, fill).run_to_end().await??)
         })
         .await
     }
@@ -165,9 +165,9 @@ impl Locker {
         L: Future<Output = Result<Option<T>, E>>,
         F: Future<Output = Result<T, E>>,
     {
-        self.fly(key, WorkKind::Call, look_up, |held, scope| async move {
+        self.fly(key, WorkKind::ScopedFill, look_up, |held, scope| async move {
             let fill = Box::pin(reported(held.watch(), boxed_work(|| fill(held))));
-            Ok(Work::new(scope, Effect::Harmless, fill).await??)
+            Ok(Work::new(scope, fill).await??)
         })
         .await
     }
@@ -310,7 +310,7 @@ impl Locker {
         let scope = Scope::new(&self.context, [lock.hold()], kind).begin();
         // Another caller may have filled the cache since the last miss. The lookup and the fill count as
         // harmless, so that stopping them frees the lock for the many callers that wait.
-        let found = Work::new(Arc::clone(&scope), Effect::Harmless, look_up()).await;
+        let found = Work::new(Arc::clone(&scope), look_up()).await;
         let result = match found.map_err(AcquireError::lost_before_work)?.transpose() {
             Some(found) => found.inspect(|_| caller.announce(Filled::Found)),
             None => {

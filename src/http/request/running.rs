@@ -12,7 +12,7 @@ use tower::Service;
 use super::detached::finish;
 use super::locks::only_watch;
 use super::writes::Writes;
-use crate::lock::{Scope, Work, current_work_timed_out};
+use crate::lock::{Scope, Work, WorkKind, current_work_timed_out};
 
 /// The future of the inner service. It reads the response itself, because no client may be left to.
 pub(super) struct Running<F> {
@@ -34,8 +34,7 @@ where
         writes: Writes,
     ) -> Work<Self> {
         let this = Self { handler: Box::pin(inner.call(Request::from_parts(head, body))), writes };
-        let work = Work::new(scope, writes.in_handler(), this);
-        if work.may_write() { work.or_finish(finish) } else { work }
+        Work::declared(WorkKind::Handler, scope, writes.in_handler(), this).or_finish(finish)
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::locks::RequestLocks;
 use super::writes::is_grpc_timeout;
 use crate::http::data_length;
-use crate::lock::{Cause, Effect, Work, current_work_timed_out};
+use crate::lock::{Cause, Effect, Work, WorkKind, current_work_timed_out};
 
 /// How long a body that may write gets to end after the last byte of an HTTP/1 response, as for the read
 /// that finds the end of a file. A stream can also stay open after its last byte, so the body then counts
@@ -53,12 +53,8 @@ impl<B: Body<Data = Bytes> + Send + 'static> Streaming<B> {
     ) -> Work<Source<B>> {
         let (body, effect) = (Box::pin(self.body), self.effect);
         let source = Source { body, unread: length, ends_with_last_byte: version < Version::HTTP_2, effect };
-        let work = Work::new(Arc::clone(&locks.scope), effect, source);
-        if work.may_write() && length.is_some() {
-            work.or_finish(finish)
-        } else {
-            work.or_cut(Cause::StreamDropped)
-        }
+        let kind = if length.is_some() { WorkKind::SizedBody } else { WorkKind::Stream };
+        Work::declared(kind, Arc::clone(&locks.scope), effect, source).or_finish(finish)
     }
 }
 

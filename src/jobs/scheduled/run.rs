@@ -24,7 +24,7 @@ use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
-use crate::lock::{Effect, HeldLock, Permit, Priority, ProvisionalLocks, Reference, Scope, Work, WorkKind};
+use crate::lock::{HeldLock, Permit, Priority, ProvisionalLocks, Reference, Scope, Work, WorkKind};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -209,7 +209,8 @@ impl Job {
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let until_next = tick.period.unwrap_or_default().saturating_sub(tick.age(self.ticker.now()));
         let scope =
-            Scope::new(&self.locker.context, [key.hold(), mark.hold()], WorkKind::Job(until_next)).begin();
+            Scope::new(&self.locker.context, [key.hold(), mark.hold()], WorkKind::Scheduled(until_next))
+                .begin();
         let run = Run { due: tick.due, held: HeldLock::lending(key.hold()) };
         // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
@@ -220,7 +221,7 @@ impl Job {
                 .unwrap_or_else(|panic| WorkEnd::Panic(describe_panic(&*panic)))
         };
         let mut counted = self.metrics.run_started();
-        let result = Work::new(scope, Effect::MayWrite, Box::pin(work)).await;
+        let result = Work::new(scope, Box::pin(work)).await;
         let (outcome, reason) = match result {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
             // Returning an error is how a job stops early during a shutdown. If that counted as a

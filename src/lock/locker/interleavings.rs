@@ -49,8 +49,8 @@ impl Process {
 
     /// A response stream that is polled twice, unless its client leaves. Returns whether it was cut.
     fn stream(&self, lock: Reference, effect: Effect) -> bool {
-        let scope = Scope::new(&self.locker.context, [lock.hold()], WorkKind::Request);
-        let mut work = Work::new(Arc::new(scope), effect, ());
+        let scope = Scope::new(&self.locker.context, [lock.hold()], WorkKind::Handler);
+        let mut work = Work::declared(WorkKind::Stream, Arc::new(scope), effect, ());
         work.begin();
         let mut parked = Parked::new(LossSignal::of([lock.hold()]));
         let has_ended = (0..2).all(|_| {

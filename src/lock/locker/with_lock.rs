@@ -10,7 +10,7 @@ use super::Locker;
 use crate::error::LockError;
 use crate::key::LockKey;
 use crate::lock::engine::table::AcquireOptions;
-use crate::lock::work::{Effect, HeldLock, Locks, Reference, Scope, Work, WorkKind, boxed_work, release_all};
+use crate::lock::work::{HeldLock, Locks, Reference, Scope, Work, WorkKind, boxed_work, release_all};
 
 impl Locker {
     /// Acquires the lock, runs `work` and releases the lock.
@@ -123,8 +123,8 @@ impl Locker {
     ) -> Result<F::Output, LockError> {
         self.admit().await?;
         let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
-        let work = start(self.scope_of(&locks), || work(HeldLock::keeping(locks[0].hold()))).run_to_end();
-        run(locks, work).await
+        let work = self.start(WorkKind::Call, &locks, || work(HeldLock::keeping(locks[0].hold())));
+        run(locks, work.run_to_end()).await
     }
 
     /// Like [`with_lock`](Self::with_lock), for work that borrows, is not `Send`, or must end with its
@@ -144,7 +144,7 @@ impl Locker {
         work: impl FnOnce(HeldLock) -> F,
     ) -> Result<F::Output, LockError> {
         let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
-        let work = start(self.scope_of(&locks), || work(HeldLock::keeping(locks[0].hold())));
+        let work = self.start(WorkKind::ScopedCall, &locks, || work(HeldLock::keeping(locks[0].hold())));
         run(locks, work).await
     }
 
@@ -190,7 +190,7 @@ impl Locker {
         F: Future<Output: Send> + Send + 'static,
     {
         let locks = Locks::from([self.run_call(key, self.call_options()).await?]);
-        let work = start(self.scope_of(&locks).apart(), || work(HeldLock::keeping(locks[0].hold())));
+        let work = self.start(WorkKind::Spawned, &locks, || work(HeldLock::keeping(locks[0].hold())));
         Ok(work.into_task(locks))
     }
 
@@ -201,13 +201,17 @@ impl Locker {
         }
     }
 
-    pub(super) fn scope_of(&self, locks: &Locks) -> Scope {
-        Scope::new(&self.context, locks.iter().map(Reference::hold), WorkKind::Call)
+    pub(super) fn start<F: Future>(
+        &self,
+        kind: WorkKind,
+        locks: &Locks,
+        work: impl FnOnce() -> F,
+    ) -> Work<Pin<Box<F>>> {
+        Work::new(
+            Scope::new(&self.context, locks.iter().map(Reference::hold), kind).begin(),
+            boxed_work(work),
+        )
     }
-}
-
-pub(super) fn start<F: Future>(scope: Scope, work: impl FnOnce() -> F) -> Work<Pin<Box<F>>> {
-    Work::new(scope.begin(), Effect::MayWrite, boxed_work(work))
 }
 
 pub(super) async fn run<F: Future + Unpin>(locks: Locks, work: Work<F>) -> Result<F::Output, LockError> {

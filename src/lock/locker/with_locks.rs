@@ -3,10 +3,10 @@
 use std::future::Future;
 
 use super::Locker;
-use super::with_lock::{run, start};
+use super::with_lock::run;
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::work::{HeldLocks, Locks};
+use crate::lock::work::{HeldLocks, Locks, WorkKind};
 
 impl Locker {
     /// Like [`with_lock`](Self::with_lock), for several keys, such as both accounts of a transfer.
@@ -85,7 +85,7 @@ impl Locker {
     ) -> Result<F::Output, LockError> {
         self.admit().await?;
         let locks = self.run_call_of_all(keys, self.call_options()).await?;
-        let work = start(self.scope_of(&locks), || work(self.in_order(keys, &locks))).run_to_end();
+        let work = self.start(WorkKind::Call, &locks, || work(self.in_order(keys, &locks))).run_to_end();
         run(locks, work).await
     }
 
@@ -105,7 +105,7 @@ impl Locker {
         work: impl FnOnce(HeldLocks) -> F,
     ) -> Result<F::Output, LockError> {
         let locks = self.run_call_of_all(keys, self.call_options()).await?;
-        let work = start(self.scope_of(&locks), || work(self.in_order(keys, &locks)));
+        let work = self.start(WorkKind::ScopedCall, &locks, || work(self.in_order(keys, &locks)));
         run(locks, work).await
     }
 

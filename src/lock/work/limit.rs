@@ -1,33 +1,18 @@
-//! The default `max_hold` of each kind of work. Without one, work that hangs would keep its key forever.
-//! `hold/limit.rs` counts these limits down.
+//! Starts the default `max_hold` that the [rules](super::rules) give to some work. `hold/countdown.rs` counts
+//! it down.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::hold::Hold;
-use super::scope::{Scope, WorkKind};
+use super::rules::AfterDrop;
+use super::scope::Scope;
 use crate::error::LostReason;
 use crate::lock::settings::OnLost;
 use crate::telemetry::Event;
 
-const HOUR: Duration = Duration::from_hours(1);
-/// The highest `max_hold` that a user can set.
-const LONGEST: Duration = Duration::from_hours(7 * 24);
 /// The least time that dropped work gets. A TTL can be far shorter than a healthy write.
 const SHORTEST_GRACE: Duration = Duration::from_secs(30);
-
-impl WorkKind {
-    fn default_limit(self) -> Option<Duration> {
-        match self {
-            // A client that stops reading its response would hold the lock forever. Few clients wait more
-            // than five minutes for a response.
-            Self::Request => Some(Duration::from_mins(5)),
-            Self::Call | Self::Fill => Some(HOUR),
-            Self::Job(allowed) => Some(allowed.clamp(HOUR, LONGEST)),
-            Self::Run => None,
-        }
-    }
-}
 
 impl Scope {
     /// Starts the limits of the work's own locks, which it has just acquired.
@@ -43,18 +28,18 @@ impl Scope {
         for hold in acquired {
             if settings.is_max_hold_chosen() {
                 hold.begin_step(self.locks_of_callers().cloned().collect());
-            } else if let Some(length) = self.kind.default_limit() {
+            } else if let Some(length) = self.rules.limit {
                 hold.begin_limit(length, self.has_grace().then(|| settings.ttl().max(SHORTEST_GRACE)));
             }
         }
     }
 
-    /// Whether the work gets only a short time after its call was dropped. Such work blocks more than its
-    /// own key: the locks around it, or the callers that wait for its value.
+    /// Whether the work gets only a short time after its call was dropped.
     fn has_grace(&self) -> bool {
-        let blocks_others = match self.kind {
-            WorkKind::Call => self.locks_of_callers().next().is_some(),
-            kind => kind == WorkKind::Fill,
+        let blocks_others = match self.rules.after_drop {
+            AfterDrop::SameLimit => false,
+            AfterDrop::Grace => true,
+            AfterDrop::GraceIfNested => self.locks_of_callers().next().is_some(),
         };
         let settings = &self.context.settings;
         blocks_others && settings.on_lost() == OnLost::Abort && !settings.is_max_hold_chosen()

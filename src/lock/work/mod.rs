@@ -1,21 +1,21 @@
 //! **How work ends.** Every handler, response stream, call, job and leader runs as a [`Work`], and
-//! only its destructor decides what becomes of work that has not ended:
+//! only its destructor decides what becomes of work that has not ended, by the [`rules`] of its kind:
 //!
-//! 1. Work that [runs to its end](Work::or_finish) is *detached*: it moves to a task, and keeps every
-//!    lock of its [`Scope`]. The caller polls the work until then, so the usual case spawns nothing. A fill,
-//!    or a call inside other locked work, then has only a short [`Grace`].
+//! 1. Work that runs to its end is *detached*: it moves to a task, and keeps every lock of its [`Scope`]. The
+//!    caller polls the work until then, so the usual case spawns nothing.
 //! 2. Other work is *cut*. So is any work whose own or enclosing lock is lost, or whose enclosing work
 //!    is cut. Every lock of its scope is then left to expire, see `hold/expiry.rs`.
 //! 3. Work that is [`Effect::Harmless`] is dropped instead of being cut, and leaves no such mark.
 //!
-//! This module also has the handles that the application gets. It imports `hold`, but `hold` does not
-//! import it.
+//! [`hold`] counts what uses each lock, and ends its lease. This module also has the handles that the
+//! application gets.
 
 mod guard;
 mod held_lock;
 mod held_locks;
 mod hold;
 mod limit;
+mod rules;
 mod run;
 mod scope;
 
@@ -38,28 +38,16 @@ pub use self::held_locks::HeldLocks;
 use self::hold::OneThread;
 pub(crate) use self::hold::{Cause, Hold, Locks, LossSignal, Parked, Reference, Uses, release_all};
 use self::limit::Grace;
+use self::rules::{Around, IfDropped, Rules};
+pub(crate) use self::rules::{Effect, WorkKind};
 pub(crate) use self::scope::{
-    Scope, WorkKind, current_work_timed_out, is_being_stopped, is_in_detached_work, is_of_current_work,
-    runs_under,
+    Scope, current_work_timed_out, is_being_stopped, is_in_detached_work, is_of_current_work, runs_under,
 };
 use crate::error::{LockError, LostReason};
-
-/// Whether stopping some work can leave a write in flight.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Effect {
-    MayWrite,
-    Harmless,
-}
 
 /// Builds the task of detached work. This is a function pointer, because a destructor cannot ask for
 /// `T: Send + 'static`.
 pub(crate) type Finish<T> = fn(Work<T>) -> BoxFuture<'static, ()>;
-
-/// What becomes of work that is dropped before its end.
-enum IfDropped<T> {
-    Cut(Cause),
-    Finish(Finish<T>),
-}
 
 /// A future or a response body that runs under locks. Drop it before the references to those locks.
 pub(crate) struct Work<T> {
@@ -67,7 +55,8 @@ pub(crate) struct Work<T> {
     inner: Option<T>,
     scope: Arc<Scope>,
     effect: Effect,
-    if_dropped: IfDropped<T>,
+    if_dropped: IfDropped,
+    finish: Option<Finish<T>>,
     /// Wakes the work at a loss. Set once the work has [begun](Self::begin).
     loss: Option<LossSignal>,
     task: Option<Box<OwnTask>>,
@@ -98,22 +87,29 @@ impl OwnTask {
 }
 
 impl<T> Work<T> {
-    /// Creates work that ends with its caller.
-    pub(crate) fn new(scope: Arc<Scope>, effect: Effect, inner: T) -> Self {
+    /// Creates work of the kind of its scope.
+    pub(crate) fn new(scope: Arc<Scope>, inner: T) -> Self {
+        Self::with_rules(scope.rules, scope, Effect::MayWrite, inner)
+    }
+
+    /// Creates work whose caller knows whether it may write. Its `kind` can differ from that of its scope.
+    pub(crate) fn declared(kind: WorkKind, scope: Arc<Scope>, effect: Effect, inner: T) -> Self {
+        Self::with_rules(kind.rules(), scope, effect, inner)
+    }
+
+    fn with_rules(rules: Rules, scope: Arc<Scope>, declared: Effect, inner: T) -> Self {
+        let effect = if declared == Effect::Harmless { declared } else { rules.effect };
         scope.is_harmless.store(effect == Effect::Harmless, Ordering::Relaxed);
-        let if_dropped = IfDropped::Cut(Cause::Dropped);
-        Self { inner: Some(inner), scope, effect, if_dropped, loss: None, task: None }
+        let if_dropped = match rules.if_dropped {
+            IfDropped::FinishWrites if effect == Effect::Harmless => IfDropped::Cut(Cause::Dropped),
+            rule => rule,
+        };
+        Self { inner: Some(inner), scope, effect, if_dropped, finish: None, loss: None, task: None }
     }
 
-    /// Names the cause of the cut if the work's caller leaves.
-    pub(crate) fn or_cut(mut self, cause: Cause) -> Self {
-        self.if_dropped = IfDropped::Cut(cause);
-        self
-    }
-
-    /// Lets the work run to its end, in the task that `finish` builds, if its caller leaves.
+    /// Provides the task in which the work runs to its end, if its rules say so. Without one, it is cut.
     pub(crate) fn or_finish(mut self, finish: Finish<T>) -> Self {
-        self.if_dropped = IfDropped::Finish(finish);
+        self.finish = Some(finish);
         self
     }
 
@@ -215,7 +211,7 @@ impl<T> Work<T> {
     fn detach(&mut self, finish: Finish<T>, runtime: &Handle, span: Span) {
         let scope = &self.scope;
         scope.is_detached.store(true, Ordering::Relaxed);
-        if scope.kind == WorkKind::Fill {
+        if scope.rules.around == Around::OnlyCallers {
             scope.holds.iter().for_each(|hold| hold.end_step());
         }
         let (grace, _counted) = (Grace::start(scope), Some(scope.context.detached.token()));
@@ -225,6 +221,7 @@ impl<T> Work<T> {
             scope: Arc::clone(scope),
             effect: self.effect,
             if_dropped: IfDropped::Cut(Cause::RuntimeEnded),
+            finish: None,
             loss: Some(LossSignal::of(scope.all_holds())),
             task: Some(Box::new(OwnTask { grace, _counted, ..OwnTask::new(scope, runtime) })),
         };
@@ -238,10 +235,10 @@ impl<T> Drop for Work<T> {
             return self.end();
         }
         let scope = Arc::clone(&self.scope);
-        match (scope.stopped_by(), &self.if_dropped, scope.origin.get()) {
-            (Some(cause), ..) | (None, &IfDropped::Cut(cause), _) => self.cut(cause),
-            (None, &IfDropped::Finish(finish), Some((Some(runtime), span))) => {
-                self.detach(finish, runtime, span.clone());
+        match (scope.stopped_by(), self.if_dropped, self.finish, scope.origin.get()) {
+            (Some(cause), ..) | (None, IfDropped::Cut(cause), ..) => self.cut(cause),
+            (None, _, Some(finish), Some((Some(runtime), span))) => {
+                self.detach(finish, runtime, span.clone())
             }
             _ => self.cut(Cause::Dropped),
         }
@@ -259,7 +256,7 @@ impl<F: Future + Unpin> Future for Work<F> {
 }
 
 impl<F: Future + Unpin + Send + 'static> Work<F> {
-    /// Lets the work run to its end if its caller leaves. Its output is then discarded.
+    /// Like [`or_finish`](Self::or_finish), with a task that discards the output.
     pub(crate) fn run_to_end(self) -> Self {
         self.or_finish(|work| work.map(drop).boxed())
     }

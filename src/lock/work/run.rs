@@ -9,8 +9,8 @@ use futures_util::FutureExt;
 use super::held_lock::HeldLock;
 use super::held_locks::HeldLocks;
 use super::hold::{Locks, release_all};
-use super::scope::{Scope, WorkKind};
-use super::{Effect, Work, boxed_work};
+use super::scope::Scope;
+use super::{Effect, Work, WorkKind, boxed_work};
 use crate::error::LostReason;
 
 impl HeldLock {
@@ -58,11 +58,11 @@ impl HeldLocks {
 
 async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::Output, LostReason> {
     let Some(first) = locks.first().map(HeldLock::hold) else { return Ok(work.await) };
-    let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Run);
+    let scope = Scope::new(first.context(), locks.iter().map(HeldLock::hold), WorkKind::Supervised);
     // Inside the lock's own work, this call is as harmless as that work.
     let effect = if scope.is_in_harmless_work_of(first) { Effect::Harmless } else { Effect::MayWrite };
     let run = Run::begin(locks);
-    let mut work = Work::new(Arc::new(scope), effect, work);
+    let mut work = Work::declared(WorkKind::Supervised, Arc::new(scope), effect, work);
     let is_released = || locks.iter().any(|held| held.hold().is_released());
     let check = || if is_released() { Err(LostReason::Released) } else { Ok(()) };
     let result = poll_fn(move |cx| {

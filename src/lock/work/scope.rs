@@ -4,7 +4,6 @@ use std::future::ready;
 use std::iter::successors;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use smallvec::SmallVec;
 use tokio::runtime::Handle;
@@ -12,6 +11,7 @@ use tokio::task;
 use tracing::Span;
 
 use super::hold::{Cause, Hold, Reference};
+use super::rules::{Around, Rules, WorkKind};
 use crate::error::LostReason;
 use crate::lock::engine::LockContext;
 use crate::store::OwnerToken;
@@ -21,26 +21,12 @@ tokio::task_local! {
     static CURRENT: Arc<Scope>;
 }
 
-/// The kinds of work that follow different rules.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WorkKind {
-    Request,
-    /// `with_lock` and its variants, and a fill that ends with its caller.
-    Call,
-    /// A fill that can outlive its caller. Many callers wait for it, so it is independent of the locks around it.
-    Fill,
-    /// A job, with the time that its schedule allows it.
-    Job(Duration),
-    /// `HeldLock::run`, or a leader's term. A loss stops it even with `OnLost::Notify`.
-    Run,
-}
-
 /// All locks that some work runs under: its own, and those of the work around it. A scope keeps none of
 /// them.
 pub(crate) struct Scope {
     pub(super) context: Arc<LockContext>,
     pub(super) holds: SmallVec<Arc<Hold>, 1>,
-    pub(super) kind: WorkKind,
+    pub(super) rules: Rules,
     /// The scope of the work that has called this work.
     outer: Option<Arc<Self>>,
     /// Whether a request that a server's task runs has started the work.
@@ -63,19 +49,27 @@ impl Scope {
         holds: impl IntoIterator<Item = &'a Arc<Hold>>,
         kind: WorkKind,
     ) -> Self {
+        Self::with_rules(context, holds, kind.rules())
+    }
+
+    fn with_rules<'a>(
+        context: &Arc<LockContext>,
+        holds: impl IntoIterator<Item = &'a Arc<Hold>>,
+        rules: Rules,
+    ) -> Self {
         let mut own = SmallVec::new();
         // Pushing takes fewer CPU instructions than `collect` in the common case of a single lock.
         for hold in holds {
             own.push(Arc::clone(hold));
         }
         let outer = CURRENT.try_with(Arc::clone).ok();
-        let is_served = kind == WorkKind::Request && task::try_id().is_some();
+        let is_served = rules.is_served && task::try_id().is_some();
         Self {
             context: Arc::clone(context),
             holds: own,
-            kind,
+            rules,
             is_in_server: is_served || outer.as_ref().is_some_and(|outer| outer.is_in_server),
-            outer,
+            outer: outer.filter(|_| rules.around != Around::Ignored),
             is_harmless: AtomicBool::new(false),
             is_detached: AtomicBool::new(false),
             has_term_ended: AtomicBool::new(false),
@@ -88,13 +82,8 @@ impl Scope {
     /// spawned task, which has no scope.
     pub(crate) fn inside<'a>(self, holds: impl Iterator<Item = &'a Arc<Hold>>) -> Self {
         let is_known = |hold: &Arc<Hold>| self.all_holds().any(|known| Arc::ptr_eq(known, hold));
-        let outer = Self::new(&self.context, holds.filter(|hold| !is_known(hold)), self.kind);
+        let outer = Self::with_rules(&self.context, holds.filter(|hold| !is_known(hold)), self.rules);
         if outer.holds.is_empty() { self } else { Self { outer: Some(Arc::new(outer)), ..self } }
-    }
-
-    /// Removes the enclosing locks, for work that no caller awaits.
-    pub(crate) fn apart(self) -> Self {
-        Self { outer: None, ..self }
     }
 
     /// Calls `work` with this scope as the current one.
@@ -117,14 +106,14 @@ impl Scope {
         &self.holds
     }
 
-    /// This scope, and then those whose locks the work keeps, and with which it is cut. A fill has none.
+    /// This scope, and then those whose locks the work keeps, and with which it is cut.
     fn chain(&self) -> impl Iterator<Item = &Self> {
-        successors(Some(self), |scope| scope.outer.as_deref().filter(|_| scope.kind != WorkKind::Fill))
+        successors(Some(self), |scope| scope.outer.as_deref().filter(|_| scope.rules.around == Around::Kept))
     }
 
-    /// Like [`chain`](Self::chain), but goes on to the callers of a fill while they await it.
+    /// Like [`chain`](Self::chain), but goes on to the callers of independent work while they await it.
     fn with_callers(&self) -> impl Iterator<Item = &Self> {
-        let is_linked = |scope: &Self| scope.kind != WorkKind::Fill || !scope.is_detached();
+        let is_linked = |scope: &Self| scope.rules.around == Around::Kept || !scope.is_detached();
         successors(Some(self), move |scope| scope.outer.as_deref().filter(|_| is_linked(scope)))
     }
 
@@ -143,8 +132,7 @@ impl Scope {
 
     /// The first own lock whose loss stops the work.
     pub(super) fn own_loss(&self) -> Option<(&Hold, LostReason)> {
-        let mut stopping =
-            self.holds.iter().filter(|hold| self.kind == WorkKind::Run || hold.stops_on_loss());
+        let mut stopping = self.holds.iter().filter(|hold| self.rules.ends_with_lock || hold.stops_on_loss());
         stopping.find_map(|hold| Some((&**hold, hold.lost_reason()?)))
     }
 
@@ -236,7 +224,7 @@ pub(super) fn before_drop_of(lock: &mut Reference) {
         }
         // Work such as `held.run(async { …; guard.release().await })` would otherwise be stopped, and
         // reported as failed, by its own release.
-        if scope.with_callers().any(|scope| scope.kind == WorkKind::Run && scope.has(lock.hold())) {
+        if scope.with_callers().any(|scope| scope.rules.ends_with_lock && scope.has(lock.hold())) {
             lock.leave_to_runs();
         }
     });
