@@ -29,7 +29,7 @@ impl Drop for Running<'_> {
 }
 
 fn log(held: &HeldLock, event: Event) {
-    held.hold().context().metrics.log().of_key(event, held.key());
+    held.hold().metrics().log().of_key(event, held.key());
 }
 
 /// Runs `fill`, and logs a warning if it is slow, fails or is cancelled. Each of these delays the

@@ -18,7 +18,7 @@ use super::leadership::{Leadership, Next, TermEnd};
 use super::standby::Standby;
 use crate::error::LostReason;
 use crate::key::LockKey;
-use crate::lock::{HeldLock, Hold, LockContext, Locker, Reference, Scope, Work, WorkKind, boxed_work};
+use crate::lock::{HeldLock, Hold, Locker, Reference, Scope, Work, WorkKind, boxed_work};
 use crate::telemetry::{CountedRun, Details, Event, RunOutcome};
 
 /// How often a leader candidate polls the lock if the store does not send change notifications. A
@@ -119,7 +119,7 @@ impl Locker {
     {
         let (candidate, key) = (self.candidate(), key.clone());
         async move {
-            let signalled = &candidate.context.engine.shutdown.signalled;
+            let signalled = candidate.stop_requested();
             loop {
                 // Yield to the runtime first. During shutdown this future has nothing to wait for,
                 // so an application that awaits it in a loop would otherwise block its thread.
@@ -136,7 +136,7 @@ impl Locker {
                     continue;
                 };
                 // Detached work keeps the lock. It may hang, and a leader has no `max_hold` to end it.
-                if !candidate.context.engine.shutdown.has_begun() {
+                if !candidate.is_shutting_down() {
                     lock.hold().limit_to(candidate.settings().ttl());
                 }
                 // The result is ignored: if the store does not answer, the background task retries
@@ -160,7 +160,7 @@ impl Locker {
         F: Future<Output = Result<TermEnd, E>>,
         E: Into<BoxError>,
     {
-        let (term, log) = (Term::begin(held), self.metrics().log());
+        let (term, log) = (Term::begin(self, held), self.metrics().log());
         log.of_key(Event::Leading, held.key());
         let mut counted = CountedRun::new(self.metrics());
         // The closure is called inside the future, so that its panic is caught too. The error becomes
@@ -174,7 +174,7 @@ impl Locker {
             ended = AssertUnwindSafe(run).catch_unwind() => ended,
             never = self.report_slow_stop(held.key()) => match never {},
         };
-        let is_draining = self.context.engine.shutdown.has_begun();
+        let is_draining = self.is_shutting_down();
         let (outcome, reason) = match ended {
             Ok(Ok(Ok(TermEnd(next)))) => {
                 counted.ended(RunOutcome::Succeeded);
@@ -214,7 +214,7 @@ impl Locker {
     fn lock_of_leader(&self, key: &LockKey) -> Option<HeldLock> {
         // Clone the list, so that its read lock is released before the search. The search can
         // discover that a leader's lock was lost, and reporting the loss can run application code.
-        let leaders = self.context.engine.jobs.leaders.borrow().clone();
+        let leaders = self.jobs().leaders.borrow().clone();
         leaders
             .iter()
             .filter_map(Weak::upgrade)
@@ -241,14 +241,14 @@ impl Locker {
     ///
     /// Can be dropped and called again at any time.
     pub async fn leadership_changed(&self, key: &LockKey, was_leader: bool) -> bool {
-        let mut leaders = self.context.engine.jobs.leaders.subscribe();
+        let mut leaders = self.jobs().leaders.subscribe();
         loop {
             let held = self.lock_of_leader(key);
             if held.is_some() != was_leader {
                 return !was_leader;
             }
             tokio::select! {
-                // This cannot fail, because the engine owns the sender.
+                // This cannot fail, because the locker owns the sender.
                 _ = leaders.changed() => {}
                 // Also wake up when the leader's lock is lost. The list of leaders changes only
                 // when the leader's work has ended, which can be much later if that work blocks its
@@ -258,20 +258,8 @@ impl Locker {
         }
     }
 
-    /// Returns a copy of this locker configured for leader election. The copy reports leader
-    /// metrics and has no `max_hold`, because a leader holds its lock indefinitely.
-    fn candidate(&self) -> Self {
-        let mut context = LockContext::clone(&self.context);
-        // Removing `max_hold` cannot make valid settings invalid, so the fallback is never used.
-        context.settings = context.settings.to_builder().max_hold(None).build().unwrap_or(context.settings);
-        context.metrics = context.metrics.of_leader();
-        context.typical_hold = Arc::default();
-        context.engine.names.elects_leader(context.metrics.name());
-        self.with_context(context)
-    }
-
     async fn report_slow_stop(&self, key: &LockKey) -> Infallible {
-        self.context.engine.shutdown.begun.cancelled().await;
+        self.shutting_down().await;
         sleep(SLOW_STOP).await;
         self.metrics().log().of_key(Event::LeaderContinues, key);
         pending().await
@@ -280,7 +268,7 @@ impl Locker {
     async fn stand_by(&self, key: &LockKey) -> Reference {
         let standby = Standby::new(self, key);
         loop {
-            match standby.acquire(self.context.skipping(Duration::ZERO)).await {
+            match standby.acquire(self.skipping(Duration::ZERO)).await {
                 Ok(lock) => return lock,
                 Err(error) if error.is_busy() => standby.until_vacant(POLL_INTERVAL).await,
                 // The error is not logged here, because the store logs and counts it already.
@@ -290,22 +278,22 @@ impl Locker {
     }
 }
 
-/// The scope of a leader's work. Keeps its lock registered in the engine's leader list, where `is_leader`
+/// The scope of a leader's work. Keeps its lock registered in the list of leaders, where `is_leader`
 /// looks for it.
-struct Term(Arc<Scope>);
+struct Term<'a>(Arc<Scope>, &'a Locker);
 
-impl Term {
-    fn begin(held: &HeldLock) -> Self {
+impl<'a> Term<'a> {
+    fn begin(locker: &'a Locker, held: &HeldLock) -> Self {
         let hold = held.hold();
-        hold.context().engine.jobs.leaders.send_modify(|leaders| leaders.push(Arc::downgrade(hold)));
-        Self(Arc::new(Scope::new(hold.context(), [hold], WorkKind::Leader)))
+        locker.jobs().leaders.send_modify(|leaders| leaders.push(Arc::downgrade(hold)));
+        Self(Arc::new(locker.scope(WorkKind::Leader, [hold])), locker)
     }
 }
 
-impl Drop for Term {
+impl Drop for Term<'_> {
     fn drop(&mut self) {
         let is_other = |other: &Weak<Hold>| !ptr::eq(other.as_ptr(), Arc::as_ptr(&self.0.holds()[0]));
-        self.0.context().engine.jobs.leaders.send_modify(|leaders| leaders.retain(is_other));
+        self.1.jobs().leaders.send_modify(|leaders| leaders.retain(is_other));
         self.0.end_term();
     }
 }

@@ -23,7 +23,7 @@ impl Leadership {
     /// Whether [`Locker::drain`](crate::Locker::drain) was called. The lock stays held until the work
     /// returns.
     pub fn is_shutting_down(&self) -> bool {
-        self.held.hold().context().engine.shutdown.has_begun()
+        self.held.hold().draining().is_cancelled()
     }
 
     /// Waits until [`Locker::drain`](crate::Locker::drain) is called. Returns immediately if it has
@@ -33,7 +33,7 @@ impl Leadership {
     ///
     /// Can be dropped and called again at any time.
     pub async fn shutting_down(&self) {
-        self.held.hold().context().engine.shutdown.until_begun().await;
+        self.held.hold().draining().cancelled().await;
     }
 
     /// Return this to end the term, and to stay in the election. **The work then starts again,** on this

@@ -24,6 +24,7 @@ mod single_flight;
 mod failure;
 mod fill;
 mod schedule;
+mod shared;
 mod standby;
 
 pub use self::leadership::{Leadership, TermEnd};

@@ -15,10 +15,7 @@ use self::success::Success;
 use super::standby::Standby;
 use crate::error::{AcquireError, LockError, LostReason};
 use crate::key::LockKey;
-use crate::lock::{
-    AcquireOptions, HeldLock, IfDown, IfHeld, Locker, Reference, Scope, Work, WorkKind, boxed_work,
-    is_of_current_work,
-};
+use crate::lock::{HeldLock, IfHeld, Locker, Reference, Work, WorkKind, boxed_work, current_work};
 use crate::store::Holder;
 use crate::telemetry::{CountedRun, Event, RunOutcome};
 
@@ -190,31 +187,30 @@ impl Locker {
         F: Future<Output = Result<(), E>>,
     {
         let (held, key) = (HeldLock::watching(lock.hold()), key.clone());
-        let scope = Scope::new(&self.context, [held.hold()], kind(skip_for)).begin();
+        let scope = self.scope(kind(skip_for), [held.hold()]).begin();
         let counted = CountedRun::new(self.metrics());
         let work = boxed_work(|| work(HeldLock::keeping(held.hold())));
-        Work::new(scope, Run { work, counted, held, key, skip_for })
+        Work::new(scope, Run { work, counted, locker: self.clone(), held, key, skip_for })
     }
 
     /// Acquires `key`, however long that takes. Returns `None` if the work has succeeded.
     async fn acquire_unless_done(&self, key: &LockKey) -> Result<Option<Reference>, AcquireError> {
-        self.context.engine.names.runs_jobs(self.metrics().name());
-        let options = self.context.options(self.settings().max_wait());
-        let options = AcquireOptions { if_held: IfHeld::Skip, if_down: IfDown::Ask, ..options };
+        self.register_job();
+        let options = self.despite_outage(IfHeld::Skip, self.settings().max_wait());
         // The metrics count and time only this first acquisition. A wait of hours is no slow call.
         let refusal = match self.run_call(key, options).await {
             Err(error) if error.is_busy() => error,
             lock => return lock.map(Some),
         };
         let holder = holder_in(&refusal);
-        if holder.is_some_and(|holder| success::is_shown_by(&self.context, holder)) {
+        if holder.is_some_and(|holder| success::is_shown_by(self, holder)) {
             return Ok(None);
         }
         let awaited = holder.and_then(Holder::token);
-        if self.context.is_no_wait || awaited.is_some_and(is_of_current_work) {
+        if self.skips_busy_locks() || awaited.is_some_and(current_work::has_token) {
             return Err(refusal);
         }
-        let is_done = || Box::pin(success::came_during_wait(&self.context, key, options.arrived, awaited));
+        let is_done = || Box::pin(success::came_during_wait(self, key, options.arrived, awaited));
         let Some(lock) = Box::pin(self.take_over(key, &is_done)).await? else { return Ok(None) };
         if !is_done().await? {
             return Ok(Some(lock));
@@ -231,20 +227,19 @@ impl Locker {
     ) -> Result<Option<Reference>, AcquireError> {
         let (standby, settings) = (Standby::new(self, key), self.settings());
         standby.found_held();
-        let long_wait = self.context.long_wait();
+        let long_wait = self.long_wait();
         let still_held = |place: &LockKey, holder| long_wait.note(self.metrics(), place, || Some(holder));
         loop {
             let is_finished = tokio::select! {
                 biased;
-                () = self.context.engine.caller_refused() => return Err(AcquireError::ShuttingDown),
+                () = self.until_refused() => return Err(AcquireError::ShuttingDown),
                 is_finished = self.until_free_or_finished(key, is_done, &still_held) => is_finished,
             };
             if is_finished {
                 return Ok(None);
             }
             // The holder survives an outage of up to a TTL, so this call does too.
-            let options = self.context.options(settings.max_wait().max(settings.ttl()));
-            let options = AcquireOptions { if_held: IfHeld::StandBy, if_down: IfDown::Ask, ..options };
+            let options = self.despite_outage(IfHeld::StandBy, settings.max_wait().max(settings.ttl()));
             match standby.acquire(options).await {
                 Err(error) if holder_in(&error).is_some_and(Holder::is_finished) => return Ok(None),
                 Err(error) if error.is_busy() => {}
@@ -261,7 +256,7 @@ impl Locker {
         is_done: &impl Fn() -> F,
         still_held: &impl Fn(&LockKey, Holder),
     ) -> bool {
-        let (places, timeout) = (self.context.prefixed(key).places(), self.settings().command_timeout());
+        let places = self.prefixed(key).places();
         let mut polls = 0;
         loop {
             sleep(if polls == 0 { FIRST_PAUSE } else { PAUSE }).await;
@@ -270,8 +265,8 @@ impl Locker {
                 return true;
             }
             for place in &places {
-                match self.context.engine.store.holder(place, timeout).await {
-                    Ok(Some(holder)) if success::is_shown_by(&self.context, &holder) => return true,
+                match self.read(place).await {
+                    Ok(Some(holder)) if success::is_shown_by(self, &holder) => return true,
                     Ok(Some(holder)) if holder.remaining().is_none() => {
                         self.metrics().no_expiry(place, &holder)
                     }
@@ -287,6 +282,7 @@ impl Locker {
 struct Run<F> {
     work: Pin<Box<F>>,
     counted: CountedRun,
+    locker: Locker,
     held: HeldLock,
     key: LockKey,
     skip_for: Duration,
@@ -296,14 +292,14 @@ impl<F: Future<Output = Result<(), E>>, E> Future for Run<F> {
     type Output = Result<Success, E>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Self { work, counted, held, key, skip_for } = &mut *self;
+        let Self { work, counted, locker, held, key, skip_for } = &mut *self;
         if let Err(error) = ready!(work.poll_unpin(cx)) {
             counted.ended(RunOutcome::Failed);
-            held.hold().context().metrics.log().of_key(Event::JobFailed, held.key());
+            held.hold().metrics().log().of_key(Event::JobFailed, held.key());
             return Poll::Ready(Err(error));
         }
         counted.ended(RunOutcome::Succeeded);
-        Poll::Ready(Ok(Success::new(held.watch(), key.clone(), *skip_for)))
+        Poll::Ready(Ok(Success::new(locker.clone(), held.watch(), key.clone(), *skip_for)))
     }
 }
 
@@ -315,7 +311,7 @@ async fn end_run<E>(
     match ended? {
         Ok(success) => {
             success.announce().await;
-            success::release(lock).await;
+            success.release(lock).await;
             Ok(Ok(true))
         }
         Err(error) => {

@@ -13,10 +13,10 @@ use tokio::time::sleep;
 use super::fill::reported;
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
+use crate::jobs::shared::{Filled, Woken};
 use crate::key::LockKey;
 use crate::lock::{
-    AcquireOptions, Filled, HeldLock, IfHeld, Locker, Scope, Woken, Work, WorkKind, boxed_work, runs_under,
-    until_vacant,
+    AcquireOptions, HeldLock, IfHeld, Locker, Scope, Work, WorkKind, boxed_work, current_work,
 };
 use crate::telemetry::{AcquisitionOutcome, CallMetrics, Details, Event};
 
@@ -189,7 +189,7 @@ impl Locker {
             // The future for a cache miss is boxed, so that it does not enlarge the future of every
             // call. Most calls find the value in the cache.
             None => {
-                let mut call = CallMetrics::new(self.metrics(), self.context.engine.clock.now());
+                let mut call = CallMetrics::new(self.metrics(), self.now());
                 let result = match Box::pin(self.after_miss(key, kind, &mut call, &mut look_up, fill)).await {
                     // Another caller may have cached the value even though locking failed, so check
                     // the cache once more. If the error only says that the lock is busy, skip the
@@ -223,11 +223,10 @@ impl Locker {
         L: Future<Output = Result<Option<T>, E>> + Unpin,
         F: Future<Output = Result<Result<T, E>, LockError>>,
     {
-        let engine = &self.context.engine;
-        let key = &self.context.prefixed(key);
-        let (began, max_wait) = (engine.clock.now(), self.settings().max_wait());
+        let key = &self.prefixed(key);
+        let (began, max_wait) = (self.now(), self.settings().max_wait());
         let longest_wait = self.longest_wait_for_fill(key);
-        let Some(caller) = engine.jobs.flights.join(key.clone()) else {
+        let Some(caller) = self.jobs().flights.join(key.clone()) else {
             self.metrics().waited_for_fill(AcquisitionOutcome::QueueFull);
             return Err(AcquireError::QueueFull.into());
         };
@@ -236,15 +235,15 @@ impl Locker {
         // below records the call as skipped.
         let mut is_counted = false;
         let mut has_waited = false;
-        let long_wait = self.context.long_wait();
+        let long_wait = self.long_wait();
         let (lock, _permit) = loop {
             // Only a fill that is known to run extends the wait, so a store that fails ends it as usual.
             let (end, known_until) = (began + longest_wait, caller.next_look().unwrap_or(began).max(began));
             let give_up = end.min(known_until + max_wait);
-            if engine.clock.now() >= give_up {
+            if self.now() >= give_up {
                 // One more attempt either acquires the lock or returns an error that identifies the holder.
-                let is_last = engine.clock.now() >= end;
-                let options = self.context.options(Duration::ZERO);
+                let is_last = self.now() >= end;
+                let options = self.waiting(Duration::ZERO);
                 let if_held = if is_last { IfHeld::Wait } else { IfHeld::Skip };
                 match self.run_acquisition(key, AcquireOptions { if_held, ..options }).await {
                     Err(error) if error.is_busy() && is_last => {
@@ -253,7 +252,7 @@ impl Locker {
                         return Err(error.into());
                     }
                     Err(error) if error.is_busy() => {
-                        caller.saw_fill(engine.clock.now());
+                        caller.saw_fill(self.now());
                         is_counted = true;
                         continue;
                     }
@@ -261,14 +260,14 @@ impl Locker {
                 }
             }
             let mut filled = Filled::Perhaps;
-            match self.wait_until(give_up, caller.wait(engine, has_waited)).await? {
+            match self.wait_until(give_up, caller.wait(self, has_waited)).await? {
                 Some(Woken::Filled(announced)) => filled = announced,
                 Some(woken) => {
                     // Normally only one caller per process tries the lock: the one with the permit.
                     // A store outage wakes the others too. They try without a permit, so that each
                     // of them fails immediately with the store's error.
                     let permit = if let Woken::Permit(permit) = woken { Some(permit) } else { None };
-                    let options = self.context.skipping(give_up.since(engine.clock.now()));
+                    let options = self.skipping(give_up.since(self.now()));
                     match self.run_acquisition(key, options).await {
                         Err(AcquireError::Contended(holder) | AcquireError::LimitReached(holder)) => {
                             long_wait.note(self.metrics(), key, || Some(holder));
@@ -277,9 +276,9 @@ impl Locker {
                         Err(error) if error.is_busy() => is_counted = true,
                         lock => break (lock?, permit),
                     }
-                    caller.saw_fill(engine.clock.now());
+                    caller.saw_fill(self.now());
                     let until = permit.as_ref().map_or(give_up, |permit| permit.expires.min(give_up));
-                    match self.wait_until(until, until_vacant(&self.context, key, POLL_INTERVAL)).await? {
+                    match self.wait_until(until, self.until_vacant(key, POLL_INTERVAL)).await? {
                         Some(()) => caller.announce(Filled::Perhaps),
                         // Callers in this process take turns waiting for the lock's release, and
                         // this caller's turn ran out before its wait did. The lock is still held,
@@ -306,8 +305,8 @@ impl Locker {
             has_waited = true;
         };
         call.end(AcquisitionOutcome::Acquired);
-        caller.saw_fill(engine.clock.now());
-        let scope = Scope::new(&self.context, [lock.hold()], kind).begin();
+        caller.saw_fill(self.now());
+        let scope = self.scope(kind, [lock.hold()]).begin();
         // Another caller may have filled the cache since the last miss. The lookup and the fill count as
         // harmless, so that stopping them frees the lock for the many callers that wait.
         let found = Work::new(Arc::clone(&scope), look_up()).await;
@@ -329,7 +328,7 @@ impl Locker {
     /// The chosen `max_wait`, or else the time for a fill that hangs or crashes, and for another fill.
     fn longest_wait_for_fill(&self, key: &LockKey) -> Duration {
         let settings = self.settings();
-        if runs_under(|hold| hold.key().whole() == key && !hold.is_released()) {
+        if current_work::runs_under(|hold| hold.key().whole() == key && !hold.is_released()) {
             Duration::ZERO
         } else if settings.is_max_wait_chosen() {
             settings.max_wait()
@@ -347,12 +346,11 @@ impl Locker {
         give_up: Moment,
         event: F,
     ) -> Result<Option<F::Output>, AcquireError> {
-        let engine = &self.context.engine;
         let _waiting = self.metrics().waiting_for_fill();
         tokio::select! {
             biased;
-            () = engine.caller_refused() => Err(AcquireError::ShuttingDown),
-            () = sleep(give_up.since(engine.clock.now())) => Ok(None),
+            () = self.until_refused() => Err(AcquireError::ShuttingDown),
+            () = sleep(give_up.since(self.now())) => Ok(None),
             output = event => Ok(Some(output)),
         }
     }

@@ -17,7 +17,7 @@ use std::time::Duration;
 use crate::clock::{Clock, Moment};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::{AcquireOptions, Locker, ProvisionalLocks, Reference, until_vacant};
+use crate::lock::{AcquireOptions, Locker, ProvisionalLocks, Reference};
 
 pub(super) struct Standby {
     locker: Locker,
@@ -40,17 +40,16 @@ impl Standby {
     /// Acquires the lock. If Redis may have failed over, waits before returning, so that a previous
     /// holder has time to stop.
     pub(super) async fn acquire(&self, mut options: AcquireOptions) -> Result<Reference, AcquireError> {
-        let context = &self.locker.context;
         loop {
             let lock = self.locker.run_acquisition(&self.key, options).await?;
             let delay = self.delay_of(&lock);
             if delay.is_zero() {
                 return Ok(lock);
             }
-            context.note_delay(lock.hold().key(), delay);
-            match ProvisionalLocks::after_delay(context, &options, lock, delay).await {
+            self.locker.note_delay(lock.hold().key(), delay);
+            match ProvisionalLocks::after_delay(&self.locker, &options, lock, delay).await {
                 Ok(lock) => return Ok(lock),
-                Err(interruption) => options.restart(interruption, context.engine.clock.now())?,
+                Err(interruption) => options.restart(interruption, self.locker.now())?,
             }
         }
     }
@@ -58,7 +57,7 @@ impl Standby {
     /// Returns when the lock may be free, see [`until_vacant`].
     pub(super) async fn until_vacant(&self, pause: Duration) {
         self.found_held();
-        until_vacant(&self.locker.context, &self.key, pause).await;
+        self.locker.until_vacant(&self.key, pause).await;
     }
 
     /// Records when the lock was first found held by another process. Later calls have no effect.
@@ -67,9 +66,6 @@ impl Standby {
     }
 
     fn delay_of(&self, lock: &Reference) -> Duration {
-        match (&self.locker.context.engine.monitor, self.found_held_at.get().copied()) {
-            (Some(monitor), Some(at)) => monitor.standby_start_delay(at, lock.hold().attempts()),
-            _ => Duration::ZERO,
-        }
+        self.found_held_at.get().map_or(Duration::ZERO, |since| lock.hold().delay_of_standby(*since))
     }
 }

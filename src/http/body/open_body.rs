@@ -31,7 +31,7 @@ use super::read_ahead::{MAX_BODY, ReadAhead};
 use super::request_body::RequestBody;
 use super::taken_body::TakenBody;
 use crate::http::is_grpc;
-use crate::lock::{is_being_stopped, until_first_wait};
+use crate::lock::{current_work, until_first_wait};
 
 /// How long a request waits for its lock before the layer starts buffering its body. The delay
 /// spares uncontended requests, which need only one round trip, the cost of copying the body.
@@ -221,7 +221,7 @@ impl Body for DiscardOnDrop {
 
 impl Drop for DiscardOnDrop {
     fn drop(&mut self) {
-        if self.is_arriving && (self.when == DiscardWhen::Dropped || is_being_stopped()) {
+        if self.is_arriving && (self.when == DiscardWhen::Dropped || current_work::is_being_stopped()) {
             self.discarder.discard(take(&mut self.body).into_boxed());
         }
     }

@@ -96,7 +96,7 @@ impl<B> FromFn<B> {
         if coverage == Coverage::Excluded {
             return Ok((Derived::Unlocked(BypassReason::Disabled), body, None));
         }
-        let (clock, metrics) = (&layer_state.locker.context.engine.clock, layer_state.locker.metrics());
+        let (clock, metrics) = (layer_state.locker.clock(), layer_state.locker.metrics());
         let started = clock.now();
         let mut upload = self.upload(head, body, layer_state);
         let keys = self.call(head, &mut upload).await;

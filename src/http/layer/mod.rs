@@ -18,7 +18,7 @@ use tower::Layer;
 
 #[cfg(feature = "axum")]
 pub use self::from_fn::KeyFn;
-use crate::http::options::{LayerState, Setup, for_one_layer};
+use crate::http::options::{LayerState, Setup};
 use crate::http::request::acquire::FromHead;
 use crate::http::service::LockService;
 use crate::lock::Locker;
@@ -131,7 +131,7 @@ impl<K: Clone> LockLayer<K> {
     fn change(mut self, change: impl FnOnce(&mut LayerState)) -> Self {
         let layer_state = &mut Arc::make_mut(&mut self.setup).layer_state;
         change(layer_state);
-        layer_state.locker = for_one_layer(&layer_state.locker);
+        layer_state.locker = layer_state.locker.for_one_layer();
         self
     }
 }

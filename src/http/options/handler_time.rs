@@ -5,19 +5,19 @@
 
 use std::sync::Arc;
 
+use crate::average::MovingAverage;
 use crate::clock::{Clock, Moment};
-use crate::lock::TypicalHold;
 
 /// Adds the time until it is dropped to an average. A handler that is cancelled at its client's
 /// timeout therefore counts too, or an average that is too low could never rise.
 pub(crate) struct HandlerTimer {
-    average: Arc<TypicalHold>,
+    average: Arc<MovingAverage>,
     clock: Clock,
     started: Moment,
 }
 
 impl HandlerTimer {
-    pub(crate) fn start(average: &Arc<TypicalHold>, clock: &Clock) -> Box<Self> {
+    pub(crate) fn start(average: &Arc<MovingAverage>, clock: &Clock) -> Box<Self> {
         Box::new(Self { average: Arc::clone(average), clock: clock.clone(), started: clock.now() })
     }
 }

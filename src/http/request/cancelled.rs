@@ -58,7 +58,7 @@ impl<F> Drop for Cancellable<'_, F> {
         match scope.lost_lock() {
             Some(lost) => lost.handler_aborted(),
             None if is_settled => {}
-            None => scope.context().metrics.handler_cancelled(),
+            None => scope.metrics().handler_cancelled(),
         }
     }
 }

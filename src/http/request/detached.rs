@@ -55,7 +55,7 @@ struct Counted {
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.scope.context().metrics.detached_handler_ended(self.outcome);
+        self.scope.metrics().detached_handler_ended(self.outcome);
     }
 }
 
@@ -74,7 +74,7 @@ where
                 *outcome = result.outcome().unwrap_or_else(|reason| {
                     let details =
                         Details { key: lock.map(Hold::key), reason: Some(&reason), ..Details::default() };
-                    scope.context().metrics.log().write(Event::DetachedFailed, details);
+                    scope.metrics().log().write(Event::DetachedFailed, details);
                     DetachedOutcome::Failed
                 });
             }
@@ -96,7 +96,7 @@ where
 /// The log line suggests the usual cause, which is otherwise hard to diagnose: the handler read a
 /// task-local that its background task did not inherit.
 fn log_panic(hold: Option<&Hold>, panic: &(dyn Any + Send)) {
-    let lock = hold.map(|hold| (&hold.context().metrics, hold.key()));
+    let lock = hold.map(|hold| (hold.metrics(), hold.key()));
     PANICS.log(|suppressed| {
         tracing::error!(
             lock = lock.map(|(metrics, _)| metrics.name()),

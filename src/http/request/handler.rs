@@ -48,7 +48,7 @@ pub(super) async fn until_ready<S: Service<Request<B>>, B>(
         if ready.is_ready() && loss.is_none() {
             return ready;
         }
-        match loss.get_or_insert_with(|| locks.loss_signal()).poll(cx) {
+        match loss.get_or_insert_with(|| locks.scope.loss_signal()).poll(cx) {
             Poll::Ready(reason) => {
                 Poll::Ready(Err(Rejection::from(AcquireError::lost_before_work(reason)).into()))
             }
@@ -77,7 +77,7 @@ where
     if let Some(body) = OpenBody::of(&mut body, access) {
         body.discard_later(DiscardWhen::LockLost, &head, &layer_state.discarder);
     }
-    let clock = &layer_state.locker.context.engine.clock;
+    let clock = layer_state.locker.clock();
     let timer = locks.has_timeout.then(|| HandlerTimer::start(&layer_state.handler_time, clock));
     let writes = Writes::of(&head.method, layer_state.on_disconnect);
     let handler = Running::call(inner, head, body, Arc::clone(&locks.scope), writes);

@@ -12,7 +12,7 @@ use tower::Service;
 use super::detached::finish;
 use super::locks::only_watch;
 use super::writes::Writes;
-use crate::lock::{Scope, Work, WorkKind, current_work_timed_out};
+use crate::lock::{Scope, Work, WorkKind, current_work};
 
 /// The future of the inner service. It reads the response itself, because no client may be left to.
 pub(super) struct Running<F> {
@@ -47,7 +47,7 @@ impl<F: Future<Output = Result<Response<R>, E>>, R, E: 'static> Future for Runni
             only_watch(response.extensions_mut());
         }
         if self.writes.are_cut_by(&result) {
-            current_work_timed_out();
+            current_work::timed_out();
         }
         Poll::Ready(result)
     }

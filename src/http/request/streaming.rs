@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use super::locks::RequestLocks;
 use super::writes::is_grpc_timeout;
 use crate::http::data_length;
-use crate::lock::{Cause, Effect, Work, WorkKind, current_work_timed_out};
+use crate::lock::{Cause, Effect, Work, WorkKind, current_work};
 
 /// How long a body that may write gets to end after the last byte of an HTTP/1 response, as for the read
 /// that finds the end of a file. A stream can also stay open after its last byte, so the body then counts
@@ -67,7 +67,7 @@ impl<B: Body<Data = Bytes>> Source<B> {
         if let Some(Ok(frame)) = &frame {
             self.unread = self.unread.map(|unread| unread.saturating_sub(data_length(frame)));
             if self.effect == Effect::MayWrite && frame.trailers_ref().is_some_and(is_grpc_timeout) {
-                current_work_timed_out();
+                current_work::timed_out();
             }
         }
         Poll::Ready(frame)
@@ -88,7 +88,7 @@ impl<B: Body<Data = Bytes>> Source<B> {
 fn finish<B: Body<Data = Bytes> + Send + 'static>(mut stream: Work<Source<B>>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         // A body that stalls would keep its locks until `max_hold`.
-        let limit = stream.scope().context().settings.ttl();
+        let limit = stream.scope().settings().ttl();
         let discard = async {
             while !stream.get().is_some_and(Source::is_past_last_byte) {
                 if poll_fn(|cx| stream.poll_with(cx, Source::skip_frame)).await != Ok(true) {

@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use crate::clock::Moment;
 use crate::error::{AcquireError, LockError};
 use crate::key::LockKey;
-use crate::lock::{HeldLock, LockContext, Observer, Reference};
-use crate::store::{Acquire, Attempt, Holder, Owned, OwnerToken, Release, StoreError, Unanswered};
+use crate::lock::{HeldLock, Locker, Reference};
+use crate::store::{Acquire, Holder, OwnerToken, StoreError};
 use crate::telemetry::{Details, Event};
 
 /// The TTL of the second key. Subtracting the remaining TTL gives the age of the success by the
@@ -30,6 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// A run that has succeeded.
 pub(super) struct Success {
+    locker: Locker,
     held: HeldLock,
     key: LockKey,
     skip_for: Duration,
@@ -37,28 +38,39 @@ pub(super) struct Success {
 
 impl Success {
     /// Keeps the lock of `held` as finished for `skip_for`, however the call ends from now on.
-    pub(super) fn new(held: HeldLock, key: LockKey, skip_for: Duration) -> Self {
+    pub(super) fn new(locker: Locker, held: HeldLock, key: LockKey, skip_for: Duration) -> Self {
         held.hold_at_least(skip_for);
         if !held.hold().is_kept() {
             let details = Details { skip_for: Some(skip_for), ..Details::of(held.key()) };
-            held.hold().context().metrics.log().write(Event::JobCanRepeat, details);
+            held.hold().metrics().log().write(Event::JobCanRepeat, details);
         }
-        Self { held, key, skip_for }
+        Self { locker, held, key, skip_for }
     }
 
     /// Makes sure that waiting calls see the success. Call this before the release.
     pub(super) async fn announce(&self) {
-        let Self { held, key, skip_for } = self;
-        let context = held.hold().context();
+        let Self { locker, held, key, skip_for } = self;
         // Like a holder, a waiting call may be paused or cut off from the store for up to a TTL.
-        let notice = context.settings.ttl().clamp(SHORTEST_NOTICE, TTL);
+        let notice = locker.settings().ttl().clamp(SHORTEST_NOTICE, TTL);
         // Only the release flags the job's key, and a task that has a handle delays the release.
         if *skip_for >= held.hold().age() + notice && !held.hold().is_shared() {
             return;
         }
         let mut fallback = KeepKey(Some(held));
-        if let Ok(true) = write(context, &key_of(context, key), &held.hold().owned().token.finished()).await {
+        if let Ok(true) = write(locker, &key_of(locker, key), &held.hold().token().finished()).await {
             fallback.0 = None;
+        }
+    }
+
+    /// Releases the lock of a successful run. If the store does not confirm that, the background task
+    /// retries, and [`is_shown_by`] recognizes the token meanwhile.
+    pub(super) async fn release(&self, lock: Reference) {
+        let Self { locker, held, .. } = self;
+        if matches!(lock.release().await, Err(LockError::Store(_))) && held.hold().is_kept() {
+            let now = locker.now();
+            let mut unconfirmed = locker.jobs().unconfirmed_successes.lock();
+            unconfirmed.retain(|(_, expires)| now < *expires);
+            unconfirmed.push((held.hold().token().clone(), now + locker.settings().ttl()));
         }
     }
 }
@@ -75,33 +87,18 @@ impl Drop for KeepKey<'_> {
     }
 }
 
-/// Releases the lock of a successful run. If the store does not confirm that, the background task
-/// retries, and [`is_shown_by`] recognizes the token meanwhile.
-pub(super) async fn release(lock: Reference) {
-    let held = HeldLock::watching(lock.hold());
-    if matches!(lock.release().await, Err(LockError::Store(_))) && held.hold().is_kept() {
-        let LockContext { engine, settings, .. } = &**held.hold().context();
-        let now = engine.clock.now();
-        let mut unconfirmed = engine.jobs.unconfirmed_successes.lock();
-        unconfirmed.retain(|(_, expires)| now < *expires);
-        unconfirmed.push((held.hold().owned().token.clone(), now + settings.ttl()));
-    }
-}
-
 /// Whether `holder` is a run that has succeeded.
-pub(super) fn is_shown_by(context: &LockContext, holder: &Holder) -> bool {
+pub(super) fn is_shown_by(locker: &Locker, holder: &Holder) -> bool {
     let is_holder = |(token, _): &(OwnerToken, Moment)| holder.token() == Some(token);
-    holder.is_finished() || context.engine.jobs.unconfirmed_successes.lock().iter().any(is_holder)
+    holder.is_finished() || locker.jobs().unconfirmed_successes.lock().iter().any(is_holder)
 }
 
 /// Stores `token` instead of any earlier success, and returns whether it did.
-async fn write(context: &LockContext, key: &LockKey, token: &OwnerToken) -> Result<bool, StoreError> {
-    let (store, timeout) = (&context.engine.store, context.settings.command_timeout());
-    let unanswered = Unanswered::new();
-    match store.acquire(Attempt::new(key, token, TTL, timeout, &unanswered)).await? {
+async fn write(locker: &Locker, key: &LockKey, token: &OwnerToken) -> Result<bool, StoreError> {
+    match locker.records().create(key, token, TTL, 1).await? {
         Acquire::Held(earlier) => {
             let Some(earlier) = earlier.token() else { return Ok(false) };
-            Ok(store.hand_over(Owned::new(key, earlier, timeout), token, TTL).await? == Release::Released)
+            locker.records().replace(key, [earlier, token], TTL).await
         }
         _ => Ok(true),
     }
@@ -110,15 +107,15 @@ async fn write(context: &LockContext, key: &LockKey, token: &OwnerToken) -> Resu
 /// Whether a run succeeded while a call waited. The call `began` then, and first found the lock held
 /// by `awaited`. The caller must hold the job's key.
 pub(super) async fn came_during_wait(
-    context: &LockContext,
+    locker: &Locker,
     key: &LockKey,
     began: Moment,
     awaited: Option<&OwnerToken>,
 ) -> Result<bool, AcquireError> {
-    let Some(success) = read(context, &key_of(context, key)).await? else { return Ok(false) };
+    let Some(success) = read(locker, &key_of(locker, key)).await? else { return Ok(false) };
     // The age covers a run that took over unseen, between two polls. The token covers a call that
     // began between a run's announcement and its release.
-    let waited = context.engine.clock.now().since(began);
+    let waited = locker.now().since(began);
     let is_recent = success.remaining().is_some_and(|left| TTL.saturating_sub(left) < waited);
     let is_awaited = awaited.is_some_and(|awaited| success.token() == Some(&awaited.finished()));
     Ok(success.is_finished() && (is_recent || is_awaited))
@@ -126,23 +123,23 @@ pub(super) async fn came_during_wait(
 
 /// Reads the second key, and retries for as long as the takeover does. In a cluster, another master
 /// can own this key, and can fail while the job's key is available.
-async fn read(context: &LockContext, key: &LockKey) -> Result<Option<Holder>, AcquireError> {
-    let LockContext { engine, settings, .. } = context;
+async fn read(locker: &Locker, key: &LockKey) -> Result<Option<Holder>, AcquireError> {
+    let settings = locker.settings();
     // After `TTL`, the success would have expired, and the call would repeat the work.
-    let give_up = engine.clock.now() + settings.max_wait().max(settings.ttl()).min(TTL);
+    let give_up = locker.now() + settings.max_wait().max(settings.ttl()).min(TTL);
     loop {
-        match engine.store.holder(key, settings.command_timeout()).await {
-            Err(error) if error.is_transient() && engine.clock.now() < give_up => {}
+        match locker.read(key).await {
+            Err(error) if error.is_transient() && locker.now() < give_up => {}
             result => return result.map_err(AcquireError::Store),
         }
         tokio::select! {
             biased;
-            () = engine.caller_refused() => return Err(AcquireError::ShuttingDown),
+            () = locker.until_refused() => return Err(AcquireError::ShuttingDown),
             () = sleep(RETRY_PAUSE) => {}
         }
     }
 }
 
-fn key_of(context: &LockContext, key: &LockKey) -> LockKey {
-    context.prefixed(&context.prefixed(key).without_prefix().job_success())
+fn key_of(locker: &Locker, key: &LockKey) -> LockKey {
+    locker.prefixed(&locker.prefixed(key).without_prefix().job_success())
 }

@@ -18,7 +18,8 @@ use super::retry_policy::READ_EVERY;
 use crate::clock::unix_millis;
 use crate::error::AcquireError;
 use crate::jobs::schedule::Tick;
-use crate::lock::{AcquireOptions, Limiter, Permit, Priority, Reference};
+use crate::jobs::shared::{Limiter, Permit, Priority};
+use crate::lock::{AcquireOptions, Reference};
 
 /// The status of a job that has passed the deadline for starting its run. Pausing for zero time
 /// makes the job check the store once more, in case another instance did the run, before it reports
@@ -68,7 +69,7 @@ impl Job {
     }
 
     pub(super) fn turns(&self, tick: &Tick) -> Arc<Limiter> {
-        self.group.turns(&self.locker.context.engine, tick.window)
+        self.group.turns(&self.locker, tick.window)
     }
 
     fn try_run_permit(&self, tick: &Tick) -> Option<RunPermit> {
@@ -124,9 +125,7 @@ impl Job {
     /// Reads who holds the job's key, and compares that holder with the previous poll.
     async fn poll_key(&self, followed: &mut Followed) -> ControlFlow<Status, KeyUse> {
         let _permit = followed.timed(|| self.group.store_permit(followed.priority)).await;
-        let context = &self.locker.context;
-        let (key, timeout) = (context.prefixed(&self.key), context.settings.command_timeout());
-        let Ok(holder) = context.engine.store.holder(&key, timeout).await else {
+        let Ok(holder) = self.locker.read(&self.locker.prefixed(&self.key)).await else {
             return Break(followed.later());
         };
         let current = holder.map_or(PolledKey::Free, |holder| PolledKey::Held(holder.token().cloned()));
@@ -207,14 +206,14 @@ impl Job {
         let max_wait = max_wait.min(self.time_left(&followed.tick).unwrap_or_default());
         // Ignore `max_waiters`, because requests may have filled the queue already. The job adds
         // only one extra waiter.
-        let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.context.options(max_wait) };
-        let began = followed.locker.context.engine.clock.now();
+        let options = AcquireOptions { max_waiters: usize::MAX, ..followed.locker.waiting(max_wait) };
+        let began = followed.locker.now();
         let result = tokio::select! {
             biased;
             key = followed.standby.acquire(options) => key_or_status(key, followed),
             status = self.until_tried_elsewhere(followed, READ_EVERY) => Break(status),
         };
-        followed.waited_for_key += followed.locker.context.engine.clock.now().since(began);
+        followed.waited_for_key += followed.locker.now().since(began);
         result
     }
 

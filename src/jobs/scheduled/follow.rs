@@ -25,8 +25,9 @@ use super::ticker::SLOW_STORE;
 use crate::clock::unix_millis;
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
+use crate::jobs::shared::Permit;
 use crate::jobs::standby::Standby;
-use crate::lock::{Locker, Permit};
+use crate::lock::Locker;
 use crate::store::StoreError;
 use crate::telemetry::{Details, Event};
 
@@ -186,7 +187,7 @@ impl Job {
     /// per-tick lock (the mark), because reading the record too would double the number of
     /// commands.
     async fn poll_mark(&self, followed: &Followed, limit: Duration) {
-        let clock = &self.locker.context.engine.clock;
+        let clock = self.locker.clock();
         let end = clock.now() + limit;
         while clock.now() + followed.retry_after < end {
             sleep(followed.retry_after).await;
@@ -267,7 +268,7 @@ impl Job {
                 Status::ThisTickRunning
             }
             Some(record) if record.state == TryState::Running => Status::OtherTickRunning,
-            record => match followed.retries.wait(record, version.age, &self.locker.context.engine.clock) {
+            record => match followed.retries.wait(record, version.age, self.locker.clock()) {
                 Duration::ZERO => Status::Open,
                 pause => Status::Paused(pause),
             },

@@ -6,8 +6,9 @@ use parking_lot::Mutex;
 
 use super::retry_policy::RetryPolicy;
 use crate::jobs::schedule::Tick;
+use crate::jobs::shared::{Permit, Priority};
 use crate::jobs::standby::Standby;
-use crate::lock::{AcquireOptions, IfHeld, Locker, Permit, Priority, ProvisionalLocks};
+use crate::lock::{AcquireOptions, IfHeld, Locker, ProvisionalLocks};
 use crate::store::OwnerToken;
 
 /// The tick (due time) that this instance is trying to run, or whose result it is waiting for.
@@ -67,7 +68,7 @@ impl Followed {
     /// Adds the wait for a store permit to `waited_for_store`. `acquire` is a closure because a
     /// future in an argument would take up twice its size in each waiting job.
     pub(super) async fn timed<F: Future<Output = Permit>>(&self, acquire: impl FnOnce() -> F) -> Permit {
-        let clock = &self.locker.context.engine.clock;
+        let clock = self.locker.clock();
         let began = clock.now();
         let permit = acquire().await;
         *self.waited_for_store.lock() += clock.now().since(began);
@@ -81,11 +82,11 @@ impl Followed {
     }
 
     pub(super) fn standing_by(&self) -> AcquireOptions {
-        AcquireOptions { if_held: IfHeld::StandBy, ..self.locker.context.skipping(Duration::ZERO) }
+        AcquireOptions { if_held: IfHeld::StandBy, ..self.locker.skipping(Duration::ZERO) }
     }
 
     pub(super) fn provisional(&self) -> ProvisionalLocks {
-        ProvisionalLocks::new(&self.locker.context, 2, &self.standing_by())
+        ProvisionalLocks::new(&self.locker, 2, &self.standing_by())
     }
 
     /// Returns the status that pauses the job after a store error. The store has already logged the

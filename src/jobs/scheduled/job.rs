@@ -17,8 +17,9 @@ use super::retry_policy::{POLL_INTERVAL, READ_EVERY};
 use super::ticker::{NextTick, Ticker};
 use crate::clock::WallTime;
 use crate::jobs::schedule::{Schedule, Tick};
+use crate::jobs::shared::{JobGroup, Priority};
 use crate::key::LockKey;
-use crate::lock::{Engine, JobGroup, Locker, Priority};
+use crate::lock::Locker;
 use crate::telemetry::{Details, Event, JobMetrics};
 
 /// How long to wait before reporting two jobs with the same key as duplicates. When an application
@@ -51,24 +52,18 @@ impl Job {
     pub(super) fn new(locker: Locker, key: &LockKey, mut schedule: Schedule) -> Self {
         // The locks of a stopped retry are left to expire, and their last renewal may be in flight.
         schedule.reserve = locker.settings().ttl() + locker.settings().command_timeout();
-        let engine = &locker.context.engine;
         // Runs must not overlap, so the key must not be a semaphore. `without_prefix` removes any
         // `at_most` limit along with the prefix.
-        let key = locker.context.prefixed(key).without_prefix();
-        let signalled = engine.shutdown.signalled.clone();
-        let metrics = JobMetrics::new(
-            locker.metrics(),
-            &engine.names,
-            locker.context.prefixed(&key),
-            signalled.clone(),
-        );
-        let group = JobGroup::join(engine, locker.metrics().name());
+        let key = locker.prefixed(key).without_prefix();
+        let signalled = locker.stop_requested().clone();
+        let metrics = locker.metrics_of_scheduled_job(&key);
+        let group = JobGroup::join(&locker, locker.metrics().name());
         Self {
             has_failed: false,
             last_turn_here: None,
             max_tries: schedule.max_tries,
             max_concurrent: schedule.max_concurrent,
-            ticker: Ticker::new(schedule.clone(), engine.clock.clone(), metrics.clone()),
+            ticker: Ticker::new(schedule.clone(), locker.clock().clone(), metrics.clone()),
             record: Reconciler::new(locker.clone(), key.clone(), schedule, metrics.clone(), &group),
             group,
             locker,
@@ -127,7 +122,7 @@ impl Job {
         }
     }
 
-    /// Registers the job with its engine, and logs configuration mistakes: a limit of zero, or a
+    /// Registers the job with its locker, and logs configuration mistakes: a limit of zero, or a
     /// duplicate key.
     async fn register(&self) -> Registered {
         if self.max_tries == 0 {
@@ -140,7 +135,7 @@ impl Job {
                 &"max_concurrent is 0, so 1 is used instead: set it to at least 1",
             );
         }
-        let registered = Registered::new(&self.locker.context.engine, &self.key);
+        let registered = Registered::new(&self.locker, &self.key);
         if registered.is_shared() {
             sleep(ABORT_GRACE).await;
             if registered.is_shared() {
@@ -178,24 +173,24 @@ async fn catch_up(record: &mut Reconciler, group: &JobGroup, awaited: Option<Wal
 
 /// A guard that keeps a job registered in [`Engine::jobs`], so that duplicate keys can be detected.
 struct Registered {
-    engine: Arc<Engine>,
+    locker: Locker,
     key: LockKey,
 }
 
 impl Registered {
-    fn new(engine: &Arc<Engine>, key: &LockKey) -> Self {
-        *engine.jobs.scheduled.lock().entry(key.clone()).or_default() += 1;
-        Self { engine: Arc::clone(engine), key: key.clone() }
+    fn new(locker: &Locker, key: &LockKey) -> Self {
+        *locker.jobs().scheduled.lock().entry(key.clone()).or_default() += 1;
+        Self { locker: locker.clone(), key: key.clone() }
     }
 
     fn is_shared(&self) -> bool {
-        self.engine.jobs.scheduled.lock().get(&self.key).is_some_and(|count| *count > 1)
+        self.locker.jobs().scheduled.lock().get(&self.key).is_some_and(|count| *count > 1)
     }
 }
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        let mut jobs = self.engine.jobs.scheduled.lock();
+        let mut jobs = self.locker.jobs().scheduled.lock();
         match jobs.get_mut(&self.key) {
             Some(count @ 2..) => *count -= 1,
             _ => drop(jobs.remove(&self.key)),

@@ -30,7 +30,7 @@ pub(super) struct LateRetry {
 impl Job {
     /// Returns `None` unless a try of `tick` that starts now is late, and another tick follows.
     pub(super) fn late_retry(&self, tick: &Tick, key: &HeldLock) -> Option<LateRetry> {
-        let clock = &self.locker.context.engine.clock;
+        let clock = self.locker.clock();
         let is_late = tick.window < tick.retry_window && tick.age(clock.wall_time()) >= tick.window;
         (is_late && tick.period.is_some()).then(|| LateRetry {
             tick: *tick,

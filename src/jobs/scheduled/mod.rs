@@ -381,7 +381,7 @@ impl Run {
     /// [`start_within`](Schedule::start_within) comes first. With [`max_tries(1)`](Schedule::max_tries),
     /// continue instead of stopping early, because the run may still finish before the drain times out.
     pub fn is_shutting_down(&self) -> bool {
-        self.held.hold().context().engine.shutdown.has_begun()
+        self.held.hold().draining().is_cancelled()
     }
 
     /// Waits until [`Locker::drain`] is called. Returns immediately if
@@ -392,6 +392,6 @@ impl Run {
     ///
     /// Can be dropped and called again at any time.
     pub async fn shutting_down(&self) {
-        self.held.hold().context().engine.shutdown.until_begun().await;
+        self.held.hold().draining().cancelled().await;
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use crate::clock::unix_millis;
 use crate::jobs::schedule::Tick;
+use crate::jobs::shared::Priority;
 use crate::key::LockKey;
-use crate::lock::Priority;
 
 /// Returns a pseudorandom sort key for jobs that are due at the same time.
 ///

@@ -43,7 +43,7 @@ impl Job {
         let per_job = for_all_jobs.mul_f64(self.run_limit() as f64 / self.group.size() as f64);
         let longest = per_job.min(followed.retries.pause);
         let pause = (FIRST_PAUSE * GROWTH.saturating_pow(earlier_failures)).min(longest);
-        let rest = (began + pause).since(self.locker.context.engine.clock.now());
+        let rest = (began + pause).since(self.locker.now());
         // Any success shows that the instance works, and ends all pauses.
         let success = async { drop(failures.changed().await) };
         self.signalled.run_until_cancelled(timeout(rest.min(time_left), success)).await;

@@ -24,7 +24,8 @@ use crate::clock::{Clock, WallTime, unix_millis};
 use crate::error::{AcquireError, LostReason};
 use crate::jobs::failure::describe_panic;
 use crate::jobs::schedule::Tick;
-use crate::lock::{HeldLock, Permit, Priority, ProvisionalLocks, Reference, Scope, Work, WorkKind};
+use crate::jobs::shared::{Permit, Priority};
+use crate::lock::{HeldLock, ProvisionalLocks, Reference, Work, WorkKind};
 use crate::telemetry::{Details, Event, RunOutcome};
 
 /// The positions of a run's two locks in `ProvisionalLocks`. `KEY` locks the job as a whole, and
@@ -68,7 +69,7 @@ impl Job {
         Admitted { key, run_permit, store_permit }: Admitted,
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
-        let began = self.locker.context.engine.clock.now();
+        let began = self.locker.now();
         let (held, locks) = (HeldLock::watching(key.hold()), followed.provisional());
         locks.put(KEY, key);
         let begin = async {
@@ -130,7 +131,7 @@ impl Job {
     pub(super) fn start_window(&self, tick: &Tick) -> StartWindow {
         StartWindow {
             times: tick.due..tick.due + self.record.window_of(tick).max(MIN_START_WINDOW),
-            clock: self.locker.context.engine.clock.clone(),
+            clock: self.locker.clock().clone(),
             signalled: self.signalled.clone(),
         }
     }
@@ -198,8 +199,7 @@ impl Job {
         [key, mark]: [&HeldLock; 2],
         work: &mut impl FnMut(Run) -> F,
     ) -> Status {
-        let (tick, engine) = (followed.tick, &key.hold().context().engine);
-        let began = engine.clock.now();
+        let (tick, began) = (followed.tick, self.locker.now());
         self.last_turn_here = Some(unix_millis(tick.due));
         // Record a failure up front, and overwrite it with the real outcome below. If the work's
         // destructor panics before then, the try still counts as failed.
@@ -208,9 +208,7 @@ impl Job {
         self.metrics
             .write(Event::RunStarted, Details { try_number: Some(number), ..Details::of_tick(tick.due) });
         let until_next = tick.period.unwrap_or_default().saturating_sub(tick.age(self.ticker.now()));
-        let scope =
-            Scope::new(&self.locker.context, [key.hold(), mark.hold()], WorkKind::Scheduled(until_next))
-                .begin();
+        let scope = self.locker.scope(WorkKind::Scheduled(until_next), [key.hold(), mark.hold()]).begin();
         let run = Run { due: tick.due, held: HeldLock::lending(key.hold()) };
         // Call `work` inside the future, so that a panic in the closure itself is caught too.
         let work = async move { work(run).await.map_or_else(WorkEnd::Error, |()| WorkEnd::Success) };
@@ -226,17 +224,17 @@ impl Job {
             Ok(WorkEnd::Success) => (RunOutcome::Succeeded, None),
             // Returning an error is how a job stops early during a shutdown. If that counted as a
             // failure, a rolling restart would raise an alert.
-            Ok(WorkEnd::Error(error)) if engine.shutdown.has_begun() => (RunOutcome::Stopped, Some(error)),
+            Ok(WorkEnd::Error(error)) if self.locker.is_shutting_down() => (RunOutcome::Stopped, Some(error)),
             Ok(WorkEnd::Error(error)) => (RunOutcome::Failed, Some(error)),
             Ok(WorkEnd::Panic(panic)) => (RunOutcome::Panicked, Some(panic)),
-            Err(lost @ LostReason::MaxHold) if !engine.shutdown.has_begun() => {
+            Err(lost @ LostReason::MaxHold) if !self.locker.is_shutting_down() => {
                 (RunOutcome::Failed, Some(lost.to_string()))
             }
             Err(lost) => (RunOutcome::Stopped, Some(lost.to_string())),
         };
         counted.ended(outcome);
         self.has_failed = matches!(outcome, RunOutcome::Failed | RunOutcome::Panicked);
-        let (now, time_left) = (engine.clock.now(), self.time_left(&tick));
+        let (now, time_left) = (self.locker.now(), self.time_left(&tick));
         followed.inherited_delay = followed.inherited_delay.saturating_sub(now.since(began));
         let details = Details {
             try_number: Some(number),
@@ -280,8 +278,7 @@ impl Job {
     /// on the store when thousands of runs start or end together. The wait is cancelled when a
     /// drain ends or times out, so that an unresponsive store cannot delay process exit by minutes.
     async fn permit_with_locks(&self) -> Option<Permit> {
-        let closed = &self.locker.context.engine.shutdown.closed;
-        closed.run_until_cancelled(self.group.store_permit(Priority::Urgent)).await
+        self.locker.unless_drained(self.group.store_permit(Priority::Urgent)).await
     }
 
     /// Stores the run's result, then releases the per-tick lock (the mark), then the job's key. The

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::engine::Engine;
+use crate::lock::Locker;
 
 /// The maximum number of callers waiting for one key. This bounds the burst of cache reads when the
 /// value becomes available and they all wake up.
@@ -113,7 +113,7 @@ impl Caller<'_> {
     /// Set `has_waited` if the caller was woken before and still got a cache miss. The caller is
     /// then told to re-read the cache only once another caller has found the value there
     /// (`Filled::Found`). This keeps each failed computation from making all callers re-read.
-    pub(crate) async fn wait(&self, engine: &Engine, has_waited: bool) -> Woken<'_> {
+    pub(crate) async fn wait(&self, locker: &Locker, has_waited: bool) -> Woken<'_> {
         let mut fills = self.flight.fills.subscribe();
         let announced = async {
             while fills.changed().await.is_ok() && has_waited && *fills.borrow() != Filled::Found {}
@@ -125,10 +125,10 @@ impl Caller<'_> {
                 // Register for the notification before checking the permit, so that the wakeup is
                 // not lost if the permit is returned right after the check.
                 returned.as_mut().enable();
-                if let Some(permit) = self.flight.take_permit(engine.clock.now()) {
+                if let Some(permit) = self.flight.take_permit(locker.now()) {
                     return Woken::Permit(permit);
                 }
-                if engine.is_down() {
+                if locker.is_store_down() {
                     return Woken::Outage;
                 }
                 tokio::select! {

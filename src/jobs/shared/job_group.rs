@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use super::limiter::{Expiry, Limiter, Permit, Priority};
 use super::round_trip::RoundTrip;
 use crate::clock::Moment;
-use crate::lock::engine::Engine;
+use crate::lock::Locker;
 
 /// How many jobs with the same name may send commands concurrently. This is enough to keep a
 /// low-latency Redis busy, yet requests on the same connection queue behind only a few dozen
@@ -82,16 +82,16 @@ impl StoreLimit {
 
 impl JobGroup {
     /// Adds a job to the group for `name`. The job is a member until the returned `Arc` is dropped.
-    pub(crate) fn join(engine: &Arc<Engine>, name: &'static str) -> Arc<Self> {
-        let mut groups = engine.jobs.groups.lock();
+    pub(crate) fn join(locker: &Locker, name: &'static str) -> Arc<Self> {
+        let mut groups = locker.jobs().groups.lock();
         let entry = groups.entry(name).or_default();
         let group = entry.upgrade().unwrap_or_else(|| {
             Arc::new(Self {
                 store: Arc::new(StoreLimit {
-                    limiter: Limiter::new(engine, Expiry::WhenStuck),
+                    limiter: Limiter::new(locker, Expiry::WhenStuck),
                     round_trip: Mutex::default(),
                 }),
-                runs: Limiter::new(engine, Expiry::Never),
+                runs: Limiter::new(locker, Expiry::Never),
                 turns: Mutex::default(),
                 watching: Semaphore::new(MAX_WAITING_IN_STORE),
                 queueing: Arc::new(Semaphore::new(MAX_WAITING_IN_STORE)),
@@ -111,10 +111,10 @@ impl JobGroup {
     /// Returns the limiter in which jobs with about this `window` wait for their *turn* to take one
     /// of the permits in `runs`. A failed try keeps its turn for a part of its window. If all jobs
     /// shared their turns, that pause of a daily job would outlast the window of a frequent one.
-    pub(crate) fn turns(&self, engine: &Arc<Engine>, window: Duration) -> Arc<Limiter> {
+    pub(crate) fn turns(&self, locker: &Locker, window: Duration) -> Arc<Limiter> {
         let mut turns = self.turns.lock();
         let limiter = turns.entry(window.as_millis().max(1).ilog2());
-        Arc::clone(limiter.or_insert_with(|| Limiter::new(engine, Expiry::Never)))
+        Arc::clone(limiter.or_insert_with(|| Limiter::new(locker, Expiry::Never)))
     }
 
     pub(crate) fn run_succeeded(&self) {

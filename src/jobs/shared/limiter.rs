@@ -10,14 +10,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::clock::Moment;
-use crate::lock::engine::Engine;
-use crate::lock::engine::background::{Scheduled, TimerSlot};
-use crate::lock::engine::outage::MeteredStore;
+use crate::lock::Locker;
 
 /// The delay before the background task checks whether waiting jobs can use a free or expired
 /// permit.
@@ -60,9 +57,8 @@ pub(super) enum Expiry {
 }
 
 pub(crate) struct Limiter {
-    engine: Arc<Engine>,
+    locker: Locker,
     expiry: Expiry,
-    slot: TimerSlot,
     state: Mutex<State>,
 }
 
@@ -86,7 +82,7 @@ struct State {
     last_id: u64,
     /// The id of the most recently returned permit, and how long that permit was held.
     last_returned: Option<(u64, Duration)>,
-    sweep_at: Option<Moment>,
+    is_sweep_scheduled: bool,
 }
 
 impl State {
@@ -119,13 +115,8 @@ impl State {
 }
 
 impl Limiter {
-    pub(super) fn new(engine: &Arc<Engine>, expiry: Expiry) -> Arc<Self> {
-        Arc::new(Self {
-            engine: Arc::clone(engine),
-            expiry,
-            slot: TimerSlot::default(),
-            state: Mutex::default(),
-        })
+    pub(super) fn new(locker: &Locker, expiry: Expiry) -> Arc<Self> {
+        Arc::new(Self { locker: locker.clone(), expiry, state: Mutex::default() })
     }
 
     /// Changes what is added to the limits of all waiters. The next sweep wakes those that now fit.
@@ -145,7 +136,7 @@ impl Limiter {
             return None;
         }
         let id = state.next_id();
-        state.permits.insert(id, self.engine.clock.now());
+        state.permits.insert(id, self.locker.now());
         Some(Permit { limiter: Arc::clone(self), id })
     }
 
@@ -190,35 +181,23 @@ impl Limiter {
         let count = count.min(state.free_for_waiters());
         let woken: Vec<_> = std::iter::from_fn(|| state.queue.pop_first()).take(count).collect();
         let awaits_expiry = self.expiry == Expiry::WhenStuck && !state.queue.is_empty();
-        let schedules_sweep = state.sweep_at.is_none() && (awaits_expiry || state.free_for_waiters() > 0);
-        if schedules_sweep {
-            state.sweep_at = Some(self.engine.clock.now() + SWEEP_AFTER);
-        }
+        let schedules_sweep = !state.is_sweep_scheduled && (awaits_expiry || state.free_for_waiters() > 0);
+        state.is_sweep_scheduled |= schedules_sweep;
         drop(state);
         drop(woken);
         if schedules_sweep {
-            self.engine.background.schedule(self);
+            let this = Arc::clone(self);
+            self.locker.call_at(self.locker.now() + SWEEP_AFTER, move |now| this.sweep(now));
         }
     }
-}
 
-impl Scheduled for Limiter {
-    fn slot(&self) -> &TimerSlot {
-        &self.slot
-    }
-
-    fn due_at(&self) -> Option<Moment> {
-        self.state.lock().sweep_at
-    }
-
-    fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
+    fn sweep(self: &Arc<Self>, now: Moment) {
         let mut state = self.state.lock();
-        state.sweep_at = None;
+        state.is_sweep_scheduled = false;
         if self.expiry == Expiry::WhenStuck {
             state.expire_stuck_permits(now);
         }
         self.wake_and_unlock(state, usize::MAX);
-        None
     }
 }
 
@@ -244,7 +223,7 @@ impl Drop for Permit {
     fn drop(&mut self) {
         let mut state = self.limiter.state.lock();
         if let Some(taken_at) = state.permits.remove(&self.id) {
-            state.last_returned = Some((self.id, self.limiter.engine.clock.now().since(taken_at)));
+            state.last_returned = Some((self.id, self.limiter.locker.now().since(taken_at)));
             self.limiter.wake_and_unlock(state, 1);
         }
     }

@@ -1,4 +1,4 @@
-//! The part of the engine's state that only `src/jobs` uses. No request touches it.
+//! The state that the jobs of a locker and its clones share. No request touches it.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -24,13 +24,13 @@ pub(crate) use self::job_group::{JobGroup, StoreLimit};
 pub(crate) use self::limiter::{Limiter, Permit, Priority};
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::Hold;
+use crate::lock::{Hold, Locker};
 use crate::store::OwnerToken;
 
 #[derive(Default)]
 pub(crate) struct Jobs {
     pub(crate) flights: Flights,
-    /// The keys of the scheduled jobs that run on this engine, and how many jobs use each key.
+    /// The keys of the scheduled jobs that run in this process, and how many jobs use each key.
     pub(crate) scheduled: Mutex<BTreeMap<LockKey, u32>>,
     /// The tokens of successful `run_once` calls that the store has not flagged as finished yet, and
     /// when each expires at the latest.
@@ -40,4 +40,10 @@ pub(crate) struct Jobs {
     /// The locks for the leader elections in which this process is currently the leader.
     /// `is_leader` searches this list, and `leadership_changed` waits for it to change.
     pub(crate) leaders: watch::Sender<Vec<Weak<Hold>>>,
+}
+
+impl Locker {
+    pub(super) fn jobs(&self) -> &Jobs {
+        self.shared_state()
+    }
 }

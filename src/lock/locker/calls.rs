@@ -2,16 +2,41 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::acquire::{StartDelay, acquire};
 use super::{Locker, several};
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::table::{AcquireOptions, IfHeld};
-use crate::lock::work::{Hold, Locks, Reference};
+use crate::lock::engine::{AcquireOptions, IfDown, IfHeld};
+use crate::lock::work::{Hold, Locks, Reference, Scope, WorkKind};
 use crate::telemetry::{AcquisitionOutcome, CallMetrics};
 
 impl Locker {
+    /// Returns the options for an acquisition that starts now, and waits up to `max_wait` for a held lock.
+    pub(crate) fn waiting(&self, max_wait: Duration) -> AcquireOptions {
+        self.context.options(max_wait)
+    }
+
+    /// Returns the options for an acquisition that gives up if the lock is held. Store errors are
+    /// retried for up to `limit`, unless the store is already known to be down.
+    pub(crate) fn skipping(&self, limit: Duration) -> AcquireOptions {
+        if self.is_store_down() {
+            return AcquireOptions { if_held: IfHeld::Skip, ..self.waiting(Duration::ZERO) };
+        }
+        self.despite_outage(IfHeld::Skip, limit)
+    }
+
+    /// Returns the options for an acquisition that asks even a store that is known to be down.
+    pub(crate) fn despite_outage(&self, if_held: IfHeld, limit: Duration) -> AcquireOptions {
+        AcquireOptions { if_held, if_down: IfDown::Ask, ..self.waiting(limit) }
+    }
+
+    /// Creates the scope of work that the running code starts under `holds`.
+    pub(crate) fn scope<'a>(&self, kind: WorkKind, holds: impl IntoIterator<Item = &'a Arc<Hold>>) -> Scope {
+        Scope::new(&self.context, holds, kind)
+    }
+
     /// Acquires `key` for a public method, and counts that as a call.
     pub(crate) async fn run_call(
         &self,

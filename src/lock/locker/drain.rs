@@ -111,13 +111,13 @@ impl Locker {
     /// Whether a [drain](Self::drain) has begun. [`serve_until`](Self::serve_until) starts its drain at most
     /// a tenth of its timeout after the signal.
     pub fn is_shutting_down(&self) -> bool {
-        self.context.engine.shutdown.has_begun()
+        self.context.engine.shutdown.begun.is_cancelled()
     }
 
     /// Resolves when [`is_shutting_down`](Self::is_shutting_down) is true. The future borrows nothing, so a
     /// [stream that only reads](crate::guide::layers#streams-at-a-shutdown) can own it, as in `take_until`.
     pub fn shutting_down(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.context.engine.shutdown.until_begun()
+        self.context.engine.shutdown.begun.clone().cancelled_owned()
     }
 
     /// Returns the locks that delay a drain, including lost locks whose work is still running.
@@ -129,7 +129,7 @@ impl Locker {
     fn log_awaited(&self) {
         let engine = &self.context.engine;
         for hold in self.awaited_holds() {
-            hold.context().metrics.log().of_key(Event::DrainWaitsForWork, hold.key());
+            hold.metrics().log().of_key(Event::DrainWaitsForWork, hold.key());
         }
         let error = engine.availability.fails_fast(engine.clock.now());
         for (lock, key) in engine.table.orphaned().into_iter().take(MAX_LOGGED) {
@@ -158,7 +158,7 @@ impl Locker {
         let has_ended = timeout(TO_STOP + self.settings().command_timeout() * 2, stop).await.is_ok();
         let running: Vec<_> = asked.values().filter(|hold| hold.delays_drain()).collect();
         for hold in &running {
-            hold.context().metrics.log().of_key(Event::UsedAfterDrain, hold.key());
+            hold.metrics().log().of_key(Event::UsedAfterDrain, hold.key());
         }
         // Report zero unfinished locks if all were released in time. `shutdown.tasks` could
         // overcount here, because it briefly includes new requests that are about to be rejected.

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::clock::Clock;
 use crate::key::LockKey;
-use crate::lock::{Effect, KeeperMode, Locker, LossSignal, Parked, Reference, Scope, Work, WorkKind};
+use crate::lock::{Effect, KeeperMode, Locker, Parked, Reference, Work, WorkKind};
 use crate::store::MemoryStore;
 use crate::sync::Mutex;
 
@@ -49,10 +49,10 @@ impl Process {
 
     /// A response stream that is polled twice, unless its client leaves. Returns whether it was cut.
     fn stream(&self, lock: Reference, effect: Effect) -> bool {
-        let scope = Scope::new(&self.locker.context, [lock.hold()], WorkKind::Handler);
+        let scope = self.locker.scope(WorkKind::Handler, [lock.hold()]);
         let mut work = Work::declared(WorkKind::Stream, Arc::new(scope), effect, ());
         work.begin();
-        let mut parked = Parked::new(LossSignal::of([lock.hold()]));
+        let mut parked = Parked::new(work.scope().loss_signal());
         let has_ended = (0..2).all(|_| {
             parked.park();
             let poll = |_: &mut Context<'_>| assert!(self.is_token_stored(), "removed under a stream");

@@ -11,12 +11,13 @@ use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
+use super::{Locker, Records};
 use crate::clock::Moment;
-use crate::lock::engine::background::{Scheduled, TimerSlot};
-use crate::lock::engine::claim::log_revocation;
-use crate::lock::engine::outage::MeteredStore;
-use crate::lock::engine::table::{AcquireOptions, Interruption, POLL_GRACE, STEP_EVERY};
-use crate::lock::engine::{Engine, LockContext};
+use crate::key::LockKey;
+use crate::lock::engine::{
+    AcquireOptions, Engine, Interruption, MeteredStore, POLL_GRACE, STEP_EVERY, Scheduled, TimerSlot,
+    log_revocation,
+};
 use crate::lock::work::Reference;
 
 /// The locks that an acquire call has obtained but not yet returned to its caller, in the same
@@ -46,11 +47,11 @@ struct State {
 type Undo = Box<dyn FnOnce(Arc<dyn MeteredStore>) -> BoxFuture<'static, ()> + Send>;
 
 impl ProvisionalLocks {
-    pub(crate) fn new(context: &LockContext, keys: usize, options: &AcquireOptions) -> Self {
+    pub(crate) fn new(locker: &Locker, keys: usize, options: &AcquireOptions) -> Self {
         let locks = (0..keys).map(|_| None).collect();
-        let polled_at = context.engine.clock.now();
+        let polled_at = locker.now();
         Self(Arc::new(Shared {
-            engine: Arc::clone(&context.engine),
+            engine: Arc::clone(&locker.context.engine),
             poll_timeout: STEP_EVERY + POLL_GRACE + options.extra_grace,
             slot: TimerSlot::default(),
             state: Mutex::new(State { locks, polled_at, is_scheduled: false, is_revoked: false, undo: None }),
@@ -60,12 +61,12 @@ impl ProvisionalLocks {
     /// Waits for `delay`, so that a previous holder can notice that it lost the lock, and then
     /// returns `lock`.
     pub(crate) async fn after_delay(
-        context: &LockContext,
+        locker: &Locker,
         options: &AcquireOptions,
         lock: Reference,
         delay: Duration,
     ) -> Result<Reference, Interruption> {
-        let provisional = Self::new(context, 1, options);
+        let provisional = Self::new(locker, 1, options);
         provisional.put(0, lock);
         Ok(provisional.into_locks_after(delay).await?.remove(0))
     }
@@ -91,7 +92,12 @@ impl ProvisionalLocks {
 
     /// Registers `undo` to run just before the background task releases these locks, which happens
     /// if the call's future stops being polled.
-    pub(crate) fn undo_with(&self, undo: Undo) {
+    pub(crate) fn undo_with<F>(&self, locker: &Locker, undo: impl FnOnce(Records) -> F + Send + 'static)
+    where
+        F: Future<Output = ()> + Send + 'static,
+    {
+        let timeout = locker.settings().command_timeout();
+        let undo: Undo = Box::new(move |store| Box::pin(undo(Records { store, timeout })));
         let _earlier = self.0.state.lock().undo.replace(undo);
     }
 
@@ -163,6 +169,21 @@ impl ProvisionalLocks {
     }
 }
 
+impl Locker {
+    /// Records in the log and metrics that work under a newly acquired lock is being delayed,
+    /// because Redis may have restarted or failed over.
+    pub(crate) fn note_delay(&self, key: &LockKey, delay: Duration) {
+        self.metrics().log().debug(
+            key,
+            format_args!(
+                "lock delayed by {delay:?}: Redis may have restarted or failed over, so a previous \
+                 holder gets time to stop"
+            ),
+        );
+        self.context.engine.probe.meter.metrics.delayed();
+    }
+}
+
 impl Drop for ProvisionalLocks {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
@@ -203,7 +224,7 @@ impl Scheduled for Shared {
         let undo = state.undo.take().filter(|_| !locks.is_empty());
         drop(state);
         for lock in &locks {
-            log_revocation(&lock.hold().context().metrics, lock.hold().key());
+            log_revocation(lock.hold().metrics(), lock.hold().key());
         }
         let undo = undo?(Arc::clone(store));
         Some(Box::pin(async move {

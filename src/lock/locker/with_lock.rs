@@ -9,8 +9,8 @@ use tokio::task::JoinHandle;
 use super::Locker;
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::engine::table::AcquireOptions;
-use crate::lock::work::{HeldLock, Locks, Reference, Scope, Work, WorkKind, boxed_work, release_all};
+use crate::lock::engine::AcquireOptions;
+use crate::lock::work::{HeldLock, Locks, Reference, Work, WorkKind, boxed_work};
 
 impl Locker {
     /// Acquires the lock, runs `work` and releases the lock.
@@ -196,7 +196,7 @@ impl Locker {
 
     pub(super) fn call_options(&self) -> AcquireOptions {
         match self.settings().max_wait() {
-            Duration::ZERO if self.context.is_no_wait => self.context.skipping(Duration::ZERO),
+            Duration::ZERO if self.context.is_no_wait => self.skipping(Duration::ZERO),
             max_wait => self.context.options(max_wait),
         }
     }
@@ -207,15 +207,12 @@ impl Locker {
         locks: &Locks,
         work: impl FnOnce() -> F,
     ) -> Work<Pin<Box<F>>> {
-        Work::new(
-            Scope::new(&self.context, locks.iter().map(Reference::hold), kind).begin(),
-            boxed_work(work),
-        )
+        Work::new(self.scope(kind, locks.iter().map(Reference::hold)).begin(), boxed_work(work))
     }
 }
 
 pub(super) async fn run<F: Future + Unpin>(locks: Locks, work: Work<F>) -> Result<F::Output, LockError> {
     let output = work.await?;
-    release_all(locks).await;
+    Reference::release_all(locks).await;
     Ok(output)
 }

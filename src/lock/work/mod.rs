@@ -10,6 +10,7 @@
 //! [`hold`] counts what uses each lock, and ends its lease. This module also has the handles that the
 //! application gets.
 
+pub(crate) mod current_work;
 mod guard;
 mod held_lock;
 mod held_locks;
@@ -35,14 +36,12 @@ use tracing::{Instrument, Span};
 pub use self::guard::LockGuard;
 pub use self::held_lock::HeldLock;
 pub use self::held_locks::HeldLocks;
-use self::hold::OneThread;
-pub(crate) use self::hold::{Cause, Hold, Locks, LossSignal, Parked, Reference, Uses, release_all};
+pub(crate) use self::hold::{Cause, Hold, Locks, Parked, Reference, Uses};
+use self::hold::{LossSignal, OneThread};
 use self::limit::Grace;
 use self::rules::{Around, IfDropped, Rules};
 pub(crate) use self::rules::{Effect, WorkKind};
-pub(crate) use self::scope::{
-    Scope, current_work_timed_out, is_being_stopped, is_in_detached_work, is_of_current_work, runs_under,
-};
+pub(crate) use self::scope::Scope;
 use crate::error::{LockError, LostReason};
 
 /// Builds the task of detached work. This is a function pointer, because a destructor cannot ask for
@@ -272,7 +271,7 @@ impl<F: Future + Unpin + Send + 'static> Work<F> {
         let task = async move {
             let output = (&mut self).await?;
             if let Some(task) = &mut self.task {
-                release_all(std::mem::take(&mut task.locks)).await;
+                Reference::release_all(std::mem::take(&mut task.locks)).await;
             }
             Ok(output)
         };

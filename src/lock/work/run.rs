@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 
 use super::held_lock::HeldLock;
 use super::held_locks::HeldLocks;
-use super::hold::{Locks, release_all};
+use super::hold::{Locks, Reference};
 use super::scope::Scope;
 use super::{Effect, Work, WorkKind, boxed_work};
 use crate::error::LostReason;
@@ -77,7 +77,7 @@ async fn run_under<F: Future + Unpin>(locks: &[HeldLock], work: F) -> Result<F::
     .await;
     let given_up = { run }.end();
     if !given_up.is_empty() {
-        Box::pin(release_all(given_up)).await;
+        Box::pin(Reference::release_all(given_up)).await;
     }
     result
 }

@@ -10,11 +10,12 @@ use tokio::runtime::Handle;
 use tokio::task;
 use tracing::Span;
 
-use super::hold::{Cause, Hold, Reference};
+use super::hold::{Cause, Hold, LossSignal, Reference};
 use super::rules::{Around, Rules, WorkKind};
 use crate::error::LostReason;
 use crate::lock::engine::LockContext;
-use crate::store::OwnerToken;
+use crate::lock::settings::LockSettings;
+use crate::telemetry::LockMetrics;
 
 tokio::task_local! {
     /// The scope of the work that this task is polling or dropping right now.
@@ -44,7 +45,7 @@ pub(crate) struct Scope {
 
 impl Scope {
     /// Creates the scope of work that the running code starts under `holds`.
-    pub(crate) fn new<'a>(
+    pub(in crate::lock) fn new<'a>(
         context: &Arc<LockContext>,
         holds: impl IntoIterator<Item = &'a Arc<Hold>>,
         kind: WorkKind,
@@ -97,8 +98,17 @@ impl Scope {
         drop(CURRENT.scope(Arc::clone(self), ready(work)));
     }
 
-    pub(crate) fn context(&self) -> &LockContext {
-        &self.context
+    pub(crate) fn metrics(&self) -> &LockMetrics {
+        &self.context.metrics
+    }
+
+    pub(crate) fn settings(&self) -> &LockSettings {
+        &self.context.settings
+    }
+
+    /// Returns a signal for the loss of those own locks whose loss stops their work.
+    pub(crate) fn loss_signal(&self) -> LossSignal {
+        LossSignal::of(self.holds.iter().filter(|hold| hold.stops_on_loss()))
     }
 
     /// The work's own locks.
@@ -112,7 +122,7 @@ impl Scope {
     }
 
     /// Like [`chain`](Self::chain), but goes on to the callers of independent work while they await it.
-    fn with_callers(&self) -> impl Iterator<Item = &Self> {
+    pub(super) fn with_callers(&self) -> impl Iterator<Item = &Self> {
         let is_linked = |scope: &Self| scope.rules.around == Around::Kept || !scope.is_detached();
         successors(Some(self), move |scope| scope.outer.as_deref().filter(|_| is_linked(scope)))
     }
@@ -183,36 +193,8 @@ impl Scope {
     }
 }
 
-fn with_current<T: Default>(read: impl FnOnce(&Scope) -> T) -> T {
+pub(super) fn with_current<T: Default>(read: impl FnOnce(&Scope) -> T) -> T {
     CURRENT.try_with(|scope| read(scope)).unwrap_or_default()
-}
-
-/// Whether the calling code runs under a lock for which `is_it` returns true.
-pub(crate) fn runs_under(is_it: impl Fn(&Hold) -> bool) -> bool {
-    with_current(|scope| scope.with_callers().flat_map(|scope| &scope.holds).any(|hold| is_it(hold)))
-}
-
-/// Whether the caller runs under the lock with this token, and so must not wait for it.
-pub(crate) fn is_of_current_work(token: &OwnerToken) -> bool {
-    runs_under(|hold| hold.token() == token)
-}
-
-/// Whether the calling code is running under a lost lock, and will be cancelled the next time it
-/// yields.
-pub(crate) fn is_being_stopped() -> bool {
-    with_current(|scope| scope.lost_lock().is_some())
-}
-
-/// Whether the calling code is part of work whose caller has left.
-pub(crate) fn is_in_detached_work() -> bool {
-    with_current(|scope| scope.with_callers().any(Scope::is_detached))
-}
-
-/// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
-/// timeout.
-#[cold]
-pub(crate) fn current_work_timed_out() {
-    with_current(|scope| scope.all_holds().for_each(|hold| hold.mark_cut(Cause::TimedOut)));
 }
 
 /// Called when the application lets go of a guard, or of a handle that keeps its lock. The crate's own

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use super::format::Record;
 use crate::jobs::schedule::DAY;
+use crate::jobs::shared::StoreLimit;
 use crate::key::LockKey;
-use crate::lock::{LockContext, MeteredStore, StoreLimit};
-use crate::store::{Acquire, Attempt, Owned, OwnerToken, Release, StoreError, StoreErrorKind, Unanswered};
+use crate::lock::{Locker, Records};
+use crate::store::{Acquire, OwnerToken, StoreError, StoreErrorKind};
 
 /// One version of a job's record. Each version has a unique token for compare-and-swap, so a
 /// delayed write cannot overwrite a newer version.
@@ -33,14 +34,10 @@ impl Version {
 }
 
 /// Reads the record at `key`, which already includes the prefix. `limit` learns the round trip.
-pub(crate) async fn read(
-    context: &LockContext,
-    key: &LockKey,
-    limit: &StoreLimit,
-) -> Result<Version, StoreError> {
-    let sent = context.engine.clock.now();
-    let holder = context.engine.store.holder(key, context.settings.command_timeout()).await?;
-    limit.answered(sent, context.engine.clock.now());
+pub(crate) async fn read(locker: &Locker, key: &LockKey, limit: &StoreLimit) -> Result<Version, StoreError> {
+    let sent = locker.now();
+    let holder = locker.read(key).await?;
+    limit.answered(sent, locker.now());
     let Some(holder) = holder else {
         return Ok(Version::default());
     };
@@ -59,23 +56,16 @@ pub(crate) async fn read(
 /// Writes `new` if the key still contains `old`, and returns whether it did. After an error, the call
 /// can be repeated with the same versions.
 pub(crate) async fn replace(
-    store: &dyn MeteredStore,
-    timeout: Duration,
+    records: Records,
     key: &LockKey,
     old: &Version,
     new: &Version,
 ) -> Result<bool, StoreError> {
     let Some(token) = &new.token else { return Ok(false) };
     let ttl = DAY * new.days;
-    if let Some(old) = &old.token {
-        return Ok(store.hand_over(Owned::new(key, old, timeout), token, ttl).await? == Release::Released);
+    match &old.token {
+        Some(old) => records.replace(key, [old, token], ttl).await,
+        // As a retry, the attempt also succeeds if an earlier call has already stored this token.
+        None => Ok(records.create(key, token, ttl, 2).await? == Acquire::Acquired),
     }
-    // `Attempt` requires a tracker for commands that got no reply, so that a lock acquired by such
-    // a command can be released. A record needs no such cleanup: a write that arrives late cannot
-    // overwrite an existing record.
-    let unanswered = Unanswered::new();
-    // `next()` flags the attempt as a retry. The store then reports success if an earlier call has
-    // already stored this token.
-    let attempt = Attempt::new(key, token, ttl, timeout, &unanswered).next();
-    Ok(store.acquire(attempt).await? == Acquire::Acquired)
 }

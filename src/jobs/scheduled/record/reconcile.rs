@@ -16,8 +16,9 @@ use super::tries::Tries;
 use crate::clock::{WallTime, from_unix_millis, unix_millis};
 use crate::jobs::schedule::{DAY, Schedule, Tick};
 use crate::jobs::scheduled::CLOCK_DIFFERENCE;
+use crate::jobs::shared::{JobGroup, StoreLimit};
 use crate::key::LockKey;
-use crate::lock::{JobGroup, LockContext, Locker, ProvisionalLocks, StoreLimit};
+use crate::lock::{Locker, ProvisionalLocks};
 use crate::store::{OwnerToken, StoreError, StoreErrorKind};
 use crate::telemetry::{Details, Event, JobMetrics};
 
@@ -115,12 +116,8 @@ impl Reconciler {
         }
     }
 
-    fn context(&self) -> &LockContext {
-        &self.locker.context
-    }
-
     fn now(&self) -> WallTime {
-        self.context().engine.clock.wall_time()
+        self.locker.clock().wall_time()
     }
 
     /// Returns the cached record, or `None` if a write is pending or a run's outcome is still
@@ -234,7 +231,7 @@ impl Reconciler {
 
     async fn read_stored(&self) -> Result<Version, StoreError> {
         let mut version =
-            cas::read(self.context(), &self.record_key(), &self.store_limit).await.inspect_err(|error| {
+            cas::read(&self.locker, &self.record_key(), &self.store_limit).await.inspect_err(|error| {
                 // The store logs its other errors itself.
                 if error.kind() == StoreErrorKind::WrongType {
                     self.metrics.log(Event::RecordUnusable, error);
@@ -325,15 +322,14 @@ impl Reconciler {
     }
 
     pub(crate) async fn mark(&self, tick: u64) -> Result<MarkState, StoreError> {
-        let LockContext { engine, settings, metrics, .. } = self.context();
-        let key = self.context().prefixed(&self.key.job_mark(tick));
-        Ok(match engine.store.holder(&key, settings.command_timeout()).await? {
+        let key = self.locker.prefixed(&self.key.job_mark(tick));
+        Ok(match self.locker.read(&key).await? {
             None => MarkState::Free,
             Some(holder) if holder.is_finished() => MarkState::Finished,
             Some(holder) => {
                 // A mark without an expiry looks like a run that never ends, and blocks all ticks.
                 if holder.remaining().is_none() {
-                    metrics.no_expiry(&key, &holder);
+                    self.locker.metrics().no_expiry(&key, &holder);
                 }
                 MarkState::Held
             }
@@ -359,11 +355,10 @@ impl Reconciler {
         // Register a rollback for the attempt count. If the job's tokio runtime stalls before the
         // work starts, the background task runs this rollback and releases the job's locks.
         // Otherwise other instances would see a `Running` record with no lock, and report a crash.
-        let (key, timeout) = (self.record_key(), self.context().settings.command_timeout());
-        let (old, uncounted) = (new.clone(), self.new_version(counted.uncounted()));
-        locks.undo_with(Box::new(move |store| {
-            Box::pin(async move { drop(cas::replace(&*store, timeout, &key, &old, &uncounted).await) })
-        }));
+        let (key, old, uncounted) = (self.record_key(), new.clone(), self.new_version(counted.uncounted()));
+        locks.undo_with(&self.locker, async move |records| {
+            drop(cas::replace(records, &key, &old, &uncounted).await)
+        });
         self.known = None;
         self.pending = new.token.clone().map(PendingWrite::NotBegun);
         let mut result = self.replace(version, &new).await;
@@ -422,15 +417,13 @@ impl Reconciler {
     }
 
     async fn replace(&self, old: &Version, new: &Version) -> Result<bool, StoreError> {
-        let LockContext { engine, settings, .. } = self.context();
-        let sent = engine.clock.now();
-        let result =
-            cas::replace(&*engine.store, settings.command_timeout(), &self.record_key(), old, new).await;
-        result.inspect(|_| self.store_limit.answered(sent, engine.clock.now()))
+        let sent = self.locker.now();
+        let result = cas::replace(self.locker.records(), &self.record_key(), old, new).await;
+        result.inspect(|_| self.store_limit.answered(sent, self.locker.now()))
     }
 
     fn record_key(&self) -> LockKey {
-        self.context().prefixed(&self.key.job_record())
+        self.locker.prefixed(&self.key.job_record())
     }
 
     /// The latest tick that any instance can have reached, given the allowed clock skew.

@@ -78,6 +78,27 @@ pub(crate) trait Scheduled: Send + Sync + 'static {
     }
 }
 
+struct Alarm<F> {
+    at: Moment,
+    slot: TimerSlot,
+    call: F,
+}
+
+impl<F: Fn(Moment) + Send + Sync + 'static> Scheduled for Alarm<F> {
+    fn slot(&self) -> &TimerSlot {
+        &self.slot
+    }
+
+    fn due_at(&self) -> Option<Moment> {
+        Some(self.at)
+    }
+
+    fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
+        (self.call)(now);
+        None
+    }
+}
+
 /// While any `LongHold` exists, the background task stays connected to Redis so that it detects a
 /// restart quickly.
 ///
@@ -166,6 +187,11 @@ impl Background {
             shared.wake.notify_one();
         }
         shared.ensure_running();
+    }
+
+    /// Calls `call` once on the background task, at `at` or later, with the current time.
+    pub(crate) fn call_at(&self, at: Moment, call: impl Fn(Moment) + Send + Sync + 'static) {
+        self.schedule(&Arc::new(Alarm { at, slot: TimerSlot::default(), call }));
     }
 
     /// Removes the work from the timer queue.

@@ -24,7 +24,7 @@ use crate::clock::Moment;
 use crate::key::LockKey;
 use crate::lock::engine::LockContext;
 use crate::lock::engine::table::{
-    AcquireOptions, AttemptEnd, ClaimId, Entered, HoldEnd, Left, Next, ReleaseAnswer, TokenState,
+    AcquireOptions, AttemptEnd, ClaimId, Entered, HoldEnd, Left, Next, POLL_GRACE, ReleaseAnswer, TokenState,
 };
 use crate::store::OwnerToken;
 
@@ -64,11 +64,11 @@ impl Claim {
     ) -> (Self, Next) {
         let engine = &context.engine;
         let token_state = TokenState::new(token, engine.shutdown.tasks.token());
-        let Entered { id, next, needs_supervision } =
+        let Entered { id, next, needs_scan } =
             engine.table.enter(key, Arc::clone(&token_state), options, now);
         let claim = Self { context: Arc::clone(context), token_state, id, has_ended: AtomicBool::new(false) };
-        if needs_supervision {
-            revoke::supervise(context, now);
+        if needs_scan {
+            revoke::schedule_scan(engine, &context.metrics, now + POLL_GRACE);
         }
         (claim, next)
     }

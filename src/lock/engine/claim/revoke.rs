@@ -15,22 +15,16 @@
 //!
 //! | lock | found by | removed by |
 //! |---|---|---|
-//! | an attempt or a handover may have stored the token | the [`Supervisor`], in the table | a cleanup |
+//! | an attempt or a handover may have stored the token | [a scan](schedule_scan) of the table | a cleanup |
 //! | granted, while the call waits for more keys or the start delay | its `ProvisionalLocks` | a release |
 
-use std::sync::{Arc, Weak};
-
-use futures_util::future::BoxFuture;
-use parking_lot::Mutex;
+use std::sync::Arc;
 
 use super::End;
 use super::cleanup::Cleanup;
 use crate::clock::Moment;
 use crate::key::LockKey;
-use crate::lock::engine::background::{Scheduled, TimerSlot};
-use crate::lock::engine::outage::MeteredStore;
-use crate::lock::engine::table::POLL_GRACE;
-use crate::lock::engine::{Engine, LockContext};
+use crate::lock::engine::Engine;
 use crate::telemetry::LockMetrics;
 
 pub(crate) fn log_revocation(metrics: &LockMetrics, key: &LockKey) {
@@ -46,48 +40,26 @@ pub(crate) fn log_revocation(metrics: &LockMetrics, key: &LockKey) {
 /// Periodically scans the table for requests whose futures are no longer being polled, and releases
 /// any locks they may have acquired. The scan runs while any acquisition is in progress. All
 /// requests share this timer, so an uncontended acquisition needs no timer of its own.
-struct Supervisor {
-    engine: Weak<Engine>,
-    /// The metrics handle passed to each cleanup. The handle has the lock name of the request that
-    /// started the scans, so each cleanup makes a copy with its own lock name.
-    metrics: LockMetrics,
-    slot: TimerSlot,
-    due_at: Mutex<Option<Moment>>,
-}
-
+///
+/// `metrics` has the lock name of the request that started the scans, so each cleanup makes a copy with
+/// its own lock name.
 #[cold]
-pub(super) fn supervise(context: &LockContext, now: Moment) {
-    context.engine.background.schedule(&Arc::new(Supervisor {
-        engine: Arc::downgrade(&context.engine),
-        metrics: context.metrics.clone(),
-        slot: TimerSlot::default(),
-        due_at: Mutex::new(Some(now + POLL_GRACE)),
-    }));
-}
-
-impl Scheduled for Supervisor {
-    fn slot(&self) -> &TimerSlot {
-        &self.slot
-    }
-
-    fn due_at(&self) -> Option<Moment> {
-        *self.due_at.lock()
-    }
-
-    fn run_due(self: Arc<Self>, now: Moment, _: &Arc<dyn MeteredStore>) -> Option<BoxFuture<'static, ()>> {
-        let engine = self.engine.upgrade()?;
+pub(super) fn schedule_scan(engine: &Arc<Engine>, metrics: &LockMetrics, at: Moment) {
+    let (weak, metrics) = (Arc::downgrade(engine), metrics.clone());
+    engine.background.call_at(at, move |now| {
+        let Some(engine) = weak.upgrade() else { return };
         let (revoked, next) = engine.table.revoke(now, engine.shutdown.tasks.is_closed());
-        *self.due_at.lock() = next;
         // Schedule the next scan first. Starting a cleanup can call the application's metrics
         // recorder, and a panic there must not prevent future scans.
-        engine.background.schedule(&self);
+        if let Some(next) = next {
+            schedule_scan(&engine, &metrics, next);
+        }
         for (abandoned, options) in revoked {
             let is_only_tried = abandoned.token_state.is_only_tried();
-            let metrics = if is_only_tried { &self.metrics.of_tried_key() } else { &self.metrics };
+            let metrics = if is_only_tried { &metrics.of_tried_key() } else { &metrics };
             let clean_up = Cleanup::new(&engine, metrics, abandoned, &options, None);
             log_revocation(clean_up.metrics(), clean_up.key());
             clean_up.start(End::MaybeStored);
         }
-        None
-    }
+    });
 }

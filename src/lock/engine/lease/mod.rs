@@ -25,6 +25,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use self::period::{LeaseState, Period};
 use self::release::Releasing;
@@ -38,9 +39,9 @@ use super::table::{AnyLease, Grant};
 use crate::clock::{Moment, OptionalMoment};
 use crate::error::LostReason;
 use crate::key::LockKey;
-use crate::store::{OwnerToken, Unanswered};
+use crate::store::OwnerToken;
 use crate::sync::{Mutex, MutexGuard};
-use crate::telemetry::{Event, HoldMetrics, LogLine, ReleaseOutcome};
+use crate::telemetry::{Event, HoldMetrics, LockMetrics, LogLine, ReleaseOutcome};
 
 /// The maximum duration for [`HeldLock::hold_at_least`](crate::HeldLock::hold_at_least), long
 /// enough for a yearly job.
@@ -74,7 +75,7 @@ pub(crate) struct Lease<U> {
     state: Mutex<State<U>>,
     /// The metrics to record when the lock is lost or released. The first of those events takes the
     /// value out of the `Option`, so only one is recorded.
-    metrics: Mutex<Option<HoldMetrics>>,
+    hold_metrics: Mutex<Option<HoldMetrics>>,
 }
 
 /// The mutable state of a held lock. Keep it small, because a process can hold many thousands of
@@ -129,7 +130,7 @@ impl<U: Usage> Lease<U> {
             fencing_token: OnceLock::new(),
             slot: TimerSlot::default(),
             state: Mutex::new(state),
-            metrics: Mutex::new(Some(metrics)),
+            hold_metrics: Mutex::new(Some(metrics)),
         });
         let erased = Arc::downgrade(&lease);
         if !lease.context().engine.table.hold(&lease.claim.id, erased, wakeups, grant) {
@@ -143,7 +144,7 @@ impl<U: Usage> Lease<U> {
     }
 
     /// Returns the lease that the table has stored, unless it has ended.
-    pub(crate) fn upgrade(erased: &AnyLease) -> Option<Arc<Self>> {
+    pub(in crate::lock) fn upgrade(erased: &AnyLease) -> Option<Arc<Self>> {
         erased.upgrade()?.downcast().ok()
     }
 
@@ -165,13 +166,23 @@ impl<U: Usage> Lease<U> {
         self.claim.token()
     }
 
-    /// Tracks the connections used to acquire this lock: which of them still owe a reply, and how
-    /// new the connection that last replied is.
-    pub(crate) fn attempts(&self) -> &Unanswered {
-        &self.claim.token_state.unanswered
+    /// How long a standby, which first found the key held at `since`, must wait before it starts its work.
+    pub(crate) fn delay_of_standby(&self, since: Moment) -> Duration {
+        let (monitor, attempts) =
+            (self.context().engine.monitor.as_ref(), &self.claim.token_state.unanswered);
+        monitor.map_or(Duration::ZERO, |monitor| monitor.standby_start_delay(since, attempts))
     }
 
-    pub(crate) fn context(&self) -> &Arc<LockContext> {
+    /// Cancelled when a drain begins.
+    pub(crate) fn draining(&self) -> &CancellationToken {
+        &self.context().engine.shutdown.begun
+    }
+
+    pub(crate) fn metrics(&self) -> &LockMetrics {
+        &self.context().metrics
+    }
+
+    pub(in crate::lock) fn context(&self) -> &Arc<LockContext> {
         &self.claim.context
     }
 
@@ -179,7 +190,7 @@ impl<U: Usage> Lease<U> {
         &self.context().engine.background
     }
 
-    pub(in crate::lock) fn now(&self) -> Moment {
+    pub(crate) fn now(&self) -> Moment {
         self.context().engine.clock.now()
     }
 
@@ -245,7 +256,7 @@ impl<U: Usage> Lease<U> {
         state.kept_until = OptionalMoment::of(state.kept_until.get().map_or(until, |kept| kept.max(until)));
         drop(state);
         if self.is_released() {
-            self.context().metrics.log().of_key(Event::ReleasedDuringWork, self.key());
+            self.metrics().log().of_key(Event::ReleasedDuringWork, self.key());
         }
     }
 
@@ -275,13 +286,13 @@ impl<U: Usage> Lease<U> {
         now: Moment,
         report: impl FnOnce() -> Option<LogLine>,
     ) {
-        let Some(mut metrics) = self.metrics.lock().take() else { return };
+        let Some(mut metrics) = self.hold_metrics.lock().take() else { return };
         self.context().typical_hold.add(self.held_for(now));
         // Catch panics from the application's metrics recorder. Unwinding would skip the caller's
         // cleanup and leave the token in the store.
         let _ = catch_unwind(AssertUnwindSafe(move || {
             metrics.ended(outcome, loss, report);
-            self.context().metrics.released(outcome, now, self.held_for(now));
+            self.metrics().released(outcome, now, self.held_for(now));
         }));
     }
 }
@@ -302,7 +313,7 @@ fn end_after(reason: LostReason) -> End {
 impl<U: Usage> fmt::Debug for Lease<U> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Hold")
-            .field("key", &self.context().metrics.key_display().show(self.key()))
+            .field("key", &self.metrics().key_display().show(self.key()))
             .field("token", self.token())
             .field("state", &self.period.state())
             .finish_non_exhaustive()

@@ -295,8 +295,7 @@ impl<U: Usage> Lease<U> {
     /// lease stays `Released`, because the work has ended and keeps its result.
     #[cold]
     fn report_failure(&self, error: Option<&StoreError>, loss: Option<LostReason>, now: Moment) -> LogLine {
-        let log_failure =
-            self.context().metrics.release_failed(self.key(), self.token(), error, self.held_for(now));
+        let log_failure = self.metrics().release_failed(self.key(), self.token(), error, self.held_for(now));
         let Some(reason) = loss else { return log_failure };
         let log_loss = self.report_loss(reason, now);
         Box::new(move || {

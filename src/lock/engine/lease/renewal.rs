@@ -245,8 +245,8 @@ impl<U: Usage> Lease<U> {
     /// metrics, because the application's metrics recorder can panic.
     fn renewed(&self, sent: Moment, result: Result<Renewal, StoreError>) {
         let settings = &self.context().settings;
-        let metrics = &self.context().metrics;
-        if let Some(held) = &mut *self.metrics.lock() {
+        let metrics = self.metrics();
+        if let Some(held) = &mut *self.hold_metrics.lock() {
             held.still_held(metrics);
         }
         let now = self.now();

@@ -32,7 +32,7 @@ impl<U: Usage> Lease<U> {
     }
 
     /// Returns a snapshot of this lock, or `None` if it has been lost or its release has finished.
-    pub(crate) fn snapshot(&self) -> Option<HeldSnapshot> {
+    pub(in crate::lock) fn snapshot(&self) -> Option<HeldSnapshot> {
         let now = self.now();
         let is_valid = self.period.state() == LeaseState::Held && now < self.lost_at();
         let (releasing, failed_renewals) = match &self.state.lock().duty {
@@ -41,7 +41,7 @@ impl<U: Usage> Lease<U> {
             _ => return None,
         };
         Some(HeldSnapshot {
-            lock: self.context().metrics.name(),
+            lock: self.metrics().name(),
             key: self.key().clone(),
             token: self.token().clone(),
             releasing,

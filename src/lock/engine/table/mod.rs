@@ -118,7 +118,7 @@ struct State {
     counts: Counts,
     /// Whether a background scan for requests that are no longer being polled
     /// ([`Table::revoke`]) is already scheduled.
-    is_supervised: bool,
+    is_scan_scheduled: bool,
 }
 
 #[derive(Default)]
@@ -151,7 +151,7 @@ pub(crate) struct Entered {
     pub(crate) next: Next,
     /// Whether the caller must schedule the background scan for unpolled requests
     /// ([`Table::revoke`]). False if a scan is already scheduled.
-    pub(crate) needs_supervision: bool,
+    pub(crate) needs_scan: bool,
 }
 
 /// The context passed to each [`KeyQueue`] update: the current time, the table's counters, and work
@@ -216,7 +216,7 @@ impl Table {
             queues: HashMap::default(),
             recent: Recent::default(),
             counts: Counts::default(),
-            is_supervised: false,
+            is_scan_scheduled: false,
         };
         Self { state: Mutex::new(state), turn_limit }
     }
@@ -232,7 +232,7 @@ impl Table {
         let key = TableKey::new(key);
         // Declare `deferred` before the mutex guard, so that its destructor runs after unlocking.
         let mut deferred = None;
-        let State { queues, recent, counts, is_supervised } = &mut *self.state.lock();
+        let State { queues, recent, counts, is_scan_scheduled } = &mut *self.state.lock();
         let queue =
             queues.entry(key.clone()).or_insert_with(|| Box::new(KeyQueue::new(recent.get(key.hash))));
         let number = counts.next_sequence();
@@ -240,8 +240,8 @@ impl Table {
         let index = queue
             .insert(ClaimState::new(number, token_state, Places::of(&key.key), options), options.arrived);
         let next = queue.step(index, &mut Update { now, counts, deferred: &mut deferred });
-        let needs_supervision = !std::mem::replace(is_supervised, true);
-        Entered { id: ClaimId { key, number }, next, needs_supervision }
+        let needs_scan = !std::mem::replace(is_scan_scheduled, true);
+        Entered { id: ClaimId { key, number }, next, needs_scan }
     }
 
     /// Returns the next step for a request that has finished waiting: send an acquire attempt, wait

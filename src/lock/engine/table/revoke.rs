@@ -147,9 +147,9 @@ impl Table {
     ) -> (Vec<(Abandoned, AcquireOptions)>, Option<Moment>) {
         // Declare `deferred` before the mutex guard, so that its destructor runs after unlocking.
         let mut deferred = None;
-        let State { queues, counts, is_supervised, .. } = &mut *self.state.lock();
+        let State { queues, counts, is_scan_scheduled, .. } = &mut *self.state.lock();
         if counts.acquiring == 0 {
-            *is_supervised = false;
+            *is_scan_scheduled = false;
             return (Vec::new(), None);
         }
         let mut update = Update { now, counts, deferred: &mut deferred };

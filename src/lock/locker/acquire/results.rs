@@ -3,7 +3,7 @@
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::table::{AnyLease, AttemptEnd};
+use crate::lock::engine::{AnyLease, AttemptEnd};
 use crate::lock::work::Hold;
 use crate::store::{Holder, StoreError, StoreErrorKind};
 

@@ -3,10 +3,8 @@
 use super::Acquisition;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::LockContext;
-use crate::lock::engine::claim::Claim;
-use crate::lock::engine::table::{IfHeld, KnownHolder, WaitReason};
-use crate::lock::work::{Hold, is_of_current_work};
+use crate::lock::engine::{Claim, IfHeld, KnownHolder, LockContext, WaitReason};
+use crate::lock::work::{Hold, current_work};
 
 impl Acquisition<'_> {
     /// Logs why the request is waiting, unless the reason is unchanged since its last wait.
@@ -68,7 +66,7 @@ impl Acquisition<'_> {
             self.metrics.stood_by(&error);
             return error;
         }
-        let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(is_of_current_work));
+        let is_own = matches!(&error, AcquireError::Contended(holder) if holder.token().is_some_and(current_work::has_token));
         self.metrics.failed(key, &error, is_own);
         if self.options.if_held == IfHeld::Skip && matches!(error, AcquireError::Contended(_)) {
             self.metrics.skipped();

@@ -20,9 +20,7 @@ use super::attempt::send_attempt;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::claim::Claim;
-use crate::lock::engine::table::{AcquireOptions, Next, Step};
-use crate::lock::engine::{LockContext, LongWait};
+use crate::lock::engine::{AcquireOptions, Claim, LockContext, LongWait, Next, Step};
 use crate::lock::locker::Locker;
 use crate::lock::work::Reference;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::{BATCH, Refused, Several, send_batch};
-use crate::lock::engine::table::AcquireOptions;
+use crate::lock::engine::AcquireOptions;
 use crate::lock::locker::acquire::Tried;
 
 /// A batch is sent only if the call can still wait this long. Two competing calls can each win some

@@ -34,8 +34,7 @@ use super::provisional::ProvisionalLocks;
 use crate::clock::Moment;
 use crate::error::AcquireError;
 use crate::key::LockKey;
-use crate::lock::engine::LongWait;
-use crate::lock::engine::table::{AcquireOptions, IfHeld};
+use crate::lock::engine::{AcquireOptions, IfHeld, LongWait};
 use crate::lock::work::{Locks, Reference};
 use crate::store::{StoreError, StoreErrorKind};
 
@@ -96,7 +95,7 @@ pub(super) async fn acquire_all(
     loop {
         // Reserve one extra slot for the gate: an internal lock that lets only one call at a time
         // wait for multiple places of a semaphore.
-        let locks = ProvisionalLocks::new(context, keys.len() + 1, &options);
+        let locks = ProvisionalLocks::new(locker, keys.len() + 1, &options);
         let several = Several { locker, keys: &keys, locks: &locks, wait: &wait, options };
         let result = match locks.while_polled(several.acquire_all()).await {
             Ok(Ok(())) => locks.into_locks().await,

@@ -16,8 +16,7 @@ use tokio::time::sleep;
 use super::{Refused, Several, may_pass, release};
 use crate::error::LockError;
 use crate::key::LockKey;
-use crate::lock::engine::LockContext;
-use crate::lock::engine::table::STEP_EVERY;
+use crate::lock::engine::{LockContext, STEP_EVERY};
 use crate::lock::work::HeldLock;
 
 /// The place number used for the *gate*: an extra lock that lets only one call at a time wait for

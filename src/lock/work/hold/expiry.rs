@@ -68,7 +68,7 @@ impl Hold {
         let is_first = !std::mem::replace(&mut self.lock().usage.is_expiring, true);
         if is_first {
             let details = Details { reason: Some(&cause), ..Details::of(self.key()) };
-            self.context().metrics.log().write(Event::LeftToExpire, details);
+            self.metrics().log().write(Event::LeftToExpire, details);
         }
         self.expire(now)
     }

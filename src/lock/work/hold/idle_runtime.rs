@@ -73,7 +73,7 @@ impl Hold {
             }
         }
         if self.lost_reason().is_some() {
-            self.context().metrics.log().of_key(Event::RuntimeIsIdle, self.key());
+            self.metrics().log().of_key(Event::RuntimeIsIdle, self.key());
         }
     }
 }

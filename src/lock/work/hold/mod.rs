@@ -26,10 +26,10 @@ use self::countdown::Limit;
 pub(super) use self::idle_runtime::OneThread;
 pub(crate) use self::loss::LossSignal;
 pub(crate) use self::parked::Parked;
-pub(crate) use self::reference::{Locks, Reference, release_all};
+pub(crate) use self::reference::{Locks, Reference};
 use crate::clock::OptionalMoment;
 use crate::key::LockKey;
-use crate::lock::engine::lease::{Lease, Usage};
+use crate::lock::engine::{Lease, Usage};
 use crate::lock::settings::OnLost;
 
 pub(crate) type Hold = Lease<Uses>;
@@ -93,7 +93,7 @@ impl Hold {
     pub(crate) fn handler_aborted(&self) {
         let was_counted = std::mem::replace(&mut self.lock().usage.has_aborted_handler, true);
         if !was_counted {
-            self.context().metrics.handler_aborted();
+            self.metrics().handler_aborted();
         }
     }
 

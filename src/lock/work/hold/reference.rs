@@ -9,7 +9,7 @@ use super::Hold;
 use super::countdown::Limit;
 use crate::clock::Moment;
 use crate::error::{LockError, LostReason};
-use crate::lock::engine::lease::Sender;
+use crate::lock::engine::Sender;
 
 /// Locks that were acquired together. A single lock is stored inline, without allocating.
 pub(crate) type Locks = SmallVec<Reference, 1>;
@@ -98,6 +98,19 @@ impl Reference {
         }
     }
 
+    /// Releases the locks of work that has ended. A failure does not fail that work: the lock counts and
+    /// logs it, and the background task retries.
+    #[expect(clippy::manual_async_fn, reason = "an async fn would store `locks` twice in a request's future")]
+    pub(crate) fn release_all(mut locks: Locks) -> impl Future<Output = ()> {
+        async move {
+            if locks.len() > 1 {
+                Box::pin(join_all(locks.into_iter().map(Self::release))).await;
+            } else if let Some(lock) = locks.pop() {
+                let _ = lock.release().await;
+            }
+        }
+    }
+
     /// Moves the count to the returned reference.
     pub(crate) fn take(&mut self) -> Self {
         Self { hold: Arc::clone(&self.hold), role: self.role.take() }
@@ -159,18 +172,5 @@ impl Hold {
         uses.runs -= 1;
         let has_reference = uses.runs == 0 && std::mem::take(&mut uses.is_left_to_runs);
         has_reference.then(|| Reference::new(Arc::clone(self)))
-    }
-}
-
-/// Releases the locks of work that has ended. A failure does not fail that work: the lock counts and
-/// logs it, and the background task retries.
-#[expect(clippy::manual_async_fn, reason = "an async fn would store `locks` twice in a request's future")]
-pub(crate) fn release_all(mut locks: Locks) -> impl Future<Output = ()> {
-    async move {
-        if locks.len() > 1 {
-            Box::pin(join_all(locks.into_iter().map(Reference::release))).await;
-        } else if let Some(lock) = locks.pop() {
-            let _ = lock.release().await;
-        }
     }
 }

@@ -1,0 +1,33 @@
+//! The work that the calling code is a part of.
+
+use super::hold::{Cause, Hold};
+use super::scope::{Scope, with_current};
+use crate::store::OwnerToken;
+
+/// Whether the calling code runs under a lock for which `is_it` returns true.
+pub(crate) fn runs_under(is_it: impl Fn(&Hold) -> bool) -> bool {
+    with_current(|scope| scope.with_callers().flat_map(|scope| &scope.holds).any(|hold| is_it(hold)))
+}
+
+/// Whether the caller runs under the lock with this token, and so must not wait for it.
+pub(crate) fn has_token(token: &OwnerToken) -> bool {
+    runs_under(|hold| hold.token() == token)
+}
+
+/// Whether the calling code is running under a lost lock, and will be cancelled the next time it
+/// yields.
+pub(crate) fn is_being_stopped() -> bool {
+    with_current(|scope| scope.lost_lock().is_some())
+}
+
+/// Whether the calling code is part of work whose caller has left.
+pub(crate) fn is_detached() -> bool {
+    with_current(|scope| scope.with_callers().any(Scope::is_detached))
+}
+
+/// Marks the locks of the running work, which is about to return, but has dropped a part of itself at a
+/// timeout.
+#[cold]
+pub(crate) fn timed_out() {
+    with_current(|scope| scope.all_holds().for_each(|hold| hold.mark_cut(Cause::TimedOut)));
+}
