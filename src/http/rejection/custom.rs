@@ -71,11 +71,15 @@ impl<T: Into<Refusal> + 'static> IntoErrorResponse for T {
 #[diagnostic::do_not_recommend]
 impl<T: ::axum::response::IntoResponse + 'static> IntoErrorResponse for T {
     fn into_refusal(self) -> Refusal {
-        let any: &dyn std::any::Any = &self;
-        match (any.downcast_ref::<Rejection>(), any.downcast_ref::<KeyError>()) {
-            (Some(rejection), _) => rejection.clone().into(),
-            (_, Some(error)) => error.clone().into(),
-            _ => self.into_response().into(),
+        macro_rules! return_if {
+            ($error:ty) => {
+                if let Some(error) = (&self as &dyn std::any::Any).downcast_ref::<$error>() {
+                    return Refusal::Layer(error.clone().into());
+                }
+            };
         }
+        return_if!(Rejection);
+        super::errors::for_each_error!(return_if);
+        self.into_response().into()
     }
 }
